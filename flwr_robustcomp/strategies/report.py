@@ -178,7 +178,7 @@ class RoundReport:
     round_ : int
         The server round, from 1.
     kept : tuple of int
-        Node ids whose updates went into the model.
+        Node ids whose updates went into the model. A stand-in that was shortened to zero is `spent` instead.
     trimmed : dict of int to float
         The norms of the updates that filters dropped, by node id.
     rejected : tuple of Rejection
@@ -300,6 +300,12 @@ class RoundReport:
         """The late nodes for which no earlier update was substituted."""
         return [node for node in self.late if node not in self.stand_ins]
 
+    @property
+    def spent(self) -> list[int]:
+        """The nodes whose stand-in was shortened to zero, because the model has already made its whole step."""
+        judged = {*self.kept, *self.trimmed, *self.abstained, *(rejection.node_id for rejection in self.rejected)}
+        return [node for node in self.stand_ins if node not in judged and self.skipped is None]
+
     def metrics(self) -> MetricRecord:
         """Return the report as metrics of the round, under names that start with ``robustcomp.``."""
         spread = self.spread
@@ -371,6 +377,8 @@ class RoundReport:
         if self.staleness:
             ages = [f"{label(node)} (of round {self.round_ - age})" for node, age in self.staleness.items()]
             LOG.info("\t> earlier updates stand in for: %s", listed(ages))
+        if self.spent:
+            LOG.info("\t> shortened to zero, as the model has made their step: %s", listed([*map(label, self.spent)]))
         if self.overdue:
             delays = [f"{label(node)} ({late:.1f} s)" for node, late in _largest_first(self.overdue)]
             LOG.info("\t> replies to earlier rounds, after these had gone on: %s", listed(delays))

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from flwr.app import ArrayRecord, Message, MetricRecord
+from flwr.serverapp.strategy import Bulyan, FedTrimmedAvg, MultiKrum
 from torch import Tensor
 
 from flwr_robustcomp.errors import ConfigurationError
@@ -77,7 +78,12 @@ class Server:
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message], defence: Defence) -> RoundResult:
         """Compute the next model from a round's replies. No client reply can cause an exception."""
-        screened = self.transport.receive(replies)
+        self.transport.evaluation.trims = (defence.trim, *defence.trims, *(_trims_of(self.host.core) if self.host else ()))
+        result = self._aggregate(server_round, self.transport.receive(replies), defence)
+        self.transport.settle(result.screened)
+        return result
+
+    def _aggregate(self, server_round: int, screened: Screened, defence: Defence) -> RoundResult:
         trim = max(0, min(trim_of(defence.trim, screened.voters), (len(screened.accepted) - 1) // 2))
         if self.host is not None:
             warn = not self.transport.history.reports and defence.step_size == 1
@@ -95,7 +101,7 @@ class Server:
             if outcome is None:
                 return RoundResult(report, screened)
         combined = self._combine(self._decoded(round_, screened, defence, outcome), trim)
-        accepted = {update.node_id for update in screened.accepted}  # a host may have rejected some more
+        accepted = {update.node_id for update in screened.accepted} - screened.spent  # a host may have rejected some more
         kept = tuple(node for node in report.kept if node in accepted) if combined.counted else ()
         report = replace(report, kept=kept, skipped=combined.skipped, quorum=combined.quorum)
         if combined.model is None:
@@ -106,20 +112,14 @@ class Server:
 
     def _round(self, server_round: int, screened: Screened) -> Round:
         transport, receiver = self.transport, self.transport.receiver
-        expected, private = receiver.expected, self.private
+        expected, order, private = receiver.expected, receiver.sort_order, self.private
         missing = screened.missing if transport.arrivals.cuts else 0
         garbage = {rejection.node_id for rejection in screened.rejected if rejection.reason not in NO_GARBAGE}
         asked = {*screened.asked, *screened.late}
         silent = asked - garbage - {update.node_id for update in screened.accepted}
-        absent, norms = max(0, len(silent) - missing) + transport.history.resting, screened.norms
-        if private:
-            # Every node that was asked counts, if only with a zero update. A kept node's buffers reach the mean as they are.
+        absent = max(0, len(silent) - missing) + transport.history.resting
+        if private:  # every node that was asked counts, if only with a zero update
             missing, absent = len(asked) - len(screened.accepted), 0
-            norms = {
-                update.node_id: math.hypot(norms[update.node_id], _moved(update.buffers | update.exact, expected.model))
-                for update in screened.accepted
-                if update.node_id in norms
-            }
         return Round(
             server_round,
             transport.packing,
@@ -131,10 +131,19 @@ class Server:
             transport.policy,
             missing=missing,
             absent=absent,
-            known_norms={} if receiver.sort_order is None else {receiver.sort_order: norms},
+            known_norms={} if order is None else {order: self._norms(screened, order)},
             asked=len(asked) - len(screened.abstentions),
             private=private,
+            full_norms=screened.full_norms,
         )
+
+    def _norms(self, screened: Screened, order: float) -> dict[int, float]:
+        """Return the norm of every update. Under differential privacy buffers count too, as they reach the mean as they are."""
+        expected, private, norms = self.transport.receiver.expected, self.private, {}
+        for update in screened.accepted:
+            norm = screened.norms.get(node := update.node_id) or expected.of(node).norm(update, order)
+            norms[node] = math.hypot(norm, _moved(update.buffers | update.exact, expected.model)) if private else norm
+        return norms
 
     def _decoded(self, round_: Round, screened: Screened, defence: Defence, outcome: Outcome | None) -> Decoded:
         """Wrap the updates for lazy decompression. ``outcome``, if given, says which to drop and how to clip the rest."""
@@ -209,6 +218,13 @@ def _defend(
     if not is_finite_model(outcome.state):
         return None, replace(report, kept=(), skipped="what the step carries overflows")
     return outcome, report
+
+
+def _trims_of(strategy: object) -> tuple[int | float, ...]:
+    """Return the count or fraction of Byzantine nodes that one of Flower's robust rules expects."""
+    if isinstance(strategy, MultiKrum | Bulyan):
+        return (strategy.num_malicious_nodes,)
+    return (float(strategy.beta),) if isinstance(strategy, FedTrimmedAvg) else ()
 
 
 def _moved(arrays: Mapping[str, Tensor], model: Mapping[str, Tensor]) -> float:

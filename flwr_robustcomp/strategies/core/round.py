@@ -68,6 +68,8 @@ class Round:
         The number of sampled nodes that did not abstain.
     private : bool
         Whether a wrapper for differential privacy adds noise to the mean.
+    full_norms : mapping of int to float
+        For the earlier updates that stand in for slow nodes, the l2 norm before they were shortened, by node id.
 
     Examples
     --------
@@ -95,6 +97,7 @@ class Round:
     absent: int = 0
     asked: int = 0
     private: bool = False
+    full_norms: Mapping[int, float] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self.updates)

@@ -45,7 +45,9 @@ class LengthScreen(Stage):
         """Drop updates whose norm is far above the median. If ``lenient``, the state keeps the highest cut-off so far."""
         updates, factor = survivors.updates, self.factor_for(survivors.asked)
         lengths, weights = updates.lengths, updates.weights
-        limit = math.inf if factor is None else length_limit(lengths, survivors.budget.expected(self.trim), factor)
+        # The server has shortened the stand-ins, so only their full norms say how long an honest update is.
+        full = np.maximum(lengths, [survivors.round_.full_norms.get(node, 0.0) for node in updates.nodes] / updates.scales)
+        limit = math.inf if factor is None else length_limit(full, survivors.budget.expected(self.trim), factor)
         if self.lenient and factor is not None:
             limit = max(limit, float(state.get("limit", 0)))
             state = {"limit": np.array(limit)} if survivors.asked >= FEWEST_DEFENDED and limit < LONGEST else state

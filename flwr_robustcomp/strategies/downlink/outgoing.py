@@ -6,6 +6,7 @@ compressed, because all nodes run the same app. A node that cannot decode it get
 
 from __future__ import annotations
 
+import copy
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -17,7 +18,7 @@ from flwr.serverapp import Grid
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.downlink import Downlink, Form
-from flwr_robustcomp.downlink.records import HEADER, HELD, RESEND, UNPACKED, Held, Resend, array_bytes, shares_data
+from flwr_robustcomp.downlink.records import HEADER, HELD, RESEND, UNPACKED, Header, Held, Resend, array_bytes, shares_data
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.flower import LOG, Metadata, addressed, answering, sent_again
 from flwr_robustcomp.packing.spared import is_small_model
@@ -58,6 +59,16 @@ class Sent:
     def compressed(self) -> bool:
         """Whether the latest message to this node holds the model in a downlink encoding, which the node must decode."""
         return HEADER in self.message.content
+
+    @property
+    def header(self) -> Header:
+        """How the model in the latest message is encoded."""
+        return Header.read(self.message.content[HEADER]) if self.compressed else Header(form=Form.DENSE, key="")
+
+    def without_arrays(self) -> Sent:
+        """Return a copy that suffices to read the reply, and keeps no model alive."""
+        content = RecordDict({HEADER: self.message.content[HEADER]} if self.compressed else {})
+        return replace(self, message=addressed(content, copy.copy(self.message.metadata)), plain=RecordDict())
 
     @property
     def packed(self) -> bool:
@@ -204,25 +215,51 @@ class Outgoing:
         if self.downlink is None and not isinstance(replies, Stream | list):
             return replies
         stream = replies if isinstance(replies, Stream) else Given(replies, self._replies_to)
-        stream.relay = self._answered
+        stream.relay = self.answered
         return stream
 
     def model_of(self, node: int) -> ArrayRecord | None:
         """Return the decoded model that a node trains from; None if the downlink did not process this round's messages."""
         return self.contents.model_of(self._sent[node].message) if node in self._sent and self.traffic.forms else None
 
-    def learn(self, replies: Sequence[Message]) -> Sequence[Message]:
-        """Note the model version that each late reply reports for its node; return the replies without those reports."""
-        for reply in replies:
-            try:
-                reply.content.pop(bundling.READS, None)
-                node, reported = self._nodes.by_id[reply.metadata.src_node_id], Held.read(reply.content.pop(HELD))
-            except Exception:  # noqa: BLE001 (untrusted: the version is missing or malformed)
-                continue
-            node.version = max(node.version, self._known(reported))
-        return replies
+    def take_back(self, messages: Sequence[Message]) -> None:
+        """Deduct messages that were packed but never sent from the traffic."""
+        for message in messages:
+            if (sent := self._sent.get(message.metadata.dst_node_id)) is not None:
+                self.traffic.sent -= array_bytes(message.content)
+                self.traffic.dense -= array_bytes(sent.plain)
+                self.traffic.forms -= Counter([sent.header.form])
 
-    def _answered(self, stream: Stream) -> Iterator[list[Message]]:
+    def leave_behind(self, nodes: Iterable[int], *, will_arrive: bool) -> dict[int, Sent]:
+        """Return the requests that ``nodes`` have not answered, for `read_late`.
+
+        A busy node's next message is packed before its reply says what it holds. With ``will_arrive``, that is taken to be the
+        model of this request, unless the node has since reported the loss of the version that it builds on.
+        """
+        behind = {node: self._sent[node].without_arrays() for node in nodes if node in self._sent}
+        for sent in behind.values() if will_arrive else ():
+            if (node := self._nodes.by_id[sent.node]).version >= (0 if sent.base is None else sent.base.version):
+                node.version = max(node.version, self._known(sent.header.target))
+        return behind
+
+    def read_late(self, reply: Message, sent: Sent, held: Iterable[Message]) -> bool:
+        """Read a reply to an earlier round like a timely one; return whether its node could decode the model.
+
+        If it could not, it would also fail on its message among those ``held`` for busy nodes. That is repacked in place.
+        """
+        if (why := self._unread(reply, sent)) is None:
+            return True
+        LOG.warning("\t> node %d gets the model again with its next message (%s): %s", sent.node, sent.kind, why)
+        if (next_ := self._sent.get(sent.node)) is not None and next_.compressed and any(next_.message is m for m in held):
+            self.take_back([next_.message])
+            next_.message.content, next_.again = self._second(next_), 1
+            self.traffic.sent += array_bytes(next_.message.content)
+            self.traffic.dense += array_bytes(next_.plain)
+            self.traffic.forms[next_.header.form] += 1
+            self.traffic.again[sent.node] = why
+        return False
+
+    def answered(self, stream: Stream) -> Iterator[list[Message]]:
         """Yield batches of replies from the nodes that decoded the model. Resend the model to those that could not."""
         asked = {sent.message.metadata.message_id: node for node, sent in self._sent.items()}
         first: dict[str, Metadata] = {}
@@ -335,7 +372,7 @@ class Outgoing:
             return why
         if HELD in content:
             node.version = self._known(reported := Held.read(content.pop(HELD)))
-            if self.contents.ring is not None and not self.contents.ring.made(reported):
+            if self.contents.ring is not None and not self.contents.ring.made(reported) and reported != sent.header.target:
                 LOG.warning(
                     "\t> node %d says that it holds %s, which was never sent: it gets the whole model", sent.node, reported
                 )

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from logging import INFO, WARNING
 
 from flwr.app import Message, MetricRecord
 
 from flwr_robustcomp.flower import LOG, Metadata
+from flwr_robustcomp.strategies.core.budget import Budget
+from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.common import (
     EVALUATION,
     Limits,
@@ -41,7 +44,13 @@ class EvaluationReceiver:
     """Records a round's evaluation requests, and validates the replies against them.
 
     ``weight_required`` makes the example count mandatory, as a weighted mean needs and a median does not.
+
+    The t Byzantine nodes may answer first, so a median is safe only over 2t + 1 replies. An evaluation that goes on with fewer
+    has no metrics. The exception is that at most t are missing, or else the attackers could suppress the metrics by silence.
     """
+
+    trims: Sequence[int | float] = ()  # the counts or fractions of Byzantine nodes that training expects
+    nodes: frozenset[int] = frozenset()  # that were asked
 
     def __init__(self, weight_key: str, *, weight_required: bool = True) -> None:
         self.weight_key = weight_key
@@ -55,10 +64,35 @@ class EvaluationReceiver:
         """Remember the nodes that the messages go to; return the messages."""
         sent = list(messages)
         self._requests = {message.metadata.dst_node_id: message.metadata for message in sent}
+        self.nodes = frozenset(self._requests)
         contents = {id(message.content): message.content for message in sent}
         limits = {identity: evaluation_limits(content) for identity, content in contents.items()}
         self._limits = {message.metadata.dst_node_id: limits[id(message.content)] for message in sent}
         return sent
+
+    @property
+    def _attackers(self) -> int:
+        budget = Budget(len(self.nodes), 0, 0, (), Policy(), rounds_down=True)
+        return max(0, min(max(map(budget.wanted, self.trims), default=0), (len(self.nodes) - 1) // 2))
+
+    @property
+    def fewest(self) -> int:
+        """The smallest number of replies among which the honest ones are a majority."""
+        return 2 * self._attackers + 1
+
+    def enough(self, arrivals: Arrivals) -> int | None:
+        """Return the number of valid replies to wait for, or None for all."""
+        return None if (first := arrivals.fewer(len(self.nodes))) is None else max(first, self.fewest)
+
+    def is_answer(self, reply: Message) -> bool:
+        """Whether a reply's content is valid, and does not abstain."""
+        try:
+            return self._votes(self._parse(reply.metadata.src_node_id, reply))
+        except Exception:  # noqa: BLE001 - untrusted: screening reports the fault
+            return False
+
+    def _votes(self, reply: Evaluation) -> bool:
+        return reply.metrics.get(self.weight_key) != 0
 
     def screen(self, replies: Iterable[Message], arrivals: Arrivals | None = None) -> list[Evaluation]:
         """Return the accepted replies by ascending node id, and log rejections and late nodes.
@@ -66,11 +100,11 @@ class EvaluationReceiver:
         Senders are checked only if `ask` was called. ``arrivals`` sets the number of replies to wait for.
         """
         requests = self._requests or {}
-        inbox = Inbox(requests, self._read)
-        inbox.take_all(replies, None if arrivals is None else arrivals.fewer(len(requests)))
+        inbox = Inbox(requests, self._read, self._votes)
+        inbox.take_all(replies, None if arrivals is None else self.enough(arrivals))
         accepted, self.rejected = inbox.close()
         if late := sorted(requests.keys() - inbox.came.keys()):
-            LOG.warning("aggregate_evaluate: %s", late_in_words(late))
+            LOG.log(INFO if arrivals and arrivals.asynchronous else WARNING, "aggregate_evaluate: %s", late_in_words(late))
         for rejection in self.rejected:
             LOG.warning("aggregate_evaluate: rejected node %d (%s): %s", rejection.node_id, rejection.reason, rejection.detail)
         self.dropped = counted_drops(name for reply in accepted for name in reply.dropped)
@@ -78,6 +112,10 @@ class EvaluationReceiver:
             LOG.warning("aggregate_evaluate: %s", drops_in_words(self.dropped))
         if self.weight_required and accepted and not any(reply.metrics[self.weight_key] for reply in accepted):
             LOG.warning("aggregate_evaluate: no metrics, because every reply has %r = 0", self.weight_key)
+            return []
+        if late and 0 < (votes := sum(map(self._votes, accepted))) < min(self.fewest, len(requests) - self._attackers):
+            why = f"{votes} replies came in time, and it takes {self.fewest} to outvote the attackers that trim expects"
+            LOG.warning("aggregate_evaluate: no metrics, because %s", why)
             return []
         return accepted
 
@@ -91,6 +129,9 @@ class EvaluationReceiver:
     def _read(self, node_id: int, message: Message) -> Evaluation:
         if self._requests is not None:
             check_asked(message, node_id, self._requests)
+        return self._parse(node_id, message)
+
+    def _parse(self, node_id: int, message: Message) -> Evaluation:
         limits = self._limits.get(node_id, EVALUATION)
         check_size(size := size_of(message, limits), limits)
         if len(records := size.metric_records) != 1:

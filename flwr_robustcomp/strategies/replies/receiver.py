@@ -178,6 +178,10 @@ class UpdateReceiver:
         self._warn_of_compressed_statistics(screened)
         return screened
 
+    def is_answer(self, reply: Message) -> bool:
+        """Whether a reply is valid, and does not abstain."""
+        return bool(screen([reply], self.expected).accepted)
+
     def rebase(self, screened: Screened, model_of: Callable[[int], ArrayRecord | None]) -> bool:
         """Handle arrays that most clients overwrite, such as SCAFFOLD's control variates; return whether there are any.
 

@@ -78,6 +78,11 @@ class RoundRequest:
         """Whether a reply reports zero examples."""
         return update.metrics.get(self.weight_key) == 0
 
+    def norm(self, update: Update, order: float) -> float:
+        """Return the norm by which an update is ranked."""
+        packed = [(span.compressor, payload) for span, payload in zip(self.spans, update.payloads, strict=True)]
+        return sort_norm(packed, order, update.reported_norm)
+
     def are_equal(self, first: str, second: str) -> bool:
         """Whether two named arrays of the model are equal. The result is cached."""
         if (first, second) not in self._equal:
@@ -127,6 +132,8 @@ class Screened:
     timing: Timing | None = None
     abstentions: list[Update] = field(default_factory=list)
     older: set[int] = field(default_factory=set)  # nodes that name no release, or an older one (`wire.release`)
+    full_norms: dict[int, float] = field(default_factory=dict)  # the l2 norms of shortened stand-ins, as they were sent
+    spent: set[int] = field(default_factory=set)  # the nodes whose stand-in was shortened to zero
 
     @property
     def abstained(self) -> tuple[int, ...]:
@@ -168,8 +175,7 @@ def screen(
         if wire.release.is_older(message.content):
             outcome.older.add(node_id)
         if expected.sort_order is not None:
-            packed = [(span.compressor, payload) for span, payload in zip(request.spans, update.payloads, strict=True)]
-            outcome.norms[node_id] = sort_norm(packed, expected.sort_order, update.reported_norm)
+            outcome.norms[node_id] = request.norm(update, expected.sort_order)
         return overflow.put(update)
 
     inbox = Inbox(expected.requests, read, counts=lambda update: not expected.abstains(update))

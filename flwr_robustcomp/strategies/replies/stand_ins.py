@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -21,6 +21,7 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.inbox import Overflow
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened, screen
+from flwr_robustcomp.strategies.report import UNAVAILABLE, Rejection
 from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals
 
 __all__ = ["StandIns"]
@@ -40,7 +41,7 @@ class StandIns:
     """Caches each node's latest update, to stand in when the node is late, for up to `Arrivals.staleness_limit` rounds.
 
     An update stands in only in rounds that sampled its node. Otherwise Byzantine clients could time their replies to meet in
-    one round.
+    one round. A late reply that fails validation takes the same way, and is a rejection in one such round.
 
     Used once, a slow node's update would underweight its data. Repeated in full, it would overshoot and could diverge. So an
     asynchronous run shortens it by the distance that the model has already moved along it. That distance is estimated from
@@ -55,7 +56,8 @@ class StandIns:
         self._round = 0
         self._late_bytes = 0  # of the late replies that no round has counted yet
         self._past: dict[int, _Past] = {}
-        self._latest: dict[int, tuple[int, Update]] = {}  # by node, with the round that asked for it
+        self._latest: dict[int, tuple[int, Update | Rejection]] = {}  # by node, with the round that asked for it
+        self._unused: set[int] = set()  # the nodes whose latest update no round has counted yet
 
     def enter_round(self, round_: int, now: RoundRequest) -> None:
         """Start a round; discard the cached updates and model sketches that are too old, or had another model layout."""
@@ -82,56 +84,75 @@ class StandIns:
             return None
         return GRACE if self._latest[node][0] == self._round - 1 else 1.0
 
-    def forget(self, node: int) -> None:
-        """Drop a node's cached update, because the node has replied since."""
-        self._latest.pop(node, None)
+    def forget(self, nodes: Iterable[int]) -> None:
+        """Drop the cached updates of some nodes."""
+        for node in nodes:
+            self._latest.pop(node, None)
 
     def take_late(self, round_: int, request: Metadata, reply: Message) -> bool:
         """Validate a late reply to round ``round_`` and cache its update; return False if that round is too old for reuse."""
-        self.forget(node := request.dst_node_id)
+        self.forget([node := request.dst_node_id])
         if round_ not in self._past:
             return False
         screened = screen([reply], replace(self._now, spans=self._past[round_].spans, requests={node: request}))
         self._late_bytes += screened.bytes_received
         for rejection in screened.rejected:
             LOG.warning("\t> the late reply of node %d is not used (%s): %s", node, rejection.reason, rejection.detail)
+            if rejection.code not in UNAVAILABLE:  # an outage is over by the time that the node is sampled again
+                self._latest[node] = round_, replace(rejection, node_id=node)
         self._keep(round_, screened)
+        self._unused.add(node)
         return True
 
     def _keep(self, round_: int, screened: Screened) -> None:
         for update in (*screened.accepted, *screened.abstentions):
             self._latest[update.node_id] = round_, self._overflow.put(update)
 
-    def fill(self, screened: Screened) -> None:
-        """Add each late node's last update to ``screened``, in place. In asynchronous mode, also cache this round's updates."""
+    def fill(self, screened: Screened, busy: Container[int]) -> None:
+        """Add the latest reply of each ``busy`` node to ``screened``, in place. An asynchronous run caches the new updates.
+
+        Nothing stands in for a node that could not be sent its message, or in a round that has no new update at all.
+        """
         screened.bytes_received, self._late_bytes = screened.bytes_received + self._late_bytes, 0
+        self.forget(node for node in screened.asked if node not in busy)
         if self._arrivals.asynchronous and self._past:
             self._keep(self._round, screened)
-        for node in filter(self._latest.__contains__, screened.late):
-            round_, update = self._latest[node]
-            try:
-                update = self._overflow.put(self._repacked(update, self._past[round_]))
-            except ConfigurationError:  # it overflows when it is decoded
-                self.forget(node)
-                continue
-            (screened.abstentions if self._now.abstains(update) else screened.accepted).append(update)
-            screened.staleness[node] = self._round - round_
+        latest = {node: self._latest[node] for node in screened.late if node in self._latest}
+        updates = {node: reply for node, (_, reply) in latest.items() if isinstance(reply, Update)}
+        screened.rejected += [reply for _, reply in latest.values() if isinstance(reply, Rejection)]
+        screened.late = tuple(node for node in screened.late if node in updates or node not in latest)
+        if screened.accepted or not all(self._now.abstains(updates[node]) for node in self._unused & updates.keys()):
+            for node, update in updates.items():
+                try:
+                    self._stand_in(update, latest[node][0], screened)
+                except ConfigurationError:  # it overflows when it is decoded
+                    self.forget([node])
+        self._unused -= screened.asked
         screened.accepted.sort(key=lambda update: update.node_id)
+        screened.rejected.sort(key=lambda rejection: rejection.node_id)
 
-    def _repacked(self, update: Update, then: _Past) -> Update:
-        """Prepare an update from the earlier round ``then`` for reuse: recompress it with this round's compressors.
+    def _stand_in(self, update: Update, round_: int, screened: Screened) -> None:
+        """Add an update of an earlier round to ``screened``, packed with this round's compressors.
 
         An asynchronous run first shortens it by the distance that the model has since moved in its direction.
         """
-        now, left = self._past[self._round], 1.0
+        then, now, node, left = self._past[round_], self._past[self._round], update.node_id, 1.0
         x = decompress_spans(update.payloads, then.spans, self._now.layout.working_dtype)
-        # A difference from an estimate says nothing of where its node wants the model to go.
-        if self._arrivals.asynchronous and ESTIMATE not in update.message.content and (norm := vector_norm(x, 2)):
+        # Neither a difference from an estimate nor bare signs say how far their node wants the model to go.
+        is_step = ESTIMATE not in update.message.content and all(span.compressor.embeds_norm for span in now.spans)
+        if self._arrivals.asynchronous and is_step and (norm := vector_norm(x, 2)):
             with np.errstate(all="ignore"):
                 left = float(np.nan_to_num(1 - (then.model - now.model) @ self._sketch(x) / norm / norm).clip(0, 1))
-        if left == 1 and then.spans == now.spans:
-            return update
-        pairs = zip(now.spans, update.payloads, strict=True)
+            screened.full_norms[node] = norm
+        if left < 1 or then.spans != now.spans:
+            update = self._overflow.put(self._repacked(update, x, left))
+        (screened.abstentions if self._now.abstains(update) else screened.accepted).append(update)
+        screened.staleness[node] = self._round - round_
+        if not left:
+            screened.spent.add(node)
+
+    def _repacked(self, update: Update, x: Tensor, left: float) -> Update:
+        pairs = zip(self._now.spans, update.payloads, strict=True)
         spans = [replace(span, compressor=_sparing_as(span.compressor, payload)) for span, payload in pairs]
         payloads = compress_spans(x * left, spans, generator(0, "stand-in", round_=self._round))
         return replace(update, payloads=tuple(payloads), reported_norm=update.reported_norm and update.reported_norm * left)

@@ -1,4 +1,4 @@
-"""A Grid that yields replies as they arrive, so that a slow node holds up no other."""
+"""Streaming of a Grid's replies as they arrive, so that a slow node holds up no other."""
 
 from __future__ import annotations
 
@@ -16,13 +16,14 @@ from flwr.serverapp import Grid
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.flower.announced import Announced, Most, announced
-from flwr_robustcomp.flower.grids import PassingGrid, grids_in, is_simulated, online_since
+from flwr_robustcomp.flower.grids import grids_in, is_simulated, online_since
 from flwr_robustcomp.protocol.bundling import unbundled
 from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+from flwr_robustcomp.strategies.streaming.pace import Pace
 from flwr_robustcomp.strategies.streaming.stream import Stream
 
-__all__ = ["Downloads", "GridStream", "Overdue", "StreamingGrid", "kind_of"]
+__all__ = ["Downloads", "GridStream", "Link", "Overdue", "kind_of"]
 
 _LOST = 3
 """Rounds stop waiting for a node once it has missed this many requests in a row, training and evaluation together."""
@@ -47,11 +48,12 @@ class _Request:
 class Overdue:
     """Tracks unanswered requests: which nodes are busy, and which are too slow to wait for.
 
-    Late replies are fetched in any case, because the SuperLink would keep them for hours. ``clock`` tells the time.
+    Late replies are fetched in any case, because the SuperLink would keep them for hours. ``clock`` tells the time, and
+    ``advice`` ends the warning about a node that is too slow to count.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
+    def __init__(self, clock: Callable[[], float] = time.monotonic, advice: str = "") -> None:
+        self._clock, self._advice = clock, advice
         self._open: dict[str, _Request] = {}
         self._came: dict[int, float] = {}
         self._queued: dict[int, list[_Request]] = {}
@@ -127,14 +129,16 @@ class Overdue:
         used = request.on_late is not None and request.on_late(request.metadata, reply)
         if not _is_of_the_node(reply):
             return True
-        if used or seconds <= request.allowed:
+        if used:
+            self._misses[node].clear()
+        elif seconds <= request.allowed:
             del self._misses[node][kind]
         elif node not in self._reported:
             self._reported.add(node)
             LOG.warning(
                 "\t> node %d took %.0f s to %s and rounds wait %.0f s, so it does not count. To wait for it, set "
                 "robustcomp.arrivals.straggler_factor = 0 (None in Python), and any deadline or timeout above its time%s",
-                *(node, seconds, kind, request.allowed, "" if request.on_late else f"; {_ASYNCHRONOUS}"),
+                *(node, seconds, kind, request.allowed, self._advice),
             )
         if kind == "train" and not reply.has_error():
             self._came[node] = now - request.left_at
@@ -246,57 +250,40 @@ _SLOW = 3.0
 """The log suggests asynchronous mode if a round takes this multiple of the median reply time, and at least a minute."""
 
 
-class StreamingGrid(PassingGrid):
-    """Wraps a Grid so that `send_and_receive` returns at once, with an iterable that yields replies as they arrive.
+class Link:
+    """The state that the streams of one run on ``grid`` share.
 
-    ``deliver`` post-processes the stream of replies, ``bundle`` pre-processes the messages, and ``largest`` returns the current
-    size limit of a reply.
+    ``largest`` returns the current size limit of a reply, and ``bundle`` pre-processes the messages.
 
     There is no streaming if the wrapped Grid overrides `send_and_receive` but not `push_messages`, or has a true attribute
     ``whole_rounds``. Its own `send_and_receive` is then called, with the deadline of ``arrivals`` as the timeout.
     """
 
     def __init__(
-        self,
-        grid: Grid,
-        arrivals: Arrivals,
-        *,
-        largest: Callable[[], Most] = Most,
-        deliver: Callable[[GridStream], Iterable[Message]] = lambda stream: stream,
-        bundle: Callable[[Sequence[Message]], list[Message]] = list,
+        self, grid: Grid, arrivals: Arrivals, largest: Callable[[], Most], bundle: Callable[[Sequence[Message]], list[Message]]
     ) -> None:
-        super().__init__(grid)
+        self.grid, self.arrivals, self.streams = grid, arrivals, not _has_its_own_way(grid)
         self.clock: Callable[[], float] = getattr(grid, "virtual_clock", time.monotonic)
-        self.overdue = Overdue(self.clock)
-        self._downloads = Downloads(grid, largest)
-        self._bundle = list if hasattr(grid, "virtual_clock") else bundle  # a simulated adversary reads no bundles
-        self._arrivals = arrivals
-        self._deliver = deliver
-        self._first, self._advised = True, arrivals.asynchronous
+        self.overdue = Overdue(self.clock, "" if arrivals.staleness_limit else f"; {_ASYNCHRONOUS}")
+        self.downloads = Downloads(grid, largest)
+        self.bundle = list if hasattr(grid, "virtual_clock") else bundle  # a simulated adversary reads no bundles
+        self.first, self.advised = True, arrivals.asynchronous
         allowed = f"false with {type(grid).__name__}, whose own send_and_receive waits for all: wrap strategy.begin(grid)"
-        require(not (arrivals.asynchronous and _has_its_own_way(grid)), "arrivals.asynchronous", True, allowed)
-        if _has_its_own_way(grid) and (arrivals.surplus or not any(map(is_simulated, grids_in(grid)))):
+        require(self.streams or not arrivals.asynchronous, "arrivals.asynchronous", True, allowed)
+        if not self.streams and (arrivals.surplus or not any(map(is_simulated, grids_in(grid)))):
             LOG.warning(
                 "%s has its own send_and_receive: download limits, arrivals.straggler_factor and arrivals.surplus are off, "
                 "and a deadline is passed as its timeout. If it wraps a Grid, wrap strategy.begin(grid) instead",
                 type(grid).__name__,
             )
 
-    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
-        """Send messages; return their replies."""
-        if _has_its_own_way(self._grid):
-            return self._grid.send_and_receive(messages, timeout=self._arrivals.limit(timeout))
-        stream = GridStream(self, timeout)
-        self._first = False
-        stream.push(list(messages))
-        return self._deliver(stream)
-
 
 class GridStream(Stream):
     """A round's replies, pulled from a Grid as they arrive, until the deadline or ``timeout`` (None for no limit).
 
     Nodes may start slowly, so round 1 waits up to ``timeout`` for its first reply. If that comes after the deadline, the
-    deadline is counted again from then. The Grid is polled, unless it has a ``wait_for_any`` method to block on.
+    deadline is counted again from then. The Grid is polled, unless it has a ``wait_for_any`` method to block on. The reader of
+    a ``polled`` stream gets an empty batch after each poll, and makes the pauses itself.
 
     The wait for stragglers ends at `Arrivals.straggler_factor` times the time that a majority took. Any majority includes an
     honest node. So a Byzantine minority can neither prolong the round further, nor cut off a node that is within that factor of
@@ -304,19 +291,16 @@ class GridStream(Stream):
 
     Attributes
     ----------
-    patience : callable
-        Returns a node's time limit as a multiple of the median reply time, or None if the round needs its reply.
-    on_reply : callable
-        Called with the id of each node that replies in time.
+    pace : Pace
+        How long the round waits for each node. Set it before the first `push`.
     on_late : callable or None
         Called with each request and reply that arrives after the round.
     """
 
-    def __init__(self, grid: StreamingGrid, timeout: float | None) -> None:
-        self._grid, self._downloads, self._bundle, self._overdue = grid._grid, grid._downloads, grid._bundle, grid.overdue
-        self._owner, self._clock, arrivals = grid, grid.clock, grid._arrivals
-        self.patience: Callable[[int], float | None] = lambda node: None
-        self.on_reply: Callable[[int], None] = lambda node: None
+    def __init__(self, link: Link, timeout: float | None, *, polled: bool = False) -> None:
+        self._grid, self._downloads, self._bundle, self._overdue = link.grid, link.downloads, link.bundle, link.overdue
+        self._link, self._clock, self._polled, arrivals = link, link.clock, polled, link.arrivals
+        self.pace = Pace()
         self.on_late: OnLate | None = None
         untimed = is_simulated(self._grid) and not hasattr(self._grid, "virtual_clock")  # slow only if the machine is busy
         self._factor = None if untimed else arrivals.straggler_factor
@@ -324,47 +308,66 @@ class GridStream(Stream):
         # Such rounds leave nodes behind that are about to finish.
         self._wait_for_busy = arrivals.cuts or arrivals.staleness_limit > 0
         limit = arrivals.limit(timeout)
-        first = timeout if grid._first else limit
+        first, link.first = timeout if link.first else limit, False
         self._begun = self._clock()
         self._timeout = math.inf if limit is None else limit
         self._end = self._begun + (math.inf if first is None else first)
         self._patience_ends = math.inf  # until most nodes have replied
         self._waiting: dict[str, Metadata] = {}
         self._sent_at: dict[str, float] = {}
-        self._replied = 0
-        self._answered: set[int] = set()  # the nodes that replied without an error
-        self._half_took = math.inf  # seconds, once half of the nodes have answered
-        self.asked = 0  # how many messages were pushed, the held ones included
-        self.kinds: set[str] = set()  # of the messages, such as "train"
-        self.held: list[Message] = []  # messages to busy nodes; each is sent when its node becomes free, or never
-        self.unanswered: dict[int, Message] = {}  # by node
+        self._replied: set[int] = set()
+        self._answered: set[int] = set()  # the nodes whose last reply counts towards the pace
+        self._pushed = 0  # how many messages, the held ones included
+        self.pace_took = math.inf  # seconds, once enough nodes have answered
+        self.polls = 0
+        self.closed = False
+        self.held: list[Message] = []  # messages to nodes that are busy or in reserve; each is sent later, or never
+        self.unanswered: set[int] = set()  # the nodes that are working on their message
         self.arrived: dict[int, float] = {}  # when each node replied, by `time.monotonic`
 
     @property
     def _has_most(self) -> bool:
-        """Whether more than half of the round's messages have a reply, ignoring messages that the Grid failed to send."""
-        return self._replied > len(self._waiting) + len(self.held)
+        """Whether more than half of the round's nodes have replied, ignoring those to which the Grid failed to send."""
+        return len(self._replied) - len(self._replied & self.unanswered) > len(self._waiting) + len(self.held)
 
     def push(self, messages: Sequence[Message]) -> None:
         """Send messages, or hold them while their nodes are busy. Messages that the Grid fails to send are not awaited."""
-        self.kinds.update(kind_of(message.metadata) for message in messages)
-        self.asked += len(messages)
+        if not self._pushed:
+            self._overdue.free_restarted(self._grid)
+        self._pushed += len(messages)
         self.held += messages
-        self._overdue.free_restarted(self._grid)
-        self._send_to_free_nodes()
+        self._send([message for message in messages if self._is_free(message) and not self._is_reserve(message)])
 
-    def _send_to_free_nodes(self) -> None:
-        messages: list[Message] = []
-        pending, self.held = self.held, []
-        for message in pending:
-            (self.held if self._overdue.busy(message.metadata.dst_node_id, self._retry_after) else messages).append(message)
+    def _is_free(self, message: Message) -> bool:
+        return not self._overdue.busy(message.metadata.dst_node_id, self._retry_after)
+
+    def _is_reserve(self, message: Message) -> bool:
+        return (node := message.metadata.dst_node_id) in self.pace.reserve and node not in self._replied
+
+    def _send_held(self) -> None:
+        """Send to the nodes that have become free, but only to as many of the reserve as it takes to set the pace."""
+        self._send([message for message in self.held if self._is_free(message) and not self._is_reserve(message)])
+        if self.pace.reserve and (lacking := self._lacking()):
+            wanted = None if self._clock() >= self._stalls_at() else max(0, lacking - len(self._waiting))
+            self._send(list(filter(self._is_free, self.held))[:wanted])
+
+    def _stalls_at(self) -> float:
+        """Return the clock time at which the whole reserve is called. That leaves it at least half of the round's time."""
+        if not (self.pace.reserve and self._waiting):
+            return math.inf
+        oldest = min(self._sent_at[key] for key in self._waiting)
+        return min(oldest + self.pace.stalled_after, (self._begun + self._end) / 2)
+
+    def _send(self, messages: list[Message]) -> None:
+        going = set(map(id, messages))
+        self.held = [message for message in self.held if id(message) not in going]
         ids = list(self._grid.push_messages(self._bundle(messages))) if messages else []
         if len(ids) != len(messages):  # some were left out, and the others have their ids
             by_id = {message.metadata.message_id: message for message in messages}
             messages = [by_id[key] for key in ids]
         sent = {key: message.metadata for key, message in zip(ids, messages, strict=True) if key}
         self._waiting.update(sent)
-        self.unanswered.update({message.metadata.dst_node_id: message for message in messages})
+        self.unanswered.update(request.dst_node_id for request in sent.values())
         self._sent_at.update(dict.fromkeys(sent, self._clock()))
 
     def stop(self) -> None:
@@ -375,35 +378,50 @@ class GridStream(Stream):
         """Yield batches of replies until none is awaited or the time is up."""
         try:
             while self._awaits_replies():
-                looked, waiting, asked = self._clock(), len(self._waiting), self.asked
+                looked, waiting, pushed = self._clock(), len(self._waiting), self._pushed
                 over = looked >= self._end  # checked before the poll, so that it finds all timely replies
                 yield from self._look()
-                self._time_half()
+                self._set_limits()
                 in_vain = self._clock() - looked if len(self._waiting) == waiting else 0.0
                 if over or self._end == -math.inf or not self._awaits_replies():
                     break
-                self._send_to_free_nodes()
-                if self.asked == asked and not self._more_may_come(in_vain):  # after a resend, poll again at once
+                self._send_held()
+                if self._pushed > pushed:  # after a resend, poll again at once
+                    continue
+                self.polls += 1
+                if self._polled:
+                    yield []
+                if not self._more_may_come(in_vain):
                     break
         finally:
-            self._leave_behind()
+            self.close()
 
-    def _time_half(self) -> None:
-        """Record the elapsed time once half of the nodes have answered, not counting errors or requests for a resend."""
+    def _lacking(self) -> int:
         pending = {request.dst_node_id for request in self._pending()}
-        if len(self._answered - pending) >= len(pending):
-            self._half_took = min(self._half_took, self._clock() - self._begun)
+        return self.pace.lacking(len(self._answered - pending), len(pending), len(self._replied - self._answered - pending))
 
-    def _leave_behind(self) -> None:
+    def _set_limits(self) -> None:
+        """Fix the pace and the straggler limit once enough nodes have replied. A request for a resend is no reply."""
+        took = self._clock() - self._begun
+        if not self._lacking():
+            self.pace_took = min(self.pace_took, took)
+        if self._factor is not None and self._has_most:
+            self._patience_ends = min(self._patience_ends, self._begun + max(_LEAST, self._factor * took))
+            self._end = min(self._end, self._patience_ends)
+
+    def close(self) -> None:
         """Log why the round goes on without some nodes, and register their unanswered requests as overdue."""
+        if self.closed:
+            return
+        self.closed = True
         if self._awaits_replies() and self._patience_ends == self._end < math.inf:
             waited = f"{self._end - self._begun:.0f} s, {self._factor:g} times what most nodes took and {_LEAST:g} s at least"
             LOG.warning("\t> the round went on after %s (arrivals.straggler_factor)", waited)
         took = self._clock() - self._begun
-        if self._factor is not None and not self._owner._advised and took >= max(_LEAST, _SLOW * self._half_took):
-            self._owner._advised = True
-            LOG.info("\t> the round took %.0f s, and half of the nodes %.0f s: %s", took, self._half_took, _ASYNCHRONOUS)
-        if busy := [message.metadata for message in self.held if self.patience(message.metadata.dst_node_id) is None]:
+        if self._factor is not None and not self._link.advised and took >= max(_LEAST, _SLOW * self.pace_took):
+            self._link.advised = True
+            LOG.info("\t> the round took %.0f s, and half of the nodes %.0f s: %s", took, self.pace_took, _ASYNCHRONOUS)
+        if busy := [message.metadata for message in self.held if self._limit_of(message.metadata) == math.inf]:
             LOG.info("\t> sent nothing, still busy with an earlier round: %s", _nodes(busy))
         if slow := list(filter(self._is_lost, self._waiting.values())):
             LOG.info("\t> not waited for, late three times in a row: %s", _nodes(slow))
@@ -423,15 +441,12 @@ class GridStream(Stream):
                 for reply in came:
                     if (request := self._waiting.pop(reply.metadata.reply_to_message_id, None)) is not None:
                         self._overdue.answered(request, reply)
-                        self._replied += 1
-                        self.arrived[node := request.dst_node_id] = time.monotonic()
-                        (self._answered.discard if reply.has_error() else self._answered.add)(node)
-                        self.unanswered.pop(node, None)
-                        self.on_reply(node)
-                if self._factor is not None and self._has_most and self._patience_ends == math.inf:
-                    self._patience_ends = self._begun + max(_LEAST, self._factor * (now - self._begun))
+                        self._replied.add(node := request.dst_node_id)
+                        self.arrived[node] = time.monotonic()
+                        (self._answered.add if self.pace.is_answer(reply) else self._answered.discard)(node)
+                        self.unanswered.discard(node)
                 begun = self._begun if now <= self._begun + self._timeout else now
-                self._end = min(self._end, begun + self._timeout, self._patience_ends)
+                self._end = min(self._end, begun + self._timeout)
                 yield came
 
     def _pending(self, *, busy: bool = True) -> list[Metadata]:
@@ -444,24 +459,31 @@ class GridStream(Stream):
         """Return the clock time until which to wait for replies. Once most have come, habitually late nodes are ignored."""
         until, has_most = -math.inf, self._has_most
         for request in self._pending(busy=self._wait_for_busy or not has_most):
-            if (factor := self.patience(request.dst_node_id)) is not None:
-                until = max(until, self._begun + factor * self._half_took)
+            if (limit := self._limit_of(request)) < math.inf:
+                until = max(until, limit)
             elif not (has_most and self._is_lost(request)):
                 return math.inf
         return until
+
+    def _limit_of(self, request: Metadata) -> float:
+        """Return the clock time at which the pace leaves a request behind; infinite while the round needs its reply."""
+        if (factor := self.pace.patience(request.dst_node_id)) is None:
+            return math.inf
+        return self._begun + max(self.pace_took, min(factor * self.pace_took, self.pace.stalled_after))
 
     def _is_lost(self, request: Metadata) -> bool:
         return self._factor is not None and self._overdue.lost(request.dst_node_id, kind_of(request))
 
     def _more_may_come(self, in_vain: float) -> bool:
         """Pause, then return whether to poll again. ``in_vain`` is the last poll's duration if it found no reply, else 0."""
-        now = self._clock()
-        left = max(0.0, min(self._end, self._awaited_until()) - now)
+        now, stalls = self._clock(), self._stalls_at()
+        left = max(0.0, min(self._end, self._awaited_until(), stalls if stalls > now else math.inf) - now)
         if (wait := getattr(self._grid, "wait_for_any", None)) is not None:
             timeout = None if left == math.inf else left
             return bool(wait([*self._waiting, *self._overdue.requests()] if self.held else [*self._waiting], timeout))
         pause = max(_SHORTEST, _SHARE * (now - self._begun), _REST * self._downloads.requests)
-        time.sleep(min(left, _LONGEST, max(pause, min(in_vain / _SHARE, _IDLE))))
+        if not self._polled:
+            time.sleep(min(left, _LONGEST, max(pause, min(in_vain / _SHARE, _IDLE))))
         return True
 
 

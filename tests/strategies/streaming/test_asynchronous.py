@@ -77,6 +77,10 @@ def mean(compressor=None, arrivals=ASYNCHRONOUS, **options):
     return Decompressed(FedAvg(fraction_evaluate=0.0, **options), compressor=compressor or Identity(), arrivals=arrivals)
 
 
+def counted(report):
+    return [*report.kept, *report.spent]
+
+
 DENSE = (CompressionMod(Identity()),)
 
 
@@ -86,7 +90,7 @@ DENSE = (CompressionMod(Identity()),)
 def test_rounds_go_at_the_pace_of_the_fast_nodes_and_the_slow_one_counts_in_each():
     run = Run(default(), [6, 1, 1, 1, 1], 16)
     assert np.diff(run.ends).tolist() == [6, 1.5, *[1] * 14]  # the first waits for all, the second for a node that kept up
-    assert all(len(report.kept) == 5 and not report.rejected and not report.resent for report in run.reports)
+    assert all(len(counted(report)) == 5 and not report.rejected and not report.resent for report in run.reports)
     assert [report.staleness.get(1000, 0) for report in run.reports] == [0, 1, 2, 3, 4, 5, 5, 6, 7, 8, 9, 10, 6, 7, 8, 9]
     assert run.sent["train", 0] == 4
 
@@ -123,13 +127,13 @@ def test_a_node_may_be_sixteen_times_as_slow(factor, holds_up):
 
 def test_a_round_waits_for_a_node_whose_update_is_too_old():
     run = Run(mean(arrivals=Arrivals(asynchronous=True, straggler_factor=None)), [100, 1, 1], 40, mods=DENSE)
-    assert all(len(report.kept) == 3 for report in run.reports)
+    assert all(len(counted(report)) == 3 for report in run.reports)
     assert max(age for report in run.reports for age in report.staleness.values()) == 32
 
 
 def test_a_node_that_hangs_stands_in_up_to_the_limit_and_costs_two_waits():
     run = Run(mean(), [[1, 1e9], 1, 1], 40, mods=DENSE)
-    assert [1000 in report.kept for report in run.reports] == [True] * 33 + [False] * 7
+    assert [1000 in counted(report) for report in run.reports] == [True] * 33 + [False] * 7
     assert sum(np.diff(run.ends) > 2) == 2
 
 
@@ -173,6 +177,13 @@ def test_a_stand_in_keeps_its_weight_where_the_others_pull_against_it():
     assert Run(mean(), [6, 1, 1, 1], 40, train, DENSE).models[-1].mean() == pytest.approx(1.0, abs=0.02)
 
 
+def test_a_stand_in_that_is_shortened_to_zero_is_not_kept():
+    run = Run(mean(), [9, 1, 1], 4, lambda w, i: {name: (0.5 if i else 0.9) * x for name, x in w.items()}, DENSE)
+    last = run.reports[-1]
+    assert (last.kept, last.spent, last.trimmed, last.missed) == ((1001, 1002), [1000], {}, [])
+    assert torch.allclose(run.models[-1], 2 / 3 * run.models[-2], atol=1e-6)
+
+
 @pytest.mark.parametrize("granularity", ["model", "array"])
 def test_a_stand_in_is_read_under_the_rotation_of_its_own_round(granularity):
     def train(w, partition):
@@ -208,7 +219,7 @@ class Reading(FedAvg):
 @pytest.mark.parametrize("stock", [FedAdam, FedMedian, Reading])
 def test_the_apps_strategy_gets_a_reply_of_every_node(stock):
     run = Run(default(stock), [3, 1, 1, 1, 1], 6)
-    assert all(len(report.kept) == 5 and not report.skipped for report in run.reports)
+    assert all(len(counted(report)) == 5 and not report.skipped for report in run.reports)
     assert run.reports[-1].stand_ins == (1000,) and run.models[-1].norm() < run.models[0].norm()
 
 
@@ -234,7 +245,7 @@ def test_a_resumed_run_waits_for_all_nodes_once(tmp_path):
     assert pickle.loads(pickle.dumps(strategy)).reports == strategy.reports
     Run(Checkpointed(strategy := default(), tmp_path), [6, 1, 1, 1, 1], 7)
     assert [(report.round_, report.staleness) for report in strategy.reports] == [(5, {}), (6, {1000: 1}), (7, {1000: 2})]
-    assert all(len(report.kept) == 5 for report in strategy.reports)
+    assert all(len(counted(report)) == 5 for report in strategy.reports)
 
 
 def test_late_replies_of_the_default_compressor_count_in_the_next_round():
@@ -267,7 +278,7 @@ def test_no_timing_gets_past_the_guarantee(honest, byzantine, scale):
     strategy = RobustCompressed(compressor=Identity(), trim=2, arrivals=ASYNCHRONOUS, fraction_evaluate=0.0)
     run = Run(strategy, [*honest, *byzantine], 10, train, DENSE)
     for report in run.reports:
-        assert sorted([*report.kept, *report.trimmed]) == list(range(1000, 1007))  # each node once, however fast
+        assert sorted([*counted(report), *report.trimmed]) == list(range(1000, 1007))  # each node once, however fast
         assert 2 * len(report.staleness) <= 7 and len(report.trimmed) <= 2 and not report.weakened
         assert report.step <= 1.5 * longest * (1 + 1e-5)
     assert max(np.diff(run.ends)[1:]) <= 1.5 * 2 * max(map(max, honest))  # a busy node finishes, and trains once more
@@ -277,7 +288,7 @@ def test_a_late_reply_stands_in_only_where_its_node_is_asked():
     strategy = mean(fraction_train=0.5)
     strategy.history.sampling_seed = 0
     reports = Run(strategy, [5, 5, 1, 1, 1, 1, 1, 1], 20, mods=DENSE).reports
-    assert all(len(report.kept) == 4 for report in reports) and any(report.stand_ins for report in reports)
+    assert all(len(counted(report)) == 4 for report in reports) and any(report.stand_ins for report in reports)
 
 
 def test_a_node_cannot_pass_off_a_late_update_as_that_of_a_later_round(caplog):

@@ -1,0 +1,191 @@
+"""`Collector`, the one path of a run's replies: training or evaluation, timely or late, streamed or pulled."""
+
+from __future__ import annotations
+
+import functools
+import math
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from flwr.app import Message
+from flwr.serverapp import Grid
+
+from flwr_robustcomp.flower import LOG, Metadata
+from flwr_robustcomp.flower.grids import grids_in, is_simulated
+from flwr_robustcomp.randomness import secret_seed
+from flwr_robustcomp.strategies.downlink.outgoing import Sent
+from flwr_robustcomp.strategies.flower.dense_replies import mark_packed
+from flwr_robustcomp.strategies.streaming.arrivals import GRACE
+from flwr_robustcomp.strategies.streaming.grid import GridStream, Link, kind_of
+from flwr_robustcomp.strategies.streaming.pace import Pace
+from flwr_robustcomp.strategies.streaming.run_grid import RunGrid
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.replies.stand_ins import StandIns
+    from flwr_robustcomp.strategies.transport import Transport
+
+__all__ = ["Collected", "Collector", "Reader"]
+
+Reader = Callable[[str], str | None]
+"""Given "train" or "evaluate", returns the name of the user's class that overrides the aggregation of those replies.
+
+Such a class reads the replies before they are validated. The result is None if there is no such class.
+"""
+
+_STALLED = 3.0
+"""Evaluation turns to the slow nodes once a node has been silent for this multiple of the pace of training."""
+
+
+@dataclass
+class Collected:
+    """The progress of a round's training or evaluation."""
+
+    kind: str = ""
+    unsent: set[int] = field(default_factory=set)  # the nodes whose message has not reached the run's Grid
+    enough: int | None = None  # how many nodes must answer, if a surplus need not
+    answered: set[int] = field(default_factory=set)
+    streams: list[GridStream] = field(default_factory=list)  # several, if the loop sends in batches
+    listed: bool = False  # whether the replies were handed out in lists
+    arrived: dict[int, float] = field(default_factory=dict)  # when each node replied, by `time.monotonic`
+    behind: dict[int, Sent] = field(default_factory=dict)  # the requests that are still being worked on, by node
+    busy: set[int] = field(default_factory=set)  # the nodes that are working on this request or an earlier one
+
+
+class Collector:
+    """Sends the rounds' messages on a `RunGrid`, and collects their replies for a `Transport`. It lasts for one run.
+
+    With ``whole``, or if the app's code reads them (``reader``), replies are handed out as a list, as Flower does.
+    """
+
+    _grid: weakref.ref[RunGrid]  # weak, because pending downloads are cancelled once the run's Grid is freed
+
+    def __init__(self, transport: Transport, link: Link, *, whole: bool, reader: Reader) -> None:
+        self._transport, self._whole, self._reader = transport, whole, reader
+        self.overdue, self._streams = link.overdue, link.streams
+        self.bypassed = False  # whether a round's messages were sent on another Grid
+        self.stand_ins: StandIns | None = None
+        if transport.arrivals.staleness_limit:
+            from flwr_robustcomp.strategies.replies import stand_ins  # noqa: PLC0415 - the default needs none
+
+            self.stand_ins = stand_ins.StandIns(transport.arrivals, 0 if is_simulated(link.grid) else secret_seed())
+        self._now = Collected()
+        self._slow: set[int] = set()  # the nodes that the last training went on without
+        self._training_pace = math.inf
+        self._spills = transport.arrivals.memory_limit is not None
+        if whole:
+            self._warn_of_lists()
+
+    def open(self, link: Link, timeout: float | None) -> Grid:
+        """Return the run's Grid."""
+        self._grid = weakref.ref(grid := RunGrid(link, self, timeout))
+        return grid
+
+    def serves(self, grid: Grid) -> bool:
+        """Whether a Grid is the run's, or wraps it."""
+        return any(layer is self._grid() for layer in grids_in(grid))
+
+    def expect(self, kind: str) -> None:
+        """Prepare for a round's messages of type ``kind``."""
+        self.close()
+        self._now = Collected(kind)
+
+    def owns(self, message: Message) -> bool:
+        """Whether a message is one of the current round's, and has not been sent."""
+        now, request = self._now, message.metadata
+        return kind_of(request) == now.kind and request.dst_node_id in (now.unsent if now.streams else self._asked)
+
+    @property
+    def _asked(self) -> frozenset[int]:
+        return (self._transport.receiver.expected if self._now.kind == "train" else self._transport.evaluation).nodes
+
+    def send(self, stream: GridStream, messages: Sequence[Message]) -> None:
+        """Send messages of the round on a stream."""
+        now, transport, receiver = self._now, self._transport, self._transport.receiver
+        if not now.streams:
+            now.unsent, arrivals = set(self._asked), transport.arrivals
+            now.enough = arrivals.fewer(len(now.unsent)) if now.kind == "train" else transport.evaluation.enough(arrivals)
+            if now.kind == "train" and self.stand_ins is not None:
+                self.stand_ins.enter_round(receiver.round_, receiver.expected)
+        if stream not in now.streams:
+            now.streams.append(stream)
+            stream.pace, stream.on_late = self._pace(), functools.partial(self._take_late, receiver.round_, now.behind)
+        now.unsent.difference_update(message.metadata.dst_node_id for message in messages)
+        stream.push(messages)
+
+    def _pace(self) -> Pace:
+        """Return how long the round waits. Evaluation spares the slow nodes where it can, as it would delay their training."""
+        if self.stand_ins is None or not self._transport.arrivals.asynchronous:
+            return Pace()
+        if self._now.kind == "train":
+            return Pace(self.stand_ins.patience)
+        evaluation, slow = self._transport.evaluation, self._slow
+        stalled_after = _STALLED * self._training_pace
+        return Pace(lambda node: 1.0 if node in slow else GRACE, evaluation.is_answer, evaluation.fewest, slow, stalled_after)
+
+    def _take_late(self, round_: int, behind: dict[int, Sent], request: Metadata, reply: Message) -> bool:
+        """Read a reply that missed round ``round_``; return whether its node still keeps up with the run."""
+        held = [message for stream in self._now.streams for message in stream.held]
+        sent = behind.pop(request.dst_node_id, None)
+        if sent is not None and not self._transport.outgoing.read_late(reply, sent, held):
+            return self.stand_ins is not None
+        if kind_of(request) != "train":
+            return self._transport.arrivals.asynchronous
+        return self.stand_ins is not None and self.stand_ins.take_late(round_, request, reply)
+
+    def deliver(self, stream: GridStream) -> Iterable[Message]:
+        """Return the stream itself if only the strategy reads it, and otherwise a list of its replies."""
+        now = self._now
+        if self._whole or now.listed or now.unsent or self._reader(now.kind) is not None:
+            return [reply for replies in self.read(stream) for reply in replies]
+        return stream
+
+    def read(self, stream: GridStream) -> Iterator[list[Message]]:
+        """Yield the stream's replies in batches, ready for the app's code."""
+        now, transport = self._now, self._transport
+        now.listed, training = True, now.kind == "train"
+        if training:
+            self._warn_of_lists()
+        for replies in transport.outgoing.answered(stream):
+            if now.enough is not None:  # fast invalid replies must not end a round
+                counts = transport.receiver.is_answer if training else transport.evaluation.is_answer
+                now.answered.update(reply.metadata.src_node_id for reply in replies if counts(reply))
+                if len(now.answered) >= now.enough:
+                    stream.stop()
+            if training and (name := self._reader(now.kind)) is not None:
+                mark_packed(replies, name)
+            yield replies
+
+    def _warn_of_lists(self) -> None:
+        if self._spills:
+            LOG.warning("arrivals.memory_limit is off: the run's start or aggregate_train gets all replies as a list")
+        self._spills = False
+
+    def collect(self, replies: Iterable[Message]) -> Iterable[Message]:
+        """Return the nodes' replies among those that the loop passed on. A stream resends the model while it is read."""
+        now, grid = self._now, self._grid()
+        if now.listed:
+            return (reply for reply in replies if grid is None or not grid.is_placeholder(reply))
+        if now.kind and self._asked and not now.streams and self._streams and not self.bypassed:
+            self.bypassed = True
+            LOG.warning(
+                "Deadlines, the straggler cut-off and download limits are off, because the round's messages were not sent on "
+                "the Grid from strategy.begin(grid), which start is given"
+            )
+        return self._transport.outgoing.collect(replies)
+
+    def close(self) -> Collected:
+        """Go on without the replies that have not come, and return the round's final state."""
+        done, self._now, outgoing = self._now, Collected(), self._transport.outgoing
+        if (grid := self._grid()) is not None:
+            grid.end_round()
+        for stream in done.streams:
+            stream.close()
+            outgoing.take_back(stream.held)
+            done.arrived |= stream.arrived
+            done.behind |= outgoing.leave_behind(stream.unanswered, will_arrive=self._transport.arrivals.asynchronous)
+            done.busy |= {*stream.unanswered, *(message.metadata.dst_node_id for message in stream.held)}
+            if done.kind == "train":
+                self._slow, self._training_pace = done.busy, stream.pace_took
+        return done
