@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import math
 import struct
 from abc import ABC, abstractmethod
@@ -376,10 +377,13 @@ class Compressor(ABC):
         return self, payload
 
     def _with(self, name: str, value: object) -> Self:
-        """Return a copy with a non-constructor field, such as the round, set to ``value``; ``self`` if it is unchanged."""
-        if getattr(self, name) == value:
+        """Return a copy of the same class with one field set, bypassing the constructor; ``self`` if it is unchanged."""
+        old = getattr(self, name)
+        if old is value or (not isinstance(value, Compressor) and old == value):  # equal compressors may differ in their round
             return self
         other = copy.copy(self)
+        for cached in [key for key in vars(other) if isinstance(getattr(type(self), key, None), functools.cached_property)]:
+            del vars(other)[cached]
         object.__setattr__(other, name, value)
         return other
 

@@ -46,12 +46,11 @@ class AsValues(Composed, ShapeAware):
 
     def for_round(self, round_: int) -> Self:
         """Return this wrapper with its inner compressor set to the given round."""
-        values = self.values.for_round(round_)
-        return self if values is self.values else replace(self, values=values)  # type: ignore[type-var]
+        return self._with("values", self.values.for_round(round_))
 
     def for_shapes(self, shapes: Sequence[Sequence[int]]) -> Self:
         """Return this wrapper for a concatenation of arrays with these shapes."""
-        return replace(self, shapes=tuple(map(tuple, shapes)))  # type: ignore[type-var]
+        return self._with("shapes", tuple(map(tuple, shapes)))
 
     def delta(self, d: int) -> float | None:
         """Return the inner compressor's contraction factor for d entries, or None if it has none. Wrapping preserves it."""

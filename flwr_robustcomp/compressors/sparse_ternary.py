@@ -92,7 +92,7 @@ class SparseTernary(Sparsified):
 
     def for_part(self, count: int, d: int) -> SparseTernary:
         """Return the compressor to use when only ``count`` of d entries are compressed: the same k, capped at ``count``."""
-        return SparseTernary(k=min(self.kept(d), count), coding=self.coding)
+        return self._with("k", min(self.kept(d), count))._with("ratio", None)
 
     def delta(self, d: int) -> float:
         """Return the contraction factor min(k/d, 1/k), which holds for every vector."""

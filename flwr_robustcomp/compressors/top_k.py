@@ -115,12 +115,11 @@ class TopK(Composed, Sparsified):
 
     def for_round(self, round_: int) -> TopK:
         """Return this compressor with its inner compressor, which encodes the kept values, set to the given round."""
-        values = self.values.for_round(round_)
-        return self if values is self.values else TopK(self.k, self.ratio, values, self.coding)
+        return self._with("values", self.values.for_round(round_))
 
     def for_part(self, count: int, d: int) -> TopK:
         """Return the compressor to use when only ``count`` of d entries are compressed: the same k, capped at ``count``."""
-        return TopK(k=min(self.kept(d), count), values=self.values, coding=self.coding)
+        return self._with("k", min(self.kept(d), count))._with("ratio", None)
 
     def delta(self, d: int) -> float | None:
         """Return the contraction factor: k/d times the inner compressor's factor for k entries; None if it has none."""
