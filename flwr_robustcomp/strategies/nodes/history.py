@@ -41,6 +41,8 @@ class RunHistory:
     ``arrivals`` waits for.
     """
 
+    sampled: bool | None = None  # whether the latest round left out available nodes; None before the first
+
     def __init__(
         self, on_round: Callable[[RoundReport], None] | None, policy: Policy | None, arrivals: Arrivals | None = None
     ) -> None:
@@ -109,10 +111,11 @@ class RunHistory:
         return admitted
 
     def _draw(self, server_round: int, sample: Callable[[Grid], Iterable[Message]], view: Grid) -> list[Message]:
-        if self.sampling_seed is None:
-            return list(sample(view))
-        with seeded_python(self.sampling_seed, "sample", round_=server_round):
-            return list(sample(view))
+        seed = self.sampling_seed
+        with nullcontext() if seed is None else seeded_python(seed, "sample", round_=server_round):
+            messages = list(sample(view))
+        self.sampled = len(messages) + self.resting < self._connected
+        return messages
 
     def _check_quorum(self, nodes: int) -> None:
         quorum, first = self.policy.quorum, self._arrivals.enough(nodes)
@@ -165,13 +168,16 @@ class RunHistory:
             nodes = sorted({*screened.asked, *report.late, *report.overdue})
             report = replace(report, names={node: names[node] for node in nodes if node in names})
         report = self.node_watch.judge(report, self.roster, believed=self.believed)
-        report.log(self.reports[-1] if self.reports else None)
+        if report.quorum or screened.asked or screened.late or not self._connected:
+            report.log(self.reports[-1] if self.reports else None)
+            self._without_quorum = 0 if report.quorum else self._without_quorum + 1
+        else:  # the strategy only evaluates in this round, which says nothing about the nodes' training
+            report = replace(report, skipped="no node was asked to train", quorum=True)
         self.releases.judge(report.round_, screened, self.ledger.names)
         accepted = [update.node_id for update in screened.accepted] + list(screened.abstained)
         self.ledger.enter(report.round_, screened.asked, accepted, screened.rejected)
         if report.rejected:
             LOG.warning("\t> rejected so far: %s", self.ledger.total())
-        self._without_quorum = 0 if report.quorum else self._without_quorum + 1
         self._proven = self._proven or bool(accepted)
         if not self._proven and (fault := common_fault(report.rejected, screened.asked, self._connected)) is not None:
             LOG.error("\t> round %d: %s", report.round_, fault)

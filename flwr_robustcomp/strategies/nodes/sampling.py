@@ -70,12 +70,12 @@ def ask_enough(sample: Callable[[], Iterable[Message]], needs: Sequence[Need], g
 
     While ``sample`` draws fewer nodes than the settings require (``needs``), this waits for more and resamples. It gives up
     when none has joined for ten seconds, or at once on this package's simulation Grids, which have all nodes from the start.
-    ``fraction_train = 0`` skips the check.
+    The check is skipped if the strategy chooses to train nobody, by ``fraction_train = 0`` or by its own code.
     """
     while True:
         connected = len(list(grid.get_node_ids()))
         messages = list(sample())
-        if not messages and sampling.fraction_train == 0:
+        if not messages and (sampling.fraction_train == 0 or 0 < sample_size(sampling, connected) <= connected):
             return messages
         unmet = _unmet(needs, len(messages))
         if unmet is None:
