@@ -103,12 +103,36 @@ def test_what_must_be_exact_is_so_in_the_first_model():
 
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
-def test_a_frozen_array_is_exact_from_the_second_message_on_and_for_later_newcomers_at_once(dtype):
+@pytest.mark.parametrize("evaluating", [0.0, 0.5])
+def test_a_frozen_array_is_exact_from_the_second_round_on_if_all_nodes_train(dtype, evaluating):
     start, federation = {"w": noise(0).astype(dtype), "frozen": noise(8).T.astype(dtype)}, Federation(nodes=6)
-    np.testing.assert_array_equal(federation.run(start, fraction_train=0.5)["frozen"], start["frozen"])
-    exact = {(t, (model["frozen"] == start["frozen"]).all()) for (_, t, _), model in federation.received.items()}
+    np.testing.assert_array_equal(federation.run(start, fraction_evaluate=evaluating)["frozen"], start["frozen"])
+    exact = {
+        (t, (model["frozen"] == start["frozen"]).all())
+        for (kind, t, _), model in federation.received.items()
+        if kind == "train"
+    }
     assert exact == {(1, False), (2, True), (3, True), (4, True)}
-    assert len({node for *_, node in federation.received}) > 3
+
+
+def train_head(model, node, round_):
+    return model | {"head": model["head"] + 1}
+
+
+@pytest.mark.parametrize(("dtype", "evaluating"), [(np.float32, 0.0), (np.float32, 0.2), (np.float16, 0.0), (np.float64, 0.0)])
+def test_a_sampled_node_downloads_a_frozen_backbone_once_and_rounded(dtype, evaluating):
+    start, federation = {"w": noise(0).astype(dtype), "head": np.zeros(10, dtype)}, Federation(train_head, nodes=20)
+    np.testing.assert_array_equal(federation.run(start, 6, fraction_train=0.2, fraction_evaluate=evaluating)["w"], start["w"])
+    for node in range(20):
+        assert sum(federation.bytes_down(*key) for key in federation.wire if key[2] == node) < DENSE * 11 / 32
+    assert all((model["w"] == nearest(start["w"])).all() for model in federation.received.values()) and not federation.faults
+
+
+def test_a_frozen_backbone_becomes_exact_again_after_a_node_has_rejoined():
+    federation = Federation(train_head, mod=restarting(4))
+    federation.run({"w": noise(0), "head": np.zeros(10, np.float32)}, 7)
+    assert max(sizes(federation)) < 20 and sizes(federation)[-1] == 0
+    assert all((federation.received["train", 7, node]["w"] == noise(0)).all() for node in range(5))
 
 
 def test_a_frozen_array_costs_less_than_a_dense_one_in_all():

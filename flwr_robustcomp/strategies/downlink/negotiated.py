@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Collection, Mapping
-from typing import Annotated, cast
+from typing import Annotated, Any, cast
 
 import numpy as np
 from flwr.app import ArrayRecord, RecordDict
@@ -22,6 +22,7 @@ from flwr_robustcomp.downlink import Form, cheapest
 from flwr_robustcomp.downlink.records import Header, Names, Version, array_bytes, change_record
 from flwr_robustcomp.downlink.replica import Change, Replaced, Replica, change_of, lossy_arrays
 from flwr_robustcomp.downlink.typed_record import TypedRecord
+from flwr_robustcomp.packing.buffers import same_values
 from flwr_robustcomp.packing.spared import size_beyond
 from flwr_robustcomp.strategies.downlink.contents import Contents, Shot
 from flwr_robustcomp.strategies.downlink.nodes import Node, Nodes
@@ -49,6 +50,8 @@ class _Checksums(TypedRecord):
 
     arrays: Annotated[tuple[int, ...], Field(strict=False)] = ()
     lossy: Names = ()
+    frozen: Names = ()  # unchanged by the last step, and safe to round
+    frozen_rounded: bool = False  # whether the nodes hold them rounded
     gap: float = 0.0  # ||w - v||
     rounded_at: Version = 0  # the last version that was rounded
     coded_at: Version = 0  # the last version whose change has an Array of `wire.rounded`
@@ -57,10 +60,16 @@ class _Checksums(TypedRecord):
 class NegotiatedRing(Ring):
     """The default downlink's copy of the model as the nodes hold it, with a buffer of its recent compressed diffs.
 
-    Small and frozen arrays always equal the global model's. So do all arrays after a step that is too large to compress well.
+    Small arrays always equal the global model's. So do all trained arrays after a step that is too large to compress well.
+    A frozen array is either exact or rounded, and never gets the noise of a compressed diff.
     """
 
     _checksums = _Checksums()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restore a pickle, with defaults for the fields that its release lacked."""
+        vars(self).update(state)
+        self._checksums = _Checksums(**vars(self._checksums))
 
     def _note(self, **fields: object) -> None:
         self._checksums = self._checksums.model_copy(update=fields)
@@ -75,15 +84,23 @@ class NegotiatedRing(Ring):
         """Whether the shared model copy has ever been rounded to about ten bits per weight."""
         return self._checksums.rounded_at > 0
 
+    @property
+    def exact_frozen(self) -> Collection[str]:
+        """The names of the frozen arrays that the nodes hold exactly, and that a whole model may round."""
+        return () if self._checksums.frozen_rounded else self._checksums.frozen
+
     def is_plain_since(self, version: int) -> bool:
         """Whether no model diff after ``version`` uses the ten-bit encoding, which nodes on older releases cannot decode."""
         return version >= self._checksums.coded_at
 
-    def follow(self, model: Mapping[str, Tensor], step: float | None, whole: int, in_use: Collection[int]) -> None:
+    def follow(
+        self, model: Mapping[str, Tensor], step: float | None, whole: int, in_use: Collection[int], *, settled: bool = True
+    ) -> None:
         """Move the shared model copy towards ``model`` if that changed, and drop the diffs that no node needs.
 
         ``in_use`` lists the versions that nodes hold. ``step`` is the largest recent step norm, which scales the allowed error.
-        ``whole`` is the dense model's size in bytes, which bounds the buffer of diffs.
+        ``whole`` is the dense model's size in bytes, which bounds the buffer of diffs. Rounded frozen arrays become exact
+        only if the federation has ``settled``, because the next newcomer would have them rounded again.
         """
         checksums = tuple(zlib.crc32(values_in_bytes(tensor.reshape(-1))) for tensor in model.values())
         if checksums == self._checksums.arrays:
@@ -91,11 +108,19 @@ class NegotiatedRing(Ring):
         resting = {name for name, now, last in zip(model, checksums, self._checksums.arrays, strict=False) if now == last}
         before = self.replica if self.replica.version else Replica.of(0, model)
         self._note(arrays=checksums, lossy=tuple(lossy_arrays(model, before, self.downlink.uncompressed, resting)))
+        frozen = (
+            [name for name in lossy_arrays(model, before, self.downlink.uncompressed, ()) if name in resting] if resting else []
+        )
+        self._note(frozen=tuple(frozen), frozen_rounded=False)
         if not (usable := (self._digests.keys() - {0}).intersection(in_use)):
             self.replica = Replica.of(self.replica.version + 1, model)
             self._changes, self._digests = {}, {self.replica.version: self.replica.digest}
             self._note(gap=0.0)
             return
+        if not settled and self.was_rounded:
+            kept = {n: before.arrays[n] for n in frozen if same_values(nearest(as_numpy(model[n])), before.values[n])}
+            model = {**model, **{name: tensor.to(model[name].dtype) for name, tensor in kept.items()}}
+            self._note(frozen_rounded=bool(kept))
         self.advance(model, step, whole)
         for version in [version for version in self._changes if version < min(usable)]:  # one spare, for unsaved states
             del self._changes[version], self._digests[version - 1]
@@ -123,7 +148,8 @@ class NegotiatedRing(Ring):
 
     def roundable(self) -> list[str]:
         """Return the names of the arrays to round to about ten bits per weight when a node is sent the whole model."""
-        values, dtypes, lossy = self.replica.values, self.replica.dtypes, () if self.downlink.exact else self._checksums.lossy
+        values, dtypes = self.replica.values, self.replica.dtypes
+        lossy = () if self.downlink.exact else self._checksums.lossy + self._checksums.frozen
         large = size_beyond([values[name].size for name in lossy], _EXACT_SHARE)
         return [name for name in lossy if values[name].size >= large and _is_roundable(values[name], dtypes[name])]
 
@@ -136,7 +162,8 @@ class NegotiatedRing(Ring):
         """Round the named arrays of the nodes' model copy, as a new version, and store that copy's distance to ``model``."""
         change = {name: Replaced(nearest(self.replica.values[name]), self.replica.dtypes[name], Kind.ROUND) for name in names}
         self._append(change, replica := self.replica.after(change))
-        self._note(rounded_at=replica.version, coded_at=replica.version, gap=distance(model, replica.arrays))
+        gap = distance({name: model[name] for name in model if name not in self._checksums.frozen}, replica.arrays)
+        self._note(rounded_at=replica.version, coded_at=replica.version, gap=gap, frozen_rounded=True)
 
     def state(self) -> RecordDict:
         """Return the shared model copy, its recent diffs and its rounding state as records for a checkpoint."""
@@ -190,7 +217,9 @@ class NegotiatedContents(Contents):
         ``step`` is the largest recent step norm, which scales the copy's allowed error.
         """
         model, ring, known = self._begin(arrays, nodes), self.ring, nodes.by_id
-        ring.follow(model, step, self._dense_size, {node.version for node in known.values()})
+        ring.follow(
+            model, step, self._dense_size, {node.version for node in known.values()}, settled=self._is_settled(nodes, asked)
+        )
         if names := ring.roundable():  # the size is an estimate, because most rounds send no whole model
             saved = array_bytes(ArrayRecord({n: arrays[n] for n in names})) - sum(model[n].numel() * 6 // 5 for n in names)
             self._shot = Shot(self._dense_size - saved, lambda: ring.whole(names))
@@ -202,6 +231,13 @@ class NegotiatedContents(Contents):
             forms[id_] = self._cheapest(known[id_], whole=known[id_].pause > 0)
             known[id_].pause = max(known[id_].pause - 1, 0)
         return forms
+
+    def _is_settled(self, nodes: Nodes, asked: Collection[int]) -> bool:
+        """Whether most nodes seen so far hold the current model copy, and none of the ``asked`` is a newcomer."""
+        joining = (nodes.by_id[id_] for id_ in asked)
+        if any(not (node.version or node.older or node.pause or node.rounded_for) for node in joining):
+            return False
+        return 2 * sum(node.version == self.ring.replica.version for node in nodes.by_id.values()) > len(nodes.by_id)
 
     def _may_round(self, lacking: Collection[Node], asked: int) -> bool:
         """Whether all nodes should now quantise their model copies to ten bits, as nodes without a copy (``lacking``) get it.
@@ -221,6 +257,9 @@ class NegotiatedContents(Contents):
         sizes = self._sizes(node.version)
         if whole or (node.older and not self.ring.is_plain_since(node.version)):
             sizes[Form.REPLICA] = None
+        if sizes[Form.REPLICA] is not None and (size := sizes[Form.QUANTISED]) is not None:
+            # A whole model would round the frozen arrays, so it also costs the bytes that make them exact again.
+            sizes[Form.QUANTISED] = size + sum(self.ring.replica.values[name].nbytes for name in self.ring.exact_frozen)
         return cheapest(sizes | {Form.QUANTISED: None} if node.older else sizes)
 
     def second_form(self, node: Node) -> Form:
