@@ -176,14 +176,19 @@ def addressed(content: RecordDict, metadata: Metadata) -> Message:
         return message
 
 
+def _request(metadata: Metadata) -> Message:
+    # A new Message clears `delivered_at` in its metadata. Flower's simulation would then deliver the original again.
+    return addressed(RecordDict(), copy.copy(metadata))
+
+
 def reply_to(request: Metadata, content: RecordDict) -> Message:
     """Build a reply with this content, as if sent by the node that received ``request``."""
-    return Message(content, reply_to=addressed(RecordDict(), request))
+    return Message(content, reply_to=_request(request))
 
 
 def error_reply(request: Metadata, error: Error) -> Message:
     """Build an error reply, as if sent by the node that received ``request``."""
-    return Message(error, reply_to=addressed(RecordDict(), request))
+    return Message(error, reply_to=_request(request))
 
 
 def sent_again(message: Message, content: RecordDict) -> Message:

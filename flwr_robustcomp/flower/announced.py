@@ -30,7 +30,7 @@ from flwr.app import Array, Error, Message, Metadata, RecordDict
 from flwr.serverapp import Grid
 
 from flwr_robustcomp.errors import in_words
-from flwr_robustcomp.flower import LOG, SERVER_NODE_ID, addressed, warn_renamed
+from flwr_robustcomp.flower import LOG, SERVER_NODE_ID, error_reply, reply_to, warn_renamed
 from flwr_robustcomp.flower.grids import grids_in, is_in_memory, is_simulated
 from flwr_robustcomp.flower.sample_link import SampleLink
 
@@ -170,7 +170,7 @@ def _array_bytes(content: bytes, contents: Mapping[str, bytes]) -> int:
 
 def _reply(what: RecordDict | Error, request: Metadata) -> Message:
     """Build a reply to ``request`` with this content or error. Its sender is always the node that the request was sent to."""
-    return Message(what, reply_to=addressed(RecordDict(), request))
+    return error_reply(request, what) if isinstance(what, Error) else reply_to(request, what)
 
 
 def _lost(error: Exception, request: Metadata) -> Message:
