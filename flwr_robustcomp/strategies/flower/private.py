@@ -20,6 +20,7 @@ from torch import Tensor
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower.callers import callers
+from flwr_robustcomp.flower.clipping import skipped_arrays
 from flwr_robustcomp.flower.old_strategies import OLD_PRIVATE
 from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, layers_of
 from flwr_robustcomp.strategies.replies.common import Update
@@ -73,11 +74,12 @@ def is_clipped(strategy: Any) -> bool:
 def check_model(strategy: Strategy, model: Mapping[str, Tensor]) -> None:
     """Raise `ConfigurationError` if a strategy clips on the server and the model has arrays that Flower cannot clip.
 
-    Flower scales each array in its original dtype, and silently skips scalars.
+    Flower scales each array in its original dtype, and silently skips scalars. Integer arrays pass if it leaves them alone.
     """
+    skipped = skipped_arrays(model) if is_private(strategy) else ()
     if not is_clipped(strategy):
         return
-    bad = [n for n, t in model.items() if t.dtype not in (torch.float32, torch.float64) or t.ndim == 0]
+    bad = [n for n, t in model.items() if n not in skipped and (t.dtype not in (torch.float32, torch.float64) or t.ndim == 0)]
     if bad:
         raise ConfigurationError(
             f"model must hold float32 or float64 arrays of one dimension or more, for {type(layers_of(strategy)[0]).__name__} "

@@ -118,9 +118,7 @@ def test_hostile_and_odd_replies_do_not_end_the_run() -> None:
     assert arrays is not None and len(strategy.reports[-1].kept) == 4
 
 
-@pytest.mark.parametrize(
-    "model", [{"w": torch.ones(3), "count": torch.tensor(1)}, {"w": torch.ones(3), "scale": torch.tensor(1.0)}]
-)
+@pytest.mark.parametrize("model", [{"w": torch.ones(3).half()}, {"w": torch.ones(3), "scale": torch.tensor(1.0)}])
 def test_models_that_flowers_clipping_does_not_clip_are_refused(model: Any) -> None:
     with pytest.raises(
         ConfigurationError,
