@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Self
 
 import numpy as np
 from flwr.app import Array
 
+from flwr_robustcomp import wire
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.clients.exchange import Exchange
 from flwr_robustcomp.clients.update import Reply, replied_array, replied_values, tied_arrays, write_update
@@ -16,6 +17,7 @@ from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.values import Values, as_numpy, rounded
 from flwr_robustcomp.packing.buffers import same_values
 from flwr_robustcomp.packing.layout import Slot
+from flwr_robustcomp.packing.padding import Padding, is_weight_matrix, padded_entries, padding_of
 from flwr_robustcomp.packing.spans import Span
 from flwr_robustcomp.packing.spared import is_fragile, is_non_negative, replaced_arrays, spared_arrays
 from flwr_robustcomp.wire import npy
@@ -37,6 +39,8 @@ class Trained:
         New values to send uncompressed: of the configured buffers, and of further statistics found in this reply.
     tied : dict of str to str
         For each tied array, the name of the array that it equals.
+    padding : dict of str to Padding
+        The slices that the app returned as zeros. In ``arrays`` they have their received values, so their update is zero.
     """
 
     exchange: Exchange
@@ -45,6 +49,7 @@ class Trained:
     buffers: dict[str, Array]
     exact: dict[str, Array]
     tied: dict[str, str]
+    padding: dict[str, Padding] = field(default_factory=dict)
 
     @classmethod
     def taken(cls, exchange: Exchange, reply: Reply, exact: dict[str, Array], *, clipped: bool) -> Self:
@@ -61,7 +66,24 @@ class Trained:
             slot.name: replied_array(arrays[slot.name], slot) if slot.name in arrays else npy.write(model.stored[slot.name])
             for slot in layout.uncompressed
         }
-        return cls(exchange, reply, arrays, buffers, exact, tied)
+        trained = cls(exchange, reply, arrays, buffers, exact, tied)
+        if reply == "weights" and not clipped and wire.offer.reads(exchange.message.content, wire.padding.FORMAT):
+            trained._take_padding()
+        return trained
+
+    def _take_padding(self) -> None:
+        """Move the zero padding out of ``arrays``, if a weight matrix has any."""
+        layout = self.exchange.layout
+        slots = [slot for slot in layout.compressed if slot.name in self.arrays]
+        if not any(is_weight_matrix(after) and padding_of(before, after) for before, after in map(self._values, slots)):
+            return
+        paddings = {slot.name: padding for slot in slots if (padding := padding_of(*self._values(slot)))}
+        if wire.padding.fits(layout, paddings):
+            self.padding.update(paddings)
+        for slot in slots:
+            if slot.name in self.padding:
+                filled = np.where(padded_entries(self.padding[slot.name], slot.sides), *self._values(slot))
+                self.arrays[slot.name] = npy.write(npy.Stored.of(filled, slot.dtype_name))
 
     def spared(self) -> set[str]:
         """Return the names of the arrays whose update should be sent unquantised: small ones, and those sensitive to error."""

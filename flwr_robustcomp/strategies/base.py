@@ -314,6 +314,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         check_wrapped(self)
         transport = self._server.transport
         transport.check_begun(grid, type(self).__name__, private=self._server.private)
+        self.receiver.reads_padding = self._server.host is not None and not self._server.private
         messages = transport.ask_to_train(server_round, arrays, grid, self, lambda view: self.told(sample(view)), need)
         self._check_shapes()
         return messages

@@ -7,7 +7,7 @@ allocate memory for it.
 
 from __future__ import annotations
 
-from flwr_robustcomp.wire import bundle, exact, npy, offer, release, rounded
+from flwr_robustcomp.wire import bundle, exact, npy, offer, padding, release, rounded
 from flwr_robustcomp.wire.dense import (
     LazyArray,
     dense_values,
@@ -53,6 +53,7 @@ __all__ = [
     "offer",
     "pack",
     "packed_fields",
+    "padding",
     "read_dense",
     "read_packed",
     "release",

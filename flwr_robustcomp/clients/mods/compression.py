@@ -273,6 +273,7 @@ class CompressionMod(TrainingMod):
         arrays.update({**sent, **trained.buffers})
         exchange.write(arrays)
         wire.exact.write(exchange.answer.content, arrays, exchange.layout, trained.exact, trained.tied)
+        wire.padding.write(exchange.answer.content, exchange.layout, trained.padding)
 
     def _report(self, content: RecordDict, measured: _Encoded) -> None:
         if self.report_norm is not None:

@@ -95,11 +95,13 @@ def changed_arrays(model: Mapping[str, Tensor], before: Mapping[str, Tensor], kn
 
 
 def warn_of_updates(updates: Sequence[Update], expected: RoundRequest, wrapper: str | None = None) -> None:
-    """Warn if most clients seem to reply with updates where weights are expected. The advice names the class ``wrapper``.
+    """Warn if all clients seem to reply with updates where weights are expected. The advice names the class ``wrapper``.
 
     Clients compress x = w - reply, where w is the global model. For trained weights, <x, w> is near zero. For an update, x is
     about w, and the compression error is as large as the model. So a reply counts as an update if <x, w> > <w, w> / 2. The
     threshold is this low because the `Drive` compressor shrinks inner products to 2 / pi of their value.
+
+    A majority is not enough: weights that are padded with zeros look the same, except at the node that trains all of them.
     """
     updates = [update for update in updates if update.node_id not in expected.personal]
     w = expected.layout.flatten(expected.model).nan_to_num_(0.0, 0.0, 0.0)
@@ -110,7 +112,7 @@ def warn_of_updates(updates: Sequence[Update], expected: RoundRequest, wrapper: 
             span.compressor.dot([update.payloads[index] for update in updates], w[span.start : span.stop])
             for index, span in enumerate(expected.spans)
         )
-    if 2 * np.count_nonzero(np.greater(products, threshold)) > len(updates):
+    if np.greater(products, threshold).all():
         LOG.warning(
             "The replies look like updates, not weights. If your strategy reads them as updates, "
             'set robustcomp.reply = "update"%s',
