@@ -20,9 +20,10 @@ from flwr_robustcomp import Settings, configured_mod
 from flwr_robustcomp.simulations import InProcessGrid
 
 if __package__:
-    from tests.releases import stored
+    from tests.releases import stored, uneven
 else:
     import stored
+    import uneven
 
 NODES = 5
 SHAPES = {"a": (160, 120), "b": (20,), "c": (9, 9)}  # a smaller model would travel exactly
@@ -91,6 +92,9 @@ class Peer:
 
     def version(self):
         return flwr_robustcomp.__version__
+
+    def train_uneven(self, table, options):
+        return uneven.run(stored.run_config(table), **options)
 
     def reset(self):
         self._contexts.clear()
