@@ -18,6 +18,8 @@ from flwr_robustcomp.checkpoints import fields
 from flwr_robustcomp.checkpoints.history import HISTORIES, Entry, Mark
 from flwr_robustcomp.checkpoints.records import describe, rebuild
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.strategies.defence.former import FORMER_RECORD
+from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 
 __all__ = ["CHECKPOINT_FILE", "Members", "Snapshot", "read_settings", "read_snapshot", "take_rounds", "write_snapshot"]
 
@@ -235,6 +237,8 @@ def _read(members: Members) -> Snapshot:
         _settings(manifest),
     )
     members.finish()
+    if format_ < 4 and RobustCompressed.state_record in records.get("strategy", ()):
+        records["strategy"][FORMER_RECORD] = ConfigRecord()
     return snapshot
 
 

@@ -17,6 +17,8 @@ RELEASES = (HERE / "releases.txt").read_text().split()
 V1, V2, V2_TRIAL, V3, V4 = RELEASES[:5]
 """0.1.0 to 0.4.0. Two releases call themselves 0.2.0, and the later one has `robustcomp trial`."""
 
+FILTERS_OF_V3 = "loose-clipping+profile+opposition+groups+array-clipping+strict-coordinate-clipping"
+
 BESIDE = [pytest.mark.processes, pytest.mark.xdist_group("releases")]
 """The marks of the tests that use `running`, so that they share its processes."""
 

@@ -7,9 +7,8 @@ import sys
 import pytest
 
 from flwr_robustcomp import Checkpointed
-from flwr_robustcomp.strategies.robust_compressed import FORMER
 from tests.releases import entries
-from tests.releases.conftest import V2_TRIAL, V3, since, unpack
+from tests.releases.conftest import FILTERS_OF_V3, V2_TRIAL, V3, since, unpack
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -52,10 +51,9 @@ def test_a_new_run_gives_what_the_last_release_gave(release, name):
 @pytest.mark.parametrize("name", entries.ENTRIES)
 def test_a_new_run_gives_what_0_3_0_gave_with_its_stages(release, name, monkeypatch):
     if getattr(entries.build(name, entries.LARGE), "weighting", None) == "vouched" or name in OLD_MEANS:
-        monkeypatch.setitem(entries.ENTRIES[name][0], "robustcomp.strategy.filters", FORMER)
+        monkeypatch.setitem(entries.ENTRIES[name][0], "robustcomp.strategy.filters", FILTERS_OF_V3)
     if entries.ENTRIES[name][0].get("robustcomp.compressor") is None:
         monkeypatch.setitem(entries.ENTRIES[name][0], "robustcomp.downlink.exact", True)
-    monkeypatch.setattr("flwr_robustcomp.compressors.by_array.FLOOR", 0)  # that release's ranges had none
     check_new_run(release, name)
 
 

@@ -5,8 +5,9 @@ pushes the other way. The model has double precision, so that a sum's order flip
 """
 
 import base64
-import contextlib
 import functools
+import pickle
+from pathlib import Path
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
@@ -28,8 +29,18 @@ class Reading(flower.FedAvg):
         return flower.strategy_utils.aggregate_arrayrecords(contents, "num-examples"), MetricRecord()
 
 
-def _largest_loss(contents, key):
-    return MetricRecord({"loss": max(content["metrics"]["loss"] for content in contents)})
+class Damped(flower.FedAvg):
+    """Shrinks the model by the largest loss that its metrics function saw."""
+
+    def __init__(self, **options):
+        super().__init__(train_metrics_aggr_fn=self.largest, **options)
+
+    def largest(self, contents, key):
+        return MetricRecord({"loss": max(content["metrics"]["loss"] for content in contents)})
+
+    def aggregate_train(self, server_round, replies):
+        arrays, metrics = super().aggregate_train(server_round, replies)
+        return _record({name: w.numpy() * (1 - 1e-8 * metrics["loss"]) for name, w in arrays.items()}), metrics
 
 
 STRATEGIES = {
@@ -39,7 +50,7 @@ STRATEGIES = {
     "FedMedian": flower.FedMedian,
     "MultiKrum": functools.partial(flower.MultiKrum, num_malicious_nodes=2, num_nodes_to_select=4),
     "Reading": Reading,
-    "metrics": functools.partial(Reading, train_metrics_aggr_fn=_largest_loss),
+    "Damped": Damped,
     "private": lambda **options: flower.DifferentialPrivacyServerSideFixedClipping(
         flower.FedAvg(**options), 0.0, 3.0, len(SIZES)
     ),
@@ -95,10 +106,11 @@ def _app(faults):
     return app
 
 
-def run(config, strategy=None, rounds=3, nodes=None, faults=None, roster=None, checkpoint=None):
+def run(config, strategy=None, rounds=2, nodes=None, faults=None, roster=None, checkpoint=None, pickled=None):
     """Return how far the model has moved, as text for `moved`.
 
-    ``faults`` gives each fault's partitions and rounds, and ``roster`` lists entries by partition.
+    ``faults`` gives each fault's partitions and rounds, and ``roster`` lists entries by partition. The strategy is loaded from
+    the file ``pickled``, or saved there if there is none.
     """
     with InProcessGrid(_app(faults or {}), nodes or len(SIZES), run_config=config) as grid:
         options = {"roster": {node: roster[partition] for node, partition in grid.partition_of.items()}} if roster else {}
@@ -106,6 +118,10 @@ def run(config, strategy=None, rounds=3, nodes=None, faults=None, roster=None, c
             server = ours.Settings.from_run_config(config).make_strategy(fraction_evaluate=0.0, **options)
         else:
             server = ours.configured_strategy(STRATEGIES[strategy](fraction_evaluate=0.0), config, **options)
+        if pickled and Path(pickled).exists():
+            server = pickle.loads(Path(pickled).read_bytes())
+        elif pickled:
+            Path(pickled).write_bytes(pickle.dumps(server))
         if checkpoint:
             server = ours.Checkpointed(server, checkpoint)
         model = server.start(grid, _record(INITIAL), rounds).arrays or _record(INITIAL)

@@ -1,0 +1,182 @@
+"""Upgrade steps, checkpoints and pickles give the model that the release's own code gives on the `uneven` federation."""
+
+import numpy as np
+import pytest
+
+from flwr_robustcomp import QuorumError
+from tests.releases import stored, uneven
+from tests.releases.conftest import BESIDE, FILTERS_OF_V3, HERE, V1, V2, V2_TRIAL, V3, V4
+
+pytestmark = [*BESIDE, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+
+SAME, OTHER = 1e-5, 1e-3
+"""Distances between two models, as shares of the way that the release has moved."""
+
+STAGES = f'strategy.filters = "{FILTERS_OF_V3}"'
+NAMED_STAGES = STAGES.replace("strict-", "")
+RECIPE = 'strategy.filters = "loose-clipping+directions+spectral"'
+EXACT, DENSE = "downlink.exact = true", 'downlink = "dense"'
+DRIVE, IDENTITY = 'compressor = "drive"', 'compressor = "identity"'
+QSGD = 'compressor = { name = "qsgd", coding = "fixed" }'
+NON_ZEROS = 'compressor = { name = "non-zeros", values = "drive" }'
+EXAMPLES, TRIM = 'strategy.weighting = "examples"', "strategy.trim = 2"
+THRESHOLD, NO_FEEDBACK = 'strategy = { name = "norm-threshold", trim = 2 }', "error_feedback = false"
+
+ALWAYS = list(range(20))
+FAILING, LONG = {"failing": [[3], ALWAYS]}, {"long": [[2], ALWAYS]}
+DECLARED = [{"examples": size} for size in uneven.SIZES]
+
+
+def case(name, release, *values, rare=False, **options):
+    """Name a case. CI leaves out the ``rare`` variations, and starts no process for the first two releases."""
+    marks = [pytest.mark.exhaustive] if rare or release in (V1, V2) else []
+    return pytest.param(release, *values, options, id=f"{release}-{name}", marks=marks)
+
+
+def then(side, lines, **options):
+    return uneven.moved(side.call("train_uneven", "\n".join(lines), options))
+
+
+def now(lines, **options):
+    """Train with these lines of a run config; of two lines with the same key, the later holds."""
+    table = "\n".join({line.split()[0]: line for line in lines}.values())
+    return uneven.moved(uneven.run(stored.run_config(table), **options))
+
+
+def distance(ours, theirs):
+    return np.linalg.norm(ours - theirs) / np.linalg.norm(theirs)
+
+
+@pytest.mark.parametrize(
+    ("name", "lines", "steps", "options"),
+    [
+        case("stages", V3, [], [EXACT, STAGES], faults=FAILING),
+        case("six nodes", V3, [DENSE], [STAGES], nodes=6),
+        case("idle nodes", V3, [], [EXACT, STAGES], faults={"idle": [ALWAYS[2:], [2]]}, rare=True),
+        case("roster", V3, [], [EXACT, STAGES], roster=DECLARED, rare=True),
+        case("optimiser", V3, [], [EXACT, STAGES], strategy="FedAdam", rare=True),
+        case("own mean", V3, [DENSE], [STAGES], strategy="Reading"),
+        case("metrics function", V3, [IDENTITY], [STAGES], strategy="Damped"),
+        case("rounded zeros", V3, [QSGD, NAMED_STAGES], [STAGES]),
+        case("first model", V3, [], [EXACT], strategy="FedMedian"),
+        case("drive", V3, [DRIVE], [RECIPE], faults=FAILING),
+        case("top-k", V3, ['compressor = { name = "top-k", ratio = 0.1 }'], [RECIPE], faults=FAILING, rare=True),
+        case(
+            "quarantine",
+            V3,
+            [IDENTITY, RECIPE, TRIM],
+            ["policy.quarantine_after = 3"],
+            faults={"malformed": [[3], [1, 2, 3]]},
+            rounds=4,
+        ),
+        case("privacy", V3, [IDENTITY], ["policy.quorum = 1.0"], strategy="private", faults={"failing": [[3], [2]]}),
+        case("drive", V2_TRIAL, [TRIM], [RECIPE, DRIVE], faults=FAILING),
+        case("identity", V2_TRIAL, [IDENTITY], [RECIPE]),
+        case("median", V2_TRIAL, ['strategy.rule = "median"'], [DRIVE]),
+        case("zeros", V2, [], [RECIPE, NON_ZEROS]),
+        case("screen", V2, ["strategy.trim = 0"], [RECIPE, NON_ZEROS, "strategy.length_screen = 5"], faults=LONG),
+        case("feedback", V1, [THRESHOLD, 'compressor = { name = "top-k", k = 999 }'], [NO_FEEDBACK]),
+        case(
+            "filters",
+            V1,
+            [IDENTITY, 'strategy = "robust-compressed"'],
+            ['strategy = { trim = 0, filters = "spectral", length_screen = 0 }'],
+            faults=LONG,
+        ),
+        *(
+            case(
+                name,
+                V1,
+                [THRESHOLD, f'compressor = "{name}"'],
+                [NO_FEEDBACK, f'compressor = {{ name = "{name}", {former} }}'],
+                faults=FAILING | {"headless": [ALWAYS, ALWAYS]},
+            )
+            for name, former in [
+                ("qsgd", "levels = 16, contraction = true, bucket = 0"),
+                ("tern-grad", "contraction = true, bucket = 0"),
+                ("l1-sign", "plus_zero = true"),
+            ]
+        ),
+        case(
+            "draws",
+            V1,
+            [THRESHOLD, 'compressor.name = "random-k"', "compressor.k = 999"],
+            [NO_FEEDBACK, "compressor.legacy_draws = true"],
+        ),
+    ],
+)
+def test_the_steps_give_the_former_model_and_the_last_is_needed(running, name, lines, steps, options):
+    changelog = (HERE.parents[1] / "CHANGELOG.md").read_text("utf-8")
+    assert all(f"`{step}`" in changelog for step in steps)
+    former = then(running(name), lines, **options)
+    assert distance(now(lines + steps, **options), former) < SAME
+    assert distance(now(lines + steps[:-1], **options), former) > OTHER
+
+
+def test_equal_weighting_gives_the_former_weights(running):
+    lines = [IDENTITY, "strategy.trim = 0"]
+    former = then(running(V3), lines, strategy="Reading")
+    assert distance(now([*lines, 'strategy.weighting = "equal"'], strategy="Reading"), former) < SAME
+    assert distance(now(lines, strategy="Reading"), former) > OTHER
+
+
+def test_a_roster_gives_what_believed_sizes_gave(running):
+    former = then(running(V3), [IDENTITY, EXAMPLES])
+    assert distance(now([IDENTITY, STAGES], roster=DECLARED), former) < SAME
+    assert distance(now([IDENTITY, STAGES, EXAMPLES], roster=DECLARED), former) > OTHER
+
+
+def test_our_step_gives_what_a_stock_optimiser_gave(running):
+    ours = now([IDENTITY, STAGES, 'step = { name = "momentum", beta = 0.5 }'], strategy="FedAvg")
+    assert distance(ours, then(running(V3), [IDENTITY], strategy="FedAvgM")) < SAME
+
+
+def test_fed_avg_gives_what_a_replaced_rule_gave(running):
+    assert distance(now([DRIVE, RECIPE], strategy="FedAvg"), then(running(V2_TRIAL), [], strategy="FedMedian")) < SAME
+
+
+def test_a_count_gives_what_a_fraction_of_the_replies_gave(running):
+    former = then(running(V2_TRIAL), [IDENTITY], faults=FAILING)
+    assert distance(now([IDENTITY, RECIPE, TRIM], faults=FAILING), former) < SAME
+    assert distance(now([IDENTITY, RECIPE], faults=FAILING), former) > OTHER
+
+
+def test_a_private_run_outlasts_a_failing_node_unless_the_quorum_needs_it(running):
+    lines, options = [IDENTITY, "policy.patience = 4"], {"strategy": "private", "faults": FAILING, "rounds": 5}
+    assert np.corrcoef(now(lines, **options), then(running(V3), lines, **options))[0, 1] > 0.8
+    with pytest.raises(QuorumError):
+        now([*lines, "policy.quorum = 1.0"], **options)
+
+
+@pytest.mark.parametrize(
+    ("name", "lines", "options"),
+    [
+        case("default", V4, [], faults=FAILING),
+        case("named stages", V4, [DENSE, NAMED_STAGES, EXAMPLES]),
+        case("own mean", V4, [], strategy="Reading", rare=True),
+        case("optimiser", V4, [], strategy="FedAdam", rare=True),
+        case("privacy", V4, [], strategy="private", faults=FAILING, rare=True),
+        case("default", V3, []),
+        case("named stages", V3, [DENSE, NAMED_STAGES, EXAMPLES], faults=FAILING),
+        case("optimiser", V3, [DENSE], strategy="FedAdam", faults=FAILING | LONG),
+        case("own mean", V3, [], strategy="Reading", rare=True),
+        case("rule", V3, [], strategy="MultiKrum", rare=True),
+        case("privacy", V3, [], strategy="private", rare=True),
+        case("drive", V3, [DRIVE], faults=FAILING, rare=True),
+        case("sizes", V2_TRIAL, [EXAMPLES, TRIM], faults=FAILING),
+        case("rule", V2_TRIAL, [], strategy="FedMedian", rare=True),
+        case("default", V2, []),
+    ],
+)
+def test_a_checkpoint_ends_where_the_release_ends_even_if_it_stops_again(running, name, lines, options, tmp_path):
+    then(running(name), lines, rounds=1, checkpoint=str(tmp_path), **options)
+    for rounds in (2, 3):
+        resumed = now(lines, rounds=rounds, checkpoint=tmp_path, **options)
+    assert distance(resumed, then(running(name), lines, rounds=3, **options)) < SAME
+
+
+@pytest.mark.parametrize("name", [V3, V4])
+def test_a_pickled_strategy_keeps_its_stages(running, name, tmp_path):
+    options = {"strategy": "FedAvg", "pickled": str(tmp_path / "strategy")}
+    former = then(running(name), [DENSE], **options)
+    assert distance(now([DENSE], **options), former) < SAME
