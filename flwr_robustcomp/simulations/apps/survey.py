@@ -179,11 +179,14 @@ class _Probe(Session):
 
 
 def _looks_like_update(request: RecordDict, reply: RecordDict) -> bool:
-    """Whether a reply x looks like a model difference, not weights: |<w, x>| < ||w||^2 / 4, with w the request's model."""
+    """Whether a reply x looks like a model difference, not weights: |<w, x>| < ||w||^2 / 4, with w the request's model.
+
+    Entries where x is zero do not count, because they may be padding.
+    """
     with contextlib.suppress(TypeError, ValueError):  # other arrays than the model's, or none that NumPy reads
         model, sent = (next(iter(content.array_records.values()), ArrayRecord()) for content in (request, reply))
         pairs = zip(model.to_numpy_ndarrays(), sent.to_numpy_ndarrays(), strict=True)
-        kept, whole = np.sum([(np.vdot(w, x), np.vdot(w, w)) for w, x in pairs], axis=0)
+        kept, whole = np.sum([(np.vdot(w, x), np.vdot(w, w * (x != 0))) for w, x in pairs], axis=0)
         return bool(abs(kept) < whole / 4)
     return False
 
