@@ -318,7 +318,7 @@ class GridStream(Stream):
         self._replied: set[int] = set()
         self._answered: set[int] = set()  # the nodes whose last reply counts towards the pace
         self._pushed = 0  # how many messages, the held ones included
-        self.pace_took = math.inf  # seconds, once enough nodes have answered
+        self.pace_took = math.inf  # seconds, once enough nodes have answered or the round has ended
         self.polls = 0
         self.closed = False
         self.held: list[Message] = []  # messages to nodes that are busy or in reserve; each is sent later, or never
@@ -428,7 +428,7 @@ class GridStream(Stream):
         for request in busy if self._wait_for_busy else ():
             self._overdue.missed(request)
         self._overdue.add(self._waiting, self._sent_at, min(self._timeout, self._patience_ends - self._begun), self.on_late)
-        self._waiting = {}
+        self._waiting, self.pace_took = {}, min(self.pace_took, took)
 
     def _look(self) -> Iterator[list[Message]]:
         for batch in self._downloads.pull({**self._waiting, **self._overdue.requests()}):

@@ -61,7 +61,7 @@ STRATEGIES = {
     "private-server": (hosted(lambda: DifferentialPrivacyServerSideFixedClipping(FedAvg(**MEDIANS), 1e-6, 2.0, NODES)), 2.0),
     "decompressed": (direct(lambda **options: Decompressed(FedTrimmedAvg(beta=0.3), **options)), 2.0),
     "norm-threshold": (direct(lambda **options: NormThreshold(trim=2, **options)), 1.0),
-    "spectral": (direct(lambda **options: RobustCompressed(trim=2, filters="spectral", **options)), 5.0),
+    "screen-alone": (direct(lambda **options: RobustCompressed(trim=2, filters="", **options)), 5.0),
 }
 COMPRESSION = 1.15
 """The factor by which compressing an honest update twice may lengthen it."""
