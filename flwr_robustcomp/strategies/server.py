@@ -90,6 +90,7 @@ class Server:
             self.host.screen(screened, self.transport.receiver.expected, trim, warn=warn)
             if self.host.may_sum and defence.step_size == 1 and not self.transport.outgoing.private:
                 self.transport.rebase(screened)
+            self.transport.receiver.pad(screened, trim)
         ahead, self.transport.sent_ahead = self.transport.sent_ahead, 0
         report = self.transport.outgoing.traffic.account(RoundReport(server_round), bytes_sent_ahead=ahead)
         if (why := self.transport.policy.shortfall(len(screened.accepted), screened.voters)) is not None:
@@ -154,13 +155,15 @@ class Server:
             sizes: dict[int, Any] = {update.node_id: update.metrics[expected.weight_key] for update in round_.updates}
             return Decoded(screened, expected, Finish(round_, start, trim), sizes, defence.step_size)
         kept = {node: weight for node, weight in zip(round_.nodes, outcome.weights, strict=True) if weight > 0}
+        sizes = sizes_of(round_.updates, outcome.sizes)
+        if any(update.padding for update in round_.updates):  # the app undoes padding by these sizes, whatever was clipped
+            kept = {node: sizes[node] for node in kept}
         if expected.personal.keys() & kept:  # the step starts from the mean of the models that the nodes were sent
             models = [expected.of(node).model for node in kept]
             start = {name: weighted_mean([model[name] for model in models], list(kept.values())) for name in start}
         if (buffers := outcome.buffers) is None:  # weighted means only without any trim; otherwise medians
             believed = defence.believes_sizes and kept and not defence.trim and not defence.trims
             buffers = new_buffers(round_.updates, round_.layout, start, outcome.weights if believed else None)
-        sizes = sizes_of(round_.updates, outcome.sizes)
         finish = Finish(round_, start, trim, defence.radius)
         return Defended(screened, expected, finish, sizes, outcome.step_size, outcome, buffers)
 

@@ -23,6 +23,7 @@ from flwr_robustcomp.compressors import Payload
 from flwr_robustcomp.errors import WireError, in_words, where
 from flwr_robustcomp.flower import LOG, SERVER_NODE_ID, Metadata
 from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.packing.padding import Padding
 from flwr_robustcomp.strategies.report import Reason, Rejection
 from flwr_robustcomp.wire import bundle
 
@@ -345,6 +346,8 @@ class Update:
         For each tied array, the earlier one that it equals.
     key : str
         The name of the model's ArrayRecord in the reply.
+    padding : dict of str to Padding
+        The slices of each array that the node returned as zeros, and left out of its update.
     """
 
     message: Message
@@ -359,6 +362,7 @@ class Update:
     exact: dict[str, Tensor] = field(default_factory=dict)
     tied: dict[str, str] = field(default_factory=dict)
     key: str = "arrays"
+    padding: dict[str, Padding] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

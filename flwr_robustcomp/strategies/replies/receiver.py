@@ -22,6 +22,7 @@ from flwr_robustcomp.packing.buffers import statistics_of
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spared import is_replaced
 from flwr_robustcomp.strategies.replies.common import MODELS
+from flwr_robustcomp.strategies.replies.padded import PaddedModel, apply_padding
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened, screen
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
@@ -69,6 +70,7 @@ class UpdateReceiver:
 
     round_ = 0
     training = 0  # how many trainings came before this one on the same nodes
+    reads_padding = False  # whether the strategy will call `pad`
     resumed = False  # whether this run took over an earlier run's training
 
     def __init__(
@@ -100,8 +102,13 @@ class UpdateReceiver:
         if self.resumed:
             offer[wire.offer.RESUMED] = 1
         if isinstance(self.packing.compressor, Arraywise):
-            offer[wire.offer.READS] = wire.stype_of(self.packing.compressor)
+            offer[wire.offer.READS] = ",".join([wire.stype_of(self.packing.compressor), *[wire.padding.FORMAT] * self._pads])
         return offer
+
+    @property
+    def _pads(self) -> bool:
+        whole = isinstance(self.packing.compressor, Arraywise) and self.packing.granularity == "model"
+        return self.reads_padding and whole and self.norm_order is None
 
     def ask(self, server_round: int, arrays: ArrayRecord, messages: Iterable[Message]) -> list[Message]:
         """Record the round, its nodes and their models; return the messages with the round number and run metadata added.
@@ -151,6 +158,7 @@ class UpdateReceiver:
             self.models_per_reply,
             self.sort_order,
             model,
+            reads_padding=self._pads,
         )
 
     @property
@@ -206,13 +214,17 @@ class UpdateReceiver:
         slots = [slot for number, slot in enumerate(layout.compressed) if replaced(number)]
         for index, update in enumerate(updates):
             received, x = model_of(update.node_id), q.decode(update.payloads[0])
-            model = expected.model if received is None else wire.shared_tensors(received)
+            model = PaddedModel(expected.model if received is None else wire.shared_tensors(received), update.padding)
             for slot in slots:
                 x[slot.start : slot.stop] -= model[slot.name].reshape(-1)
             updates[index] = replace(update, payloads=(q.sparing(range(len(sizes))).compress(x.nan_to_num_()),))
         self.model, screened.norms = self.model | {slot.name: torch.zeros_like(self.model[slot.name]) for slot in slots}, {}
         self._expected = replace(expected, model=self.model)
         return True
+
+    def pad(self, screened: Screened, trim: int) -> None:
+        """Apply the replies' zero padding to the models that their nodes started from, assuming ``trim`` attackers."""
+        self._expected = apply_padding(screened, self.expected, trim)
 
     def _warn_of_compressed_statistics(self, screened: Screened) -> None:
         """Warn once if nodes compress the model's running statistics, as clients of earlier releases do."""

@@ -63,6 +63,7 @@ class RoundRequest:
     sort_order: float | None = None  # of the norm that updates will be sorted by: it is computed while others still train
     model: Mapping[str, Tensor] = field(default_factory=dict)  # w_t
     personal: Mapping[int, RoundRequest] = field(default_factory=dict)  # for the nodes that were sent another model
+    reads_padding: bool = False  # whether the nodes were offered `wire.padding`
     _equal: dict[tuple[str, str], bool] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def of(self, node_id: int) -> RoundRequest:
@@ -195,6 +196,7 @@ def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) ->
     arrays = size.array_records[key]
     try:
         exact_names, tied = wire.exact.read(message.content, expected.layout)
+        padding = wire.padding.read(message.content, expected.layout, offered=expected.reads_padding)
         names = expected.names.union(exact_names.values()) if exact_names else expected.names
         if arrays.keys() != names:
             got = heapq.nsmallest(8, (name[:64] for name in arrays))
@@ -216,7 +218,7 @@ def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) ->
     weight = float(str(reported.get(expected.weight_key, 0)))
     tied = {name: source for name, source in tied.items() if expected.are_equal(name, source)}
     rest = _without_model(message, arrays)
-    return Update(rest, node_id, payloads, buffers, norm, reported, delta, tuple(dropped), weight, exact, tied, key)
+    return Update(rest, node_id, payloads, buffers, norm, reported, delta, tuple(dropped), weight, exact, tied, key, padding)
 
 
 def _without_model(message: Message, arrays: ArrayRecord) -> Message:
