@@ -141,8 +141,7 @@ class StandIns:
         # Neither a difference from an estimate nor bare signs say how far their node wants the model to go.
         is_step = ESTIMATE not in update.message.content and all(span.compressor.embeds_norm for span in now.spans)
         if self._arrivals.asynchronous and is_step and (norm := vector_norm(x, 2)):
-            with np.errstate(all="ignore"):
-                left = float(np.nan_to_num(1 - (then.model - now.model) @ self._sketch(x) / norm / norm).clip(0, 1))
+            left = self._share_left(x, norm, round_, new=node in self._unused)
             screened.full_norms[node] = norm
         if left < 1 or then.spans != now.spans:
             update = self._overflow.put(self._repacked(update, x, left))
@@ -150,6 +149,20 @@ class StandIns:
         screened.staleness[node] = self._round - round_
         if not left:
             screened.spent.add(node)
+
+    def _share_left(self, x: Tensor, norm: float, round_: int, *, new: bool) -> float:
+        """Return the share of ``x``, an update of round ``round_``, that the model has yet to move.
+
+        While the nodes agree, the model outruns every update of a slow node, whose data would then never count. So a ``new``
+        update keeps a share of 1 / (1 + age), less if it is longer than the model's last step.
+        """
+        now = self._past[self._round].model
+        with np.errstate(all="ignore"):
+            left = 1 - (self._past[round_].model - now) @ self._sketch(x) / norm / norm
+            if new:
+                last_step = float(np.linalg.norm(self._past.get(self._round - 1, self._past[round_]).model - now))
+                left = np.fmax(left, min(1.0, last_step / norm) / (1 + self._round - round_))
+        return float(np.nan_to_num(left).clip(0, 1))
 
     def _repacked(self, update: Update, x: Tensor, left: float) -> Update:
         pairs = zip(self._now.spans, update.payloads, strict=True)

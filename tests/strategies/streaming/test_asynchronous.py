@@ -184,6 +184,11 @@ def test_a_stand_in_that_is_shortened_to_zero_is_not_kept():
     assert torch.allclose(run.models[-1], 2 / 3 * run.models[-2], atol=1e-6)
 
 
+def test_each_update_of_a_slow_node_counts_once_even_if_the_model_has_outrun_it():
+    reports = Run(mean(), [6, 1, 1], 14, lambda w, i: {name: 0.98 * x for name, x in w.items()}, DENSE).reports[3:]
+    assert [r.round_ for r in reports if 1000 in r.kept] == [r.round_ for r in reports if r.overdue] == [7, 13]
+
+
 @pytest.mark.parametrize("granularity", ["model", "array"])
 def test_a_stand_in_is_read_under_the_rotation_of_its_own_round(granularity):
     def train(w, partition):
@@ -218,7 +223,10 @@ class Reading(FedAvg):
 
 @pytest.mark.parametrize("stock", [FedAdam, FedMedian, Reading])
 def test_the_apps_strategy_gets_a_reply_of_every_node(stock):
-    run = Run(default(stock), [3, 1, 1, 1, 1], 6)
+    def train(w, partition):  # slowly, or the defence would drop an old update as unlike the new ones
+        return {name: 0.9 * w[name] + 0.1 * array for name, array in towards_zero(w, partition).items()}
+
+    run = Run(default(stock), [3, 1, 1, 1, 1], 6, train)
     assert all(len(counted(report)) == 5 and not report.skipped for report in run.reports)
     assert run.reports[-1].stand_ins == (1000,) and run.models[-1].norm() < run.models[0].norm()
 
