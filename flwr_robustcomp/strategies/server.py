@@ -78,7 +78,7 @@ class Server:
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message], defence: Defence) -> RoundResult:
         """Compute the next model from a round's replies. No client reply can cause an exception."""
-        self.transport.evaluation.trims = (defence.trim, *defence.trims, *(_trims_of(self.host.core) if self.host else ()))
+        self.transport.trims = (defence.trim, *defence.trims, *(_trims_of(self.host.core) if self.host else ()))
         result = self._aggregate(server_round, self.transport.receive(replies), defence)
         self.transport.settle(result.screened)
         return result

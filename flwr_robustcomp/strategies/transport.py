@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
@@ -18,12 +18,13 @@ from flwr_robustcomp.flower import LOG, check_internals
 from flwr_robustcomp.flower.callers import callers
 from flwr_robustcomp.flower.grids import grids_in, is_simulated
 from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.strategies.collector import Collected, Collector, Reader
+from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
 from flwr_robustcomp.strategies.nodes.sampling import Need, mark_rare_sampling
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.replies.collector import Collected, Collector, Reader
 from flwr_robustcomp.strategies.replies.common import Timing
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
@@ -48,6 +49,7 @@ class Transport:
 
     _configured: tuple[Packing, Outgoing] | None = None  # the original pair, while a checkpoint overrides it
     _collector: Collector | None = None  # of the current run
+    trims: Sequence[int | float] = ()  # the counts or fractions of Byzantine nodes that training expects
     sent_ahead = 0  # bytes of the compressed model in the evaluation since the last training round
 
     def __init__(
@@ -142,7 +144,9 @@ class Transport:
         """Return the evaluation messages, with the model compressed. Raise if all training so far failed with one error."""
         self.history.check()
         training_on(grid).model = arrays
-        asked = self.evaluation.ask(sample())
+        sampled = list(sample())
+        budget = Budget(len(sampled), missing=0, absent=0, rejected=(), policy=self.policy, rounds_down=True)
+        asked = self.evaluation.ask(sampled, attackers=max(map(budget.wanted, self.trims), default=0))
         self._expect("evaluate")
         return self.outgoing.pack(arrays, asked, grid)
 

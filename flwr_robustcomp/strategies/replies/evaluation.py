@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from logging import INFO, WARNING
 
 from flwr.app import Message, MetricRecord
 
 from flwr_robustcomp.flower import LOG, Metadata
-from flwr_robustcomp.strategies.core.budget import Budget
-from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.common import (
     EVALUATION,
     Limits,
@@ -49,7 +47,7 @@ class EvaluationReceiver:
     has no metrics. The exception is that at most t are missing, or else the attackers could suppress the metrics by silence.
     """
 
-    trims: Sequence[int | float] = ()  # the counts or fractions of Byzantine nodes that training expects
+    _attackers = 0
     nodes: frozenset[int] = frozenset()  # that were asked
 
     def __init__(self, weight_key: str, *, weight_required: bool = True) -> None:
@@ -60,20 +58,16 @@ class EvaluationReceiver:
         self._requests: Mapping[int, Metadata] | None = None
         self._limits: dict[int, Limits] = {}
 
-    def ask(self, messages: Iterable[Message]) -> list[Message]:
-        """Remember the nodes that the messages go to; return the messages."""
+    def ask(self, messages: Iterable[Message], attackers: int = 0) -> list[Message]:
+        """Remember the nodes that the messages go to, of which ``attackers`` may be Byzantine; return the messages."""
         sent = list(messages)
         self._requests = {message.metadata.dst_node_id: message.metadata for message in sent}
         self.nodes = frozenset(self._requests)
+        self._attackers = max(0, min(attackers, (len(self.nodes) - 1) // 2))
         contents = {id(message.content): message.content for message in sent}
         limits = {identity: evaluation_limits(content) for identity, content in contents.items()}
         self._limits = {message.metadata.dst_node_id: limits[id(message.content)] for message in sent}
         return sent
-
-    @property
-    def _attackers(self) -> int:
-        budget = Budget(len(self.nodes), 0, 0, (), Policy(), rounds_down=True)
-        return max(0, min(max(map(budget.wanted, self.trims), default=0), (len(self.nodes) - 1) // 2))
 
     @property
     def fewest(self) -> int:

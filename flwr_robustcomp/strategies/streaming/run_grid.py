@@ -106,7 +106,7 @@ class RunGrid(PassingGrid):
         self._round_ids.update(ids)
         return ids
 
-    def pull_messages(
+    def pull_messages(  # type: ignore[override]  # the form of Flower 1.43; calls in the older form fit it too
         self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
     ) -> Iterable[Message]:
         """Return the replies that have come to these messages, each once; without ids, to all messages."""

@@ -7,7 +7,7 @@ import math
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from flwr.app import Message
 from flwr.serverapp import Grid
@@ -15,16 +15,17 @@ from flwr.serverapp import Grid
 from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.flower.grids import grids_in, is_simulated
 from flwr_robustcomp.randomness import secret_seed
-from flwr_robustcomp.strategies.downlink.outgoing import Sent
+from flwr_robustcomp.strategies.downlink.outgoing import Outgoing, Sent
 from flwr_robustcomp.strategies.flower.dense_replies import mark_packed
-from flwr_robustcomp.strategies.streaming.arrivals import GRACE
+from flwr_robustcomp.strategies.replies.evaluation import EvaluationReceiver
+from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
+from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals
 from flwr_robustcomp.strategies.streaming.grid import GridStream, Link, kind_of
 from flwr_robustcomp.strategies.streaming.pace import Pace
 from flwr_robustcomp.strategies.streaming.run_grid import RunGrid
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.replies.stand_ins import StandIns
-    from flwr_robustcomp.strategies.transport import Transport
 
 __all__ = ["Collected", "Collector", "Reader"]
 
@@ -36,6 +37,15 @@ Such a class reads the replies before they are validated. The result is None if 
 
 _STALLED = 3.0
 """Evaluation turns to the slow nodes once a node has been silent for this multiple of the pace of training."""
+
+
+class _Transport(Protocol):
+    """The parts of a `Transport` that a `Collector` uses. A checkpoint may replace them after the run has begun."""
+
+    arrivals: Arrivals
+    receiver: UpdateReceiver
+    evaluation: EvaluationReceiver
+    outgoing: Outgoing
 
 
 @dataclass
@@ -61,7 +71,7 @@ class Collector:
 
     _grid: weakref.ref[RunGrid]  # weak, because pending downloads are cancelled once the run's Grid is freed
 
-    def __init__(self, transport: Transport, link: Link, *, whole: bool, reader: Reader) -> None:
+    def __init__(self, transport: _Transport, link: Link, *, whole: bool, reader: Reader) -> None:
         self._transport, self._whole, self._reader = transport, whole, reader
         self.overdue, self._streams = link.overdue, link.streams
         self.bypassed = False  # whether a round's messages were sent on another Grid
