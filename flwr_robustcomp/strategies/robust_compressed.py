@@ -64,6 +64,7 @@ from flwr_robustcomp.strategies.defence.clipping import (
     silenced_arrays,
 )
 from flwr_robustcomp.strategies.defence.default import Chain, default_defence, parse_chain
+from flwr_robustcomp.strategies.defence.extrapolation import Extrapolation
 from flwr_robustcomp.strategies.defence.former import FORMER_RECORD, former_stage
 from flwr_robustcomp.strategies.defence.lengths import LengthClipping, LengthScreen
 from flwr_robustcomp.strategies.defence.probation import Probation
@@ -278,12 +279,20 @@ class RobustCompressed(CompressedStrategy):
     def _length_clipping(self) -> LengthClipping | None:
         return next((stage for stage in self.clipping if isinstance(stage, LengthClipping)), None)
 
+    @property
+    def _extrapolates(self) -> bool:
+        """Whether `Extrapolation` may lengthen this round's step."""
+        staged = any(isinstance(stage, Extrapolation) for stage in self.clipping)
+        sampled = self.fraction_train < 1 if self.history.sampled is None else self.history.sampled
+        return staged and sampled and self.weighting == "vouched" and self.length_screen is not None
+
     def _stages(self, trim: int = 0) -> list[Stage]:
         """Return all stages of the defence in order, for a round with ``trim`` Byzantine updates."""
         faithful = all(isinstance(compressor, Arraywise | Identity) for compressor in self.packing.compressors)
         chain = FilterChain(trim, self.filters, self.root, self.remember, Agreement if faithful else Probation)
         sizes = Sizes(trim, self.weighting, self.roster, self._connected, explains_lengths=self.root is None)
-        stages = [sizes, self._screen(trim), Sketch(trim, self.sketch, self.seed), chain, *self.clipping]
+        last = [replace(s, sampled=self._extrapolates) if isinstance(s, Extrapolation) else s for s in self.clipping]
+        stages = [sizes, self._screen(trim), Sketch(trim, self.sketch, self.seed), chain, *last]
         return [*map(former_stage, stages)] if self._former_stages else stages
 
     def _screen(self, trim: int) -> LengthScreen:
@@ -337,7 +346,8 @@ class RobustCompressed(CompressedStrategy):
         It assumes no more Byzantine nodes than the filters expect, and that the length screen (the initial norm cut-off)
         drops no honest update. It covers equal and capped ("vouched") weights; see docs/threat-model.md for sizes that the
         operator declares. With a ``sketch``, inner products are estimates, so only the screen and "length-clipping" give
-        a bound. With that stage, the largest honest norm may be from an earlier round.
+        a bound. With that stage, the largest honest norm may be from an earlier round. Where "extrapolation" acts on
+        sampled nodes, only the screen gives a bound.
 
         Raises `ConfigurationError` if the filters need more replies.
         """
@@ -348,6 +358,8 @@ class RobustCompressed(CompressedStrategy):
         if self._length_clipping is not None and 2 * trim < nodes:
             filter_bound = min(filter_bound, self._length_clipping.margin)
         screen = self._screen(trim).factor_for(nodes) or math.inf
+        if self._extrapolates:
+            return screen
         return min(
             filter_bound, self.rule.norm_bound(Bounds(screen, screen, math.inf, min(bounds.count, nodes - trim), nodes), trim)
         )
@@ -526,6 +538,8 @@ class RobustCompressed(CompressedStrategy):
         if self._default_filters:
             names, former = self._chain, FORMER if AGREEMENT_RECORD in state else RECIPE
             self._use(self._defaults() if LengthClipping().record in state else former)
+            if Extrapolation().record not in state:
+                self.clipping = tuple(stage for stage in self.clipping if not isinstance(stage, Extrapolation))
             if self._chain != names:
                 LOG.warning("The checkpoint's run began with the filters %s, and goes on with them", self._chain)
         self.memory, self._states = memory, {stage.name: stage.load(state) for stage in self._stages()}

@@ -12,6 +12,7 @@ from flwr_robustcomp.component import resolve
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.filters import FILTERS, Filter, Opposition
 from flwr_robustcomp.strategies.defence.clipping import ArrayClipping, CoordinateClipping, Excess
+from flwr_robustcomp.strategies.defence.extrapolation import Extrapolation
 from flwr_robustcomp.strategies.defence.former import StrictCoordinateClipping
 from flwr_robustcomp.strategies.defence.lengths import LengthClipping, LengthScreen
 from flwr_robustcomp.strategies.defence.stage import Stage
@@ -37,10 +38,14 @@ def default_defence() -> tuple[Filter | Stage, ...]:
         ArrayClipping(margins=(1.1, 2.0), small_model_margin=20.0),
         CoordinateClipping(widest=4.0, shortest=0.85),
         Excess(share=0.15),
+        Extrapolation(exponent=4.0, tolerance=0.25),
     )
 
 
-_STAGES = {stage.name: stage for stage in (LengthClipping, ArrayClipping, CoordinateClipping, StrictCoordinateClipping, Excess)}
+_STAGES = {
+    stage.name: stage
+    for stage in (LengthClipping, ArrayClipping, CoordinateClipping, StrictCoordinateClipping, Excess, Extrapolation)
+}
 
 
 def parse_chain(chain: Chain, trim: int | float) -> tuple[tuple[Filter, ...], tuple[Stage, ...]]:
