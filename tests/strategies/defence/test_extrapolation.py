@@ -19,14 +19,16 @@ WITHOUT = DEFENCE.removesuffix("+extrapolation")
 
 def play(strategy, round_, rows, claims, nodes=40):
     """Return the step, and each row's weight, of a round that samples a node for each row."""
-    strategy.fraction_train, strategy.min_train_nodes = 1e-9, len(rows)
+    strategy.fraction_train, strategy.min_train_nodes, strategy.history.sampling_seed = 1e-9, len(rows), 0
     messages = strategy.configure_train(round_, to_arrays(MODEL), ConfigRecord(), InProcessGrid(ClientApp(), nodes))
     replies = [
         answer(message, torch.from_numpy(row).float(), Identity(), metrics={"num-examples": int(claim)}, model=MODEL)
         for message, row, claim in zip(messages, rows, claims, strict=True)
     ]
     arrays, report = strategy.aggregate_train(round_, replies)[0], strategy.reports[-1]
-    weights = np.array([report.weights[node] * (node in report.kept) for node in (m.metadata.dst_node_id for m in messages)])
+    weights = np.array(
+        [report.weights.get(node, 1) * (node in report.kept) for node in (m.metadata.dst_node_id for m in messages)]
+    )
     return -np.concatenate(arrays.to_numpy_ndarrays()).astype(float), weights / weights.sum()
 
 
