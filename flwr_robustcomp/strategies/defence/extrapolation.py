@@ -29,6 +29,9 @@ _LEAST_SPREAD = 1.4
 _LEAST_LENGTH = 1.2
 """Norms count as growing with the sizes if their example-weighted mean is at least this multiple of their median."""
 
+_FIRST_GAIN = 3.0
+"""The largest gain allowed starts here, so that a higher one must first prove stable."""
+
 _LARGEST = 2.0**64
 """Pooled sizes and relative norms are clamped to this, which keeps their products finite."""
 
@@ -49,15 +52,16 @@ class Extrapolation(Stage):
     The gain aims at the pool's example-weighted mean norm. Attackers can inflate that, so it has three further limits:
 
     - It is at most the `_spread` of the pooled sizes to the power ``exponent``.
-    - A step that overshoots is undone by the next. So the largest gain allowed falls while the cosine of consecutive steps is
-      below ``-tolerance``, and recovers above it.
+    - After a step that overshoots, the updates agree with each other but not with that step. So each round multiplies the
+      largest gain allowed by exp(c - a + ``tolerance``), where c is the cosine of consecutive steps, and a is the mean's norm
+      over the mean norm. The cosine alone would not do: it is about -0.2 both under sampling noise and in a diverging network.
     - The step stays within the length screen's limit. Without that screen the stage does nothing.
 
     The strategy sets ``sampled`` in rounds that ask only some of the nodes. Other rounds pass unchanged.
     """
 
     exponent: float = 4.0
-    tolerance: float = 0.25
+    tolerance: float = 0.7
     sampled: bool = False
 
     name: ClassVar[str] = "extrapolation"
@@ -82,8 +86,8 @@ class Extrapolation(Stage):
         step = clipped_sum(survivors).total.numpy()
         if not 0 < (norm := array_norm(step)) < math.inf:
             return survivors, state
-        direction = _direction(step)
-        allowed = float(state["allowed"]) * math.exp(direction @ state["direction"] + self.tolerance)
+        direction, agreement = _direction(step), norm / float(survivors.weights @ updates.norms)
+        allowed = float(state["allowed"]) * math.exp(direction @ state["direction"] + self.tolerance - agreement)
         allowed = max(1.0, min(allowed, spread**self.exponent, survivors.limit / norm))
         wanted = length * min(median / norm, length)  # updates that merely cancel are no reason for a long step
         state |= {"direction": direction, "allowed": np.array(allowed)}
@@ -91,7 +95,11 @@ class Extrapolation(Stage):
 
     def load(self, records: RecordDict) -> Any:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
-        state = super().load(records) or {"pool": np.zeros((0, 2)), "direction": np.zeros(_SKETCH), "allowed": np.array(np.inf)}
+        state = super().load(records) or {
+            "pool": np.zeros((0, 2)),
+            "direction": np.zeros(_SKETCH),
+            "allowed": np.array(_FIRST_GAIN),
+        }
         unsigned = state | {"direction": 1 - abs(state.get("direction", np.zeros(0)))}
         self.checked(unsigned, pool=(np.size(state.get("pool")) // 2, 2), direction=(_SKETCH,), allowed=())
         valid = (state["pool"] >= (1, 0)) & (state["pool"] <= _LARGEST)

@@ -105,6 +105,14 @@ def test_false_sizes_and_lengths_cannot_make_the_step_overshoot_for_long():
     assert np.linalg.norm(error) < 1e-3
 
 
+def test_the_gain_ends_where_nodes_agree_on_a_new_direction_in_every_round():
+    strategy = strategy_of(filters="length-clipping+extrapolation")
+    for round_, _, claims in sampled(12):
+        lengths = np.where(claims == claims.max(), 4.0, 1.0)
+        step, _ = play(strategy, round_, lengths[:, None] * np.eye(1, D, round_), claims)
+    assert np.linalg.norm(step) == pytest.approx(1, rel=1e-5)
+
+
 @pytest.mark.parametrize("filters", [None, WITHOUT])
 def test_a_resumed_run_goes_on_as_it_began(filters):
     strategy, rounds = strategy_of(filters=filters), [*sampled(8)]
