@@ -32,7 +32,6 @@ from flwr.serverapp import Grid
 from flwr_robustcomp.errors import in_words
 from flwr_robustcomp.flower import LOG, SERVER_NODE_ID, error_reply, reply_to, warn_renamed
 from flwr_robustcomp.flower.grids import grids_in, is_in_memory, is_simulated
-from flwr_robustcomp.flower.sample_link import SampleLink
 
 __all__ = ["Announced", "Most", "announced"]
 
@@ -271,6 +270,8 @@ def _announcements(grid: Grid, client: Any, ids: list[str]) -> list[Any]:
 
 def _try_sample(grid: Grid) -> None:
     """Raise unless a sample reply arrives whole within its size limits, and is refused beyond them. Nothing is sent."""
+    from flwr_robustcomp.flower.sample_link import SampleLink
+
     _client(grid)
     link = SampleLink()
     (announcement,) = _announcements(grid, link, [link.request.message_id])

@@ -1,6 +1,7 @@
 """What holds up a round costs the deadline: a slow node, and one that announces a reply and never uploads it.
 
 The slow node's reply comes later, and no round takes it for its own. A reply that Flower cannot read costs its sender alone.
+Before that, the same nodes train asynchronously, under a subclass of FedAvg and with one attacker.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import pytest
 from tests.deployment.deployment import Deployment, wait_for
 from tests.deployment.downlink_scenario import Played
 from tests.deployment.pauses import Pauses
+from tests.flower.renaming import LIMITS
 from tests.simulations.kit import nothing_left_running
 from tests.support.quickstart import ROBUST
 
@@ -21,41 +23,78 @@ pytestmark = pytest.mark.deployment
 
 NAMES = ("first", "second", "third", "slow", "stalls", "unreadable")
 
+ASYNCHRONOUS = "robustcomp.arrivals.asynchronous = true"
+
 DEADLINE = 50.0
 """Seconds, in which the slow node answers two messages on a busy machine, where one can take twenty."""
 
 
-def test_a_round_goes_on_at_the_deadline(tmp_path: Path) -> None:
-    app, always, gate = tmp_path / "app", tmp_path / "always", tmp_path / "gate"
-    shutil.copytree(ROBUST, app)
-    shutil.copy(Path(__file__).with_name("slow.py"), app / "quickstart")
-    always.touch()
-    project = app / "pyproject.toml"
-    text = project.read_text(encoding="utf-8").replace("quickstart.client_app:app", "quickstart.slow:app")
-    ours = f'robustcomp.strategy = {{ name = "norm-threshold" }}\nrobustcomp.arrivals = {{ deadline = {DEADLINE} }}'
-    project.write_text(text.replace("robustcomp.strategy.trim = 0.2", ours), encoding="utf-8")
-
-    with nothing_left_running(tmp_path), Deployment(tmp_path / "deployment", warm=True) as deployment:
-        ids = deployment.register(*NAMES)
-        nodes = [
-            deployment.supernode(
-                name,
-                {
-                    "partition-id": i,
-                    "num-partitions": len(NAMES),
-                    "gate": str(gate if name == "slow" else always),
-                    "role": name,
-                },
-                home=name,
-            )
-            for i, name in enumerate(NAMES)
-        ]
+@pytest.fixture(scope="module")
+def federation(tmp_path_factory):
+    """Yield a deployment, its SuperNodes, their ids by name, and the file without which the slow node does not train."""
+    folder = tmp_path_factory.mktemp("slow")
+    gate = folder / "gate"
+    with nothing_left_running(folder), Deployment(folder / "deployment", warm=True) as deployment:
+        ids, nodes = deployment.register(*NAMES), []
+        for partition, name in enumerate(NAMES):
+            config = {"partition-id": partition, "num-partitions": len(NAMES), "role": name}
+            nodes.append(deployment.supernode(name, config | {"gate": str(gate if name == "slow" else folder)}, home=name))
         wait_for(lambda: all(node.connected for node in nodes), "the SuperNodes")
-        run = deployment.run(app, {"num-server-rounds": 2, "min-nodes": len(NAMES), "fraction-evaluate": 0.0})
-        wait_for(lambda: run.reached(r"\[ROUND 2/2\]"), "the second round")
+        yield deployment, nodes, ids, gate
+
+
+def _app(folder: Path, settings: str, client: str = "slow:app", server: str = "server_app:app") -> Path:
+    """Copy the quickstart, with other components and with ``settings`` in place of its trim."""
+    app = shutil.copytree(ROBUST, folder / "app")
+    for module in ("slow.py", "own_strategy.py"):
+        shutil.copy(Path(__file__).with_name(module), app / "quickstart")
+    project = app / "pyproject.toml"
+    text = project.read_text(encoding="utf-8").replace("client_app:app", client).replace("server_app:app", server)
+    project.write_text(text.replace("robustcomp.strategy.trim = 0.2", settings), encoding="utf-8")
+    return app
+
+
+@pytest.mark.parametrize("renamed", [False, True], ids=["installed", "renamed"])
+def test_a_subclass_trains_asynchronously_with_one_attacker(federation, tmp_path, renamed):
+    """If ``renamed``, the server and the nodes find none of Flower's private names."""
+    deployment, nodes, ids, gate = federation
+    app = _app(tmp_path, f"robustcomp.strategy.trim = 1\n{ASYNCHRONOUS}", "own_strategy:client", "own_strategy:server")
+    if renamed:
+        code = "from tests.flower.renaming import PRIVATE, rename\n\nrename(PRIVATE)\n"
+        (app / "quickstart" / "__init__.py").write_text(code, encoding="utf-8")
+    pauses = Pauses(app, (1, 2, 3))
+    gate.touch()
+    run = deployment.run(app, {"num-server-rounds": 3, "min-nodes": len(NAMES), "fraction-evaluate": 0.0})
+    with pauses.after(run, 1):
+        gate.unlink()
+    with pauses.after(run, 2):
         gate.touch()
-        run.finish()
-        played = Played(deployment.status(), run.log)
+    with pauses.after(run, 3):  # so that the next run finds no node busy
+        wait_for(lambda: all(node.log.count("Receiving: ") == node.log.count("Sent succ") for node in nodes), "late replies")
+    run.finish()
+    played = Played(deployment.status(), run.log)
+    print(played.log)
+
+    assert played.status == "finished:completed"
+    accounts = played.accounts()
+    assert [account["calls"] for account in accounts.values()] == [1, 2, 3]
+    assert ids["third"] in accounts[1]["robustcomp.trimmed-nodes"]
+    assert ids["slow"] in accounts[2]["robustcomp.late-nodes"]
+    assert "rejected node" not in played.log
+    assert float(re.findall(r"accuracy after the last round: ([\d.]+)", played.log)[0]) > 0.8
+    assert played.log.count(LIMITS) == renamed
+
+
+def test_a_round_goes_on_at_the_deadline(federation, tmp_path: Path) -> None:
+    """This is the federation's last run, because the SuperNode that stalls never recovers."""
+    deployment, _, ids, gate = federation
+    app = _app(tmp_path, f'robustcomp.strategy.name = "norm-threshold"\nrobustcomp.arrivals.deadline = {DEADLINE}')
+    gate.unlink(missing_ok=True)
+    run = deployment.run(app, {"num-server-rounds": 2, "min-nodes": len(NAMES), "fraction-evaluate": 0.0})
+    wait_for(lambda: run.reached(r"\[ROUND 2/2\]"), "the second round")
+    gate.touch()
+    run.finish()
+    played = Played(deployment.status(), run.log)
 
     assert played.status == "finished:completed", played.log
     first, second = played.accounts().values()
@@ -69,14 +108,8 @@ def test_a_round_goes_on_at_the_deadline(tmp_path: Path) -> None:
 
 @pytest.mark.exhaustive
 def test_a_busy_node_that_restarts_between_two_polls_is_asked_again(tmp_path):
-    app, always, gate = tmp_path / "app", tmp_path / "always", tmp_path / "gate"
-    shutil.copytree(ROBUST, app)
-    shutil.copy(Path(__file__).with_name("slow.py"), app / "quickstart")
-    always.touch()
+    app, gate = _app(tmp_path, f"robustcomp.strategy.trim = 0.2\n{ASYNCHRONOUS}"), tmp_path / "gate"
     gate.touch()
-    project = app / "pyproject.toml"
-    text = project.read_text(encoding="utf-8").replace("quickstart.client_app:app", "quickstart.slow:app")
-    project.write_text(text + "robustcomp.arrivals.asynchronous = true\n", encoding="utf-8")
     pauses = Pauses(app, (1, 2))  # a paused server does not poll the SuperLink
     names = ("first", "second", "slow")
 
@@ -84,7 +117,7 @@ def test_a_busy_node_that_restarts_between_two_polls_is_asked_again(tmp_path):
 
         def start(name, home):
             config = {"partition-id": names.index(name), "num-partitions": len(names), "role": name}
-            return deployment.supernode(name, config | {"gate": str(gate if name == "slow" else always)}, home=home)
+            return deployment.supernode(name, config | {"gate": str(gate if name == "slow" else tmp_path)}, home=home)
 
         deployment.register(*names)
         *_, slow = nodes = [start(name, name) for name in names]
