@@ -34,7 +34,7 @@ def padding_of(before: Values, after: Values) -> Padding:
     padding = {}
     for axis in range(after.ndim if after.size else 0):
         slices = after.swapaxes(0, axis)
-        mask = slices[(slice(None), *[0] * (after.ndim - 1))] == 0  # one entry of each slice rules out most of them
+        mask = slices.T[(0,) * (after.ndim - 1)] == 0  # one entry of each slice rules out most of them
         mask[mask] = ~slices[mask].any(axis=tuple(range(1, after.ndim)))
         if before.swapaxes(0, axis)[mask].any():
             padding[axis] = mask

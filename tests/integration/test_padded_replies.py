@@ -98,6 +98,10 @@ def test_a_malformed_mask_rejects_its_node(text):
     assert rejection.node_id == 1000 and "padded must" in rejection.detail
 
 
+def test_an_empty_mask_changes_nothing():
+    assert not run(training([32] * 6), mod=claiming("0.0.00000000"))[0].faults
+
+
 def test_masks_travel_only_if_the_server_offers_to_read_them():
     federation, _ = run(training(RANKS))
     assert federation.wire["train", 1, 0][0][1][wire.exact.RECORD]["padded"] == "0.0.0fffffff,1.1.0fffffff,2.0.0fffffff"

@@ -101,7 +101,7 @@ class Extrapolation(Stage):
             "allowed": np.array(_FIRST_GAIN),
         }
         unsigned = state | {"direction": 1 - abs(state.get("direction", np.zeros(0)))}
-        self.checked(unsigned, pool=(np.size(state.get("pool")) // 2, 2), direction=(_SKETCH,), allowed=())
+        self.checked(unsigned, pool=(np.size(state.get("pool", ())) // 2, 2), direction=(_SKETCH,), allowed=())
         valid = (state["pool"] >= (1, 0)) & (state["pool"] <= _LARGEST)
         require(bool(valid.all()), f"state of {self.name!r}", state["pool"][~valid][:1].tolist(), "reported sizes and norms")
         return state

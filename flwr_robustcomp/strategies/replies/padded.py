@@ -10,9 +10,8 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors import Arraywise, vector_norm
 from flwr_robustcomp.packing.padding import Padding, padded_entries
-from flwr_robustcomp.strategies.core.next_model import finite_norm
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
 
@@ -65,7 +64,7 @@ def _unvouched(updates: Sequence[Update], expected: RoundRequest, trim: int) -> 
     for update in updates:
         for name, padding in update.padding.items():
             array = expected.of(update.node_id).model[name]
-            removed[name][update.node_id] = finite_norm(array[_mask(padding, array)].double())
+            removed[name][update.node_id] = vector_norm(array[_mask(padding, array)].double().nan_to_num_(0.0), 2)
     unvouched = defaultdict(list)
     for name, norms in removed.items():
         ordered = sorted(norms.values(), reverse=True)

@@ -3,16 +3,18 @@
 import numpy as np
 import pytest
 import torch
-from flwr.app import Array, ConfigRecord
+from flwr.app import Array, ArrayRecord, ConfigRecord
 from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
 
-from flwr_robustcomp import ConfigurationError, Identity, to_arrays
+from flwr_robustcomp import ConfigurationError, Identity, configured_mod, configured_strategy, to_arrays
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.defence.extrapolation import Extrapolation
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from tests.strategies.defence.test_sizes_and_lengths import MODEL, TRIMS, D, most_share, similar, strategy_of
 from tests.strategies.rounds import answer
 from tests.support.effort import effort
+from tests.support.federation import Federation, noise
 
 WITHOUT = DEFENCE.removesuffix("+extrapolation")
 
@@ -111,6 +113,30 @@ def test_the_gain_ends_where_nodes_agree_on_a_new_direction_in_every_round():
         lengths = np.where(claims == claims.max(), 4.0, 1.0)
         step, _ = play(strategy, round_, lengths[:, None] * np.eye(1, D, round_), claims)
     assert np.linalg.norm(step) == pytest.approx(1, rel=1e-5)
+
+
+def test_a_strategy_that_averages_the_replies_itself_takes_the_same_step():
+    class Averaging(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            contents = [reply.content for reply in replies]
+            weights = [content["metrics"]["num-examples"] for content in contents]
+            return ArrayRecord({"w": Array(np.average([c["arrays"]["w"].numpy() for c in contents], 0, weights))}), None
+
+    def sized(message, context, call_next):
+        reply = configured_mod(message, context, call_next)
+        reply.content["metrics"]["num-examples"] = int(sizes[context.node_config["partition-id"]])
+        return reply
+
+    def fit(model, node, round_):
+        return {"w": model["w"] + 1e-4 * sizes[node] ** 0.6 * (noise(1) + 0.3 * noise(2, node))}
+
+    def moved(kind, filters):
+        strategy = configured_strategy(kind(0.25, 0.0), {"robustcomp.strategy.filters": filters})
+        return np.linalg.norm(Federation(fit, nodes=40, mod=sized).run(strategy=strategy)["w"] - noise(0))
+
+    sizes = np.random.default_rng(0).lognormal(7, 2, 40).tolist()
+    assert moved(Averaging, DEFENCE) == pytest.approx(stock := moved(FedAvg, DEFENCE), rel=0.01)
+    assert stock > 1.05 * moved(FedAvg, WITHOUT)
 
 
 @pytest.mark.parametrize("filters", [None, WITHOUT])
