@@ -1,6 +1,6 @@
 """The default recipe on trained updates, beside Flower's dense strategies: the server's round and the client's exchange.
 
-Both sides come from ``Settings.from_run_config({})``.
+Both sides have an empty run config.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import copy
 import itertools
 import logging
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -23,7 +23,7 @@ from torch import Tensor
 from benchmarks.harness import trained
 from benchmarks.harness.report import Section, Table, milliseconds, times
 from benchmarks.harness.worker import Measurement, Step, Worker
-from flwr_robustcomp import Arraywise, CompressionMod, Drive, NonZeros, Settings, wire
+from flwr_robustcomp import Arraywise, CompressionMod, Drive, NonZeros, Settings, configured_strategy, wire
 from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.flower import addressed, private_copy
 from flwr_robustcomp.packing.layout import Layout
@@ -35,11 +35,20 @@ __all__ = ["both_ways", "client", "costly", "prepare_round", "prepare_server", "
 
 Weights = dict[str, Tensor]
 
+
+class _Subclass(FedAvg):
+    """A strategy with an `aggregate_train` of its own, which therefore gets dense replies."""
+
+    def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
+        return super().aggregate_train(server_round, replies)
+
+
 _PACKED_STAGES = DEFENCE.replace("+coordinate-clipping", "")
 _STRATEGIES = {
-    "default": lambda: Settings.from_run_config({}).make_strategy(),
-    "packed": lambda: Settings.from_run_config({"robustcomp.strategy.filters": _PACKED_STAGES}).make_strategy(),
+    "default": lambda: configured_strategy(FedAvg(), {}),
+    "packed": lambda: configured_strategy(FedAvg(), {"robustcomp.strategy.filters": _PACKED_STAGES}),
     "drive": lambda: Settings.from_run_config({"robustcomp.compressor": "drive"}).make_strategy(),
+    "subclass": lambda: configured_strategy(_Subclass(), {}),
     "FedAvg": FedAvg,
     "FedTrimmedAvg": FedTrimmedAvg,
 }
@@ -54,7 +63,7 @@ def server(quick: bool) -> Section:
     tables = []
     for model, nodes in (_QUICK if quick else _FEDERATIONS).items():
         cases = {"default": {}, "default, two threads": {"threads": 2}, "without coordinate-clipping": {"strategy": "packed"}}
-        others = ("drive", "FedAvg", "FedTrimmedAvg") if model.startswith("mlp") else ("drive", "FedAvg")
+        others = ("subclass", "drive", "FedAvg", "FedTrimmedAvg")
         cases |= {name: {"strategy": name} for name in others}
         tables.append(_compared(f"{model}, {nodes} replies", "server", cases, model=model, nodes=nodes))
     return _section("The server's round, on one thread unless stated", tables)

@@ -158,6 +158,7 @@ def _decompressed(wrapper: Any) -> None:
 def _decompressed_fit(wrapper: Any) -> None:
     if "_decompressed" not in (state := vars(wrapper)):
         wrapper._host_in(_transport(state), wrapper.strategy, state.pop("step_size"), state.pop("_reply", "weights"))
+    _add(wrapper, _host=state["_decompressed"]._host)
 
 
 def _protected(protected: Any) -> None:

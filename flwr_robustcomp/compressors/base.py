@@ -106,7 +106,7 @@ class Compressor(ABC):
     def __init_subclass__(cls, **options: object) -> None:
         super().__init_subclass__(**options)
         adapt_underscored(cls)
-        if "decode" in vars(cls) and "reader" not in vars(cls):  # an inherited reader would not match the new decode
+        if vars(cls).keys() & {"decode", "decompress"} and "reader" not in vars(cls):  # an inherited one would not match
             cls.reader = Compressor.reader  # type: ignore[method-assign]
 
     # -- mathematics ------------------------------------------------------------------------------------------------------

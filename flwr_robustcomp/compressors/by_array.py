@@ -8,17 +8,17 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial, reduce
 from itertools import accumulate, compress
 from statistics import median
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.arraywise import Arraywise
+from flwr_robustcomp.compressors.arraywise import Arraywise, queries
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
 from flwr_robustcomp.compressors.arraywise.planes import Doubles
 from flwr_robustcomp.compressors.arraywise.windows import DecodedWindows, Windows
@@ -131,19 +131,48 @@ class PackedArrays:
                 total += weight * values
 
     def write_clipped(
-        self, out: Tensor, factors: Doubles, weights: Doubles, spared: Mask, clipping: Clipping, terms: Tensor | None = None
+        self, out: Tensor, factors: Doubles, weights: Doubles, spared: Mask, clipping: Clipping, bounds: Floats | None = None
     ) -> Doubles:
         """Scale each update's arrays by ``factors`` (m, arrays), clip each coordinate, and write the weighted sum to ``out``.
 
-        ``spared`` marks updates that are not clipped. ``terms``, if given, receives the m summands. Both outputs must start as
-        zeros. Returns shape (2, m, arrays): the fraction of the l1 norm left by clipping, then the relative l2 clipping error.
+        ``spared`` marks updates that are not clipped. ``bounds``, shape (2, d), receives each coordinate's range. Both outputs
+        must start as zeros. Returns shape (2, m, arrays): the fraction of the l1 norm that is left, then the relative l2 error.
         """
         total = out.numpy()
-        windows, rows = self._windows(factors, total.dtype, strict=clipping.strict), None if terms is None else terms.numpy()
-        write = partial(_write_array, total, rows, windows, weights.astype(total.dtype), spared, clipping)
+        windows = self._windows(factors, total.dtype, strict=clipping.strict)
+        write = partial(_write_array, total, bounds, windows, weights.astype(total.dtype), spared, clipping)
         return np.array(kernels.mapped(write, range(len(self.shapes)), steps=len(self.payloads) * total.size)).transpose(
             1, 2, 0
         )
+
+    def decode(self, out: Floats, index: int, array: int, *, as_summed: bool = False) -> None:
+        """Decode one array of the payload at ``index`` into ``out``.
+
+        ``as_summed`` leaves its quantisation noise in the rows that any of the payloads changes, as `write_clipped` does.
+        """
+        q, payload = self.compressor, self.payloads[index]
+        if self._is_coded(payload) and isinstance(q, Arraywise):
+            vector = q.coded(payload)
+            queries.decode_array(q.form(payload), out, vector, array, self._touched if as_summed else vector.rows)
+        elif len(self.shapes) == 1:
+            out[:] = as_numpy(q.decompress(payload)).ravel()
+        else:
+            out[:] = self._range_readers[index](*blocks_of(self.shapes).edges[array : array + 2].tolist())
+
+    def _is_coded(self, payload: Payload) -> bool:
+        """Whether a payload is in the `Arraywise` format, and no subclass has changed its decoding."""
+        return isinstance(q := self.compressor, Arraywise) and q.is_own(payload) and type(q).reader is Arraywise.reader
+
+    @cached_property
+    def _range_readers(self) -> dict[int, Reader]:
+        others = {i: payload for i, payload in enumerate(self.payloads) if not self._is_coded(payload)}
+        return dict(zip(others, _readers(self.compressor, list(others.values()), frugal=True), strict=True))
+
+    @cached_property
+    def _touched(self) -> Mask | None:
+        masks = [cast("Arraywise", self.compressor).coded(payload).rows for payload in self.payloads]
+        partial_masks = [mask for mask in masks if mask is not None]
+        return reduce(np.logical_or, partial_masks) if len(partial_masks) == len(masks) else None
 
     def _windows(self, factors: Doubles, dtype: np.dtype[np.floating], *, strict: bool = False) -> Windows | DecodedWindows:
         q, payloads = self.compressor, self.payloads
@@ -161,7 +190,7 @@ class PackedArrays:
 
 def _write_array(
     total: Floats,
-    terms: Floats | None,
+    bounds: Floats | None,
     windows: Windows | DecodedWindows,
     weights: Floats,
     spared: Mask,
@@ -171,7 +200,7 @@ def _write_array(
     """Write the coordinate-clipped weighted sum of m updates into ``total``, for the model array at index ``array``.
 
     The clipping range is widened while it cuts off too much. ``windows`` decodes the updates, ``spared`` marks those exempt
-    from clipping, and ``terms``, if given, receives the m summands.
+    from clipping, and ``bounds``, if given, receives each coordinate's range.
 
     Returns shape (2, m): the fraction of each update's l1 norm that is left, then its relative l2 clipping error.
     """
@@ -183,9 +212,9 @@ def _write_array(
             for read in (windows.sample, windows.of) if clipping.margin >= _SAMPLED_FROM and margin < widest else (windows.of,):
                 summed = ClippedSum(weights, spared, clipping.trim, margin, floor)
                 for window in read(array):
-                    summed.write(total[window.coordinates], window.values, window.rare)
-                    if terms is not None:
-                        terms[:, window.coordinates] = weights[:, None] * summed.clipped(window.values, window.rare)
+                    ranges = summed.write(total[window.coordinates], window.values, window.rare)
+                    if bounds is not None:
+                        bounds[:, window.coordinates] = ranges
                 if not (enough := clipping.allows(summed.shares(), margin)):
                     break
             if enough:
@@ -207,11 +236,15 @@ def _values(compressor: Compressor, payload: Payload) -> Floats:
     return as_numpy(compressor.decode(payload))
 
 
-def _readers(compressor: Compressor, payloads: Sequence[Payload]) -> list[Reader]:
-    """Return a range-decoding function per payload. Payloads that are small or lack random access are decoded up front."""
-    at_once = fits_a_block(payloads) and type(compressor) is not Identity
+def _readers(compressor: Compressor, payloads: Sequence[Payload], *, frugal: bool = False) -> list[Reader]:
+    """Return a range-decoding function per payload.
+
+    Payloads that lack random access are decoded up front. So are small ones, which is faster, unless ``frugal`` is set.
+    """
+    at_once = not frugal and fits_a_block(payloads) and type(compressor) is not Identity
     readers = [None if at_once else compressor.reader(payload) for payload in payloads]
-    rows = iter(decoded_rows(compressor.decode, [p for p, read in zip(payloads, readers, strict=True) if read is None]))
+    whole = [payload for payload, read in zip(payloads, readers, strict=True) if read is None]
+    rows = iter(decoded_rows(lambda payload: compressor.decompress(payload).reshape(-1), whole))
     return [
         partial(_sliced, next(rows)) if read is None else partial(_rounded, read, payload.dtype)
         for read, payload in zip(readers, payloads, strict=True)

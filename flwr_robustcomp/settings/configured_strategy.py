@@ -21,10 +21,12 @@ from flwr_robustcomp.settings import TABLE, Settings
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed
 from flwr_robustcomp.strategies.flower.builtin import (
     KEYS,
+    RULES,
     SAMPLING,
     check_hostable,
     check_parameters,
     flower_ancestors,
+    has_rule,
     is_optimiser,
     is_user_code,
     layers_of,
@@ -45,9 +47,6 @@ _Adagrad, _Yogi = Adagrad, Yogi  # pickles of earlier releases have these names
 
 _MEANS = ("FedAvg", "FedProx", "FedAvgM", "FedAdam", "FedYogi", "FedAdagrad")
 """Flower's strategies, in both APIs, that average the replies."""
-
-_RULES = ("FedMedian", "FedTrimmedAvg", "Krum", "MultiKrum", "Bulyan")
-"""Flower's strategies that have a robust aggregation rule."""
 
 _METRICS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn")
 _OLD_OPTIONS = ("initial_parameters", "evaluate_fn", "on_fit_config_fn", "on_evaluate_config_fn")
@@ -106,7 +105,7 @@ def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: An
         require(downlink in ("auto", "dense"), f"{TABLE}.downlink", downlink, "auto or dense with Flower's old API")
         require(not settings.make_arrivals().asynchronous, f"{TABLE}.arrivals.asynchronous", True, "false with the old API")
     new_api_only = isinstance(stock, OldApiStrategy) and bool(options.keys() & {*KEYS, *_METRICS})
-    if _is_plain(stock, (*_MEANS, *_RULES)) and (new_api_only or settings.strategy.name not in OURS):
+    if _is_plain(stock, (*_MEANS, *RULES)) and (new_api_only or settings.strategy.name not in OURS):
         return _replaced(stock, settings, options)
     return _protected(stock, settings, options)
 
@@ -128,7 +127,7 @@ def optimiser_of(stock: Any) -> ServerStep | None:
 
 def is_stock_rule(strategy: object) -> bool:
     """Whether a strategy is one of Flower's robust rules, such as Krum, with no methods added or overridden."""
-    return _is_plain(strategy, _RULES)
+    return _is_plain(strategy, RULES)
 
 
 def _is_plain(strategy: object, names: tuple[str, ...]) -> bool:
@@ -150,14 +149,14 @@ def _protected(strategy: Any, settings: Settings, options: Mapping[str, Any]) ->
     """Wrap the app's strategy so that it aggregates the updates after the configured defence has filtered and clipped them."""
     core, name, old_api = layers_of(strategy)[-1], type(strategy).__name__, isinstance(strategy, OldApiStrategy)
     if overrides := sorted(options.keys() & {*SAMPLING, *KEYS, *_METRICS}):
-        if not _is_plain(strategy, (*_MEANS, *_RULES)):
+        if not _is_plain(strategy, (*_MEANS, *RULES)):
             raise ConfigurationError(f"{overrides[0]} must be an option of {name} itself, got it in configured_strategy")
         core = strategy = _with_options(core, {key: options[key] for key in overrides})
     if isinstance(core, FedAvg):
         check_parameters(core)
     replaced = _yields(strategy, settings, options)
     sampling = {"min_train_nodes": 1, "min_available_nodes": 1} | sampling_of(core)
-    defence = (settings if replaced else _fitted(settings, strategy, core)).make_strategy(**sampling | dict(options))
+    defence = _built(settings if replaced else _fitted(settings, strategy, core), sampling, options)
     if not isinstance(defence, CompressedStrategy):
         allowed = f"one of this package's with {name}, whose own code runs"
         raise ConfigurationError(f"{TABLE}.strategy must be {allowed}, got {settings.strategy.name!r}")
@@ -172,6 +171,19 @@ def _protected(strategy: Any, settings: Settings, options: Mapping[str, Any]) ->
         protected = Protected(strategy, defence, differences=settings.reply == "update")
     protected._host.replaced, vars(protected)["_params"] = replaced, settings.strategy.params
     return protected  # type: ignore[no-any-return]
+
+
+def _built(settings: Settings, inherited: Mapping[str, Any], options: Mapping[str, Any]) -> CompressedStrategy | Decompressed:
+    """Build the run config's strategy, with the options ``inherited`` from the app's, unless ``options`` overrides them.
+
+    An inherited fraction of zero is set afterwards, because Flower's constructor would warn of it a second time.
+    """
+    zeros = [name for name in ("fraction_train", "fraction_evaluate") if inherited.get(name) == 0 and name not in options]
+    strategy = settings.make_strategy(**{name: value for name, value in inherited.items() if name not in zeros} | dict(options))
+    for name in zeros:
+        setattr(strategy, name, 0.0)
+        setattr(strategy, f"min_{name.removeprefix('fraction_')}_nodes", 0)
+    return strategy
 
 
 def _yields(stock: Any, settings: Settings, options: Mapping[str, Any]) -> bool:
@@ -222,7 +234,7 @@ def _fitted(settings: Settings, strategy: Any, core: Any) -> Settings:
     name, params, defaults = settings.strategy.name, settings.strategy.params, dict[str, Any]()
     if is_private(strategy):
         defaults = _PRIVATE
-    elif any(rule in flower_ancestors(core) for rule in _RULES) and _is_linear(settings, {}):
+    elif has_rule(core) and _is_linear(settings, {}):
         # These rules count on every honest reply, so none is dropped before them. Clipping coordinates would bias Krum.
         defaults = {"filters": "array-clipping", "length_screen": 0}
         attackers = getattr(core, "num_malicious_nodes", getattr(core, "num_malicious_clients", 0))
@@ -247,7 +259,7 @@ def _replaced(stock: Any, settings: Settings, options: Mapping[str, Any]) -> Com
         kept |= {name: getattr(stock, name) for name in _METRICS}
     if (optimiser := optimiser_of(stock)) and not _yields(stock, settings, options):
         kept["step"] = optimiser
-    strategy = settings.make_strategy(**kept | dict(options))
+    strategy = _built(settings, kept, options)
     if hasattr(stock, "proximal_mu"):
         strategy._train_config = {"proximal_mu" if old_api else "proximal-mu": stock.proximal_mu}
     return strategies.OldStrategy(strategy, **{name: getattr(stock, name) for name in _OLD_OPTIONS}) if old_api else strategy

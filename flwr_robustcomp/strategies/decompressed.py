@@ -17,8 +17,7 @@ from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing import Granularity, Packing
-from flwr_robustcomp.strategies.flower.builtin import check_hostable, check_parameters, is_overridden, layers_of
-from flwr_robustcomp.strategies.flower.handing_over import FLOWERS_MEAN
+from flwr_robustcomp.strategies.flower.builtin import check_hostable, check_parameters, layers_of
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.hosting import Host
@@ -72,7 +71,7 @@ class Decompressed(StandsFor, PackedStrategy):
 
     Notes
     -----
-    A reply is decoded when it is read, so memory use depends on the inner strategy. That strategy weights clients as usual, by
+    An array is decoded when it is read, so memory use depends on the inner strategy. That strategy weights clients as usual, by
     their reported example counts. Metrics are aggregated by `medians`, unless it has a custom metrics function or overrides
     ``aggregate_evaluate``. Additional records in a reply reach it unchanged. If the inner strategy raises, the replies whose
     records differ from the majority's are rejected, and it is called again (`Host.combine`).
@@ -114,14 +113,13 @@ class Decompressed(StandsFor, PackedStrategy):
         packing = Packing.of(compressor, granularity, uncompressed)
         receiver = UpdateReceiver(packing, weight_key=core.weighted_by_key, arrays_key=core.arrayrecord_key)
         transport = Transport(receiver, on_round=on_round, policy=policy, downlink=downlink, arrivals=arrivals)
-        custom_evaluation = any(is_overridden(layer, "aggregate_evaluate") for layer in layers_of(strategy))
-        transport.evaluation.weight_required = custom_evaluation or core.evaluate_metrics_aggr_fn is not FLOWERS_MEAN
         self._host_in(transport, Host(strategy, transport.history.ledger, wrapper="Decompressed"), step_size, reply)
 
     def _host_in(self, transport: Transport, host: Host, step_size: float, reply: str) -> None:
         check_step_size(step_size)
         require(reply in ("weights", "update"), "reply", reply, "one of weights, update")
         self.step_size, host.differences, transport.receiver.weight_required = step_size, reply == "update", True
+        transport.evaluation.weight_required = host.evaluation_is_weighted
         self._serve(transport)
         self.strategy = host.strategy
         self._server.host = self._host = host  # last: from now on, other attributes are the strategy's

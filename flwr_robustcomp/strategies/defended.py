@@ -4,32 +4,29 @@ from __future__ import annotations
 
 import functools
 import statistics
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import ClassVar
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 
 import torch
 from flwr.app import ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.packing.spans import decompress_spans
 from flwr_robustcomp.strategies.core.finish import Finish, NextModel
 from flwr_robustcomp.strategies.core.next_model import PackedSum, agreed_ties, stepped
 from flwr_robustcomp.strategies.core.order import by_content
 from flwr_robustcomp.strategies.core.round import Outcome, SkippedRound
-from flwr_robustcomp.strategies.flower.dense_replies import changed_arrays, for_numpy, local_model
+from flwr_robustcomp.strategies.core.terms import Terms
+from flwr_robustcomp.strategies.flower.optimisers import Pin
 from flwr_robustcomp.strategies.flower.private import never_zero
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
+from flwr_robustcomp.wire.dense import record_of
 
-__all__ = ["Decoded", "Defended", "sizes_of"]
+__all__ = ["Decoded", "Defended", "Model", "sizes_of"]
 
-_NO_SUM = (
-    "your strategy reads the replies' arrays, so robustcomp.strategy must average the updates that it keeps: "
-    "use robust-compressed or norm-threshold, without rule, step and root"
-)
+Model = Callable[[str], Tensor]
+"""Returns the array of a name."""
 
 
 def sizes_of(updates: Sequence[Update], counted: Mapping[int, float]) -> dict[int, int]:
@@ -40,11 +37,10 @@ def sizes_of(updates: Sequence[Update], counted: Mapping[int, float]) -> dict[in
 
 @dataclass
 class Decoded:
-    """A round's accepted updates, without Byzantine filtering. Each is decompressed on first access and cached.
+    """A round's accepted updates, without Byzantine filtering. An array is decoded each time that it is read.
 
-    ``sizes`` are the example counts by node id. ``changed`` collects the names of the arrays in which a decoded reply differs
-    from the global model. With ``differences``, a reply holds the node's update instead of its model. ``clipped`` is set if
-    Flower's differential privacy clipping will read the replies.
+    ``sizes`` are the example counts by node id. With ``differences``, a reply holds the node's update instead of its model.
+    ``clipped`` is set if Flower's differential privacy clipping will read the replies.
     """
 
     screened: Screened
@@ -54,10 +50,6 @@ class Decoded:
     step_size: float
     differences: bool = field(default=False, init=False)
     clipped: bool = field(default=False, init=False)
-    changed: set[str] = field(default_factory=set, init=False)
-    models: dict[int, dict[str, Tensor]] = field(default_factory=dict, init=False)
-
-    defended: ClassVar[bool] = False
 
     @property
     def updates(self) -> list[Update]:
@@ -68,21 +60,43 @@ class Decoded:
         """Return the next model, computed from the compressed updates. Only the subclass `Defended` implements this."""
         raise NotImplementedError("without a defence the app's strategy combines the updates")
 
-    def model_of(self, node: int, update: Update | None) -> dict[str, Tensor]:
-        """Rebuild a node's local model from its update, in NumPy-compatible dtypes. No update means an unchanged model."""
-        if node not in self.models:
-            request = self.expected.of(node)
-            model = self._decode(update) if update else self._unchanged(request)
-            if self.clipped and torch.equal(w := request.layout.flatten(model), request.layout.flatten(request.model)):
-                model |= request.layout.split(never_zero(w, torch.zeros_like(w)))
-            self.changed |= changed_arrays(model, request.model, self.changed)
-            self.models[node] = for_numpy(model)
-        return self.models[node]
+    def model_of(self, node: int, update: Update | None) -> Model:
+        """Return a reader of a node's local model, in the model's dtypes. No update means an unchanged model."""
+        request = self.expected.of(node)
+        read = self._decode(update) if update else self._unchanged(request).__getitem__
+        if not self.clipped:
+            return read
+        model = {name: read(name) for name in request.model}
+        if torch.equal(w := request.layout.flatten(model), request.layout.flatten(request.model)):
+            model |= request.layout.split(never_zero(w, torch.zeros_like(w)))
+        return model.__getitem__
 
-    def _decode(self, update: Update) -> dict[str, Tensor]:
+    def _decode(self, update: Update) -> Model:
         request = self.expected.of(update.node_id)
-        step = decompress_spans(update.payloads, request.spans, request.layout.working_dtype).mul_(self.step_size)
-        return local_model(request, step, update.buffers | update.exact, update.tied, differences=self.differences)
+        shared = request.layout == self.expected.layout
+        terms = self._as_sent if shared else Terms.weighted([update], request.layout, request.spans, [self.step_size])
+        return self._reader(request, functools.partial(terms.array, update.node_id), update.buffers | update.exact, update.tied)
+
+    @functools.cached_property
+    def _as_sent(self) -> Terms:
+        layout = self.expected.layout
+        updates = [update for update in self.updates if self.expected.of(update.node_id).layout == layout]
+        return Terms.weighted(updates, layout, self.expected.spans, [self.step_size] * len(updates))
+
+    def _reader(
+        self, request: RoundRequest, step_of: Callable[[int], Tensor], buffers: Mapping[str, Tensor], tied: Mapping[str, str]
+    ) -> Model:
+        """Return a reader of the model that was sent, minus a step. ``step_of`` returns a new flat tensor by array index."""
+        numbers, differences = {slot.name: i for i, slot in enumerate(request.layout.compressed)}, self.differences
+
+        def read(name: str) -> Tensor:
+            if (name := tied.get(name, name)) in buffers:
+                return buffers[name]
+            sent = request.model[name]
+            step = step_of(numbers[name]).reshape(sent.shape)
+            return (step if differences else torch.sub(sent.to(step.dtype), step, out=step)).to(sent.dtype)
+
+        return read
 
     def _unchanged(self, request: RoundRequest) -> dict[str, Tensor]:
         steps = {slot.name for slot in request.layout.compressed} if self.differences else ()
@@ -101,10 +115,9 @@ class Defended(Decoded):
     outcome: Outcome
     buffers: Mapping[str, Tensor]
 
-    defended: ClassVar[bool] = True
-
     def __post_init__(self) -> None:
         self._kept = {node for node, weight in zip(self.finish.round_.nodes, self.outcome.weights, strict=True) if weight > 0}
+        self._total = sum(self.sizes[node] for node in self._kept)
 
     @property
     def updates(self) -> list[Update]:
@@ -112,48 +125,57 @@ class Defended(Decoded):
         return by_content([update for update in self.screened.accepted if update.node_id in self._kept])
 
     @property
-    def is_whole(self) -> bool:
-        """Whether all updates that passed the filters remain; false once one is rejected for crashing the app's strategy."""
-        return self._kept <= {update.node_id for update in self.screened.accepted}
+    def has_terms(self) -> bool:
+        """Whether the step is a sum with a term for each update. If it is not, every reply carries the whole step."""
+        return isinstance(self.outcome.step, PackedSum) or self.outcome.terms is not None
+
+    def stepped(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield the compressed arrays of the model after the defence's step, before `Finish`. All reuse one buffer."""
+        round_ = self.finish.round_
+        return stepped(self.finish.start, round_.layout, round_.spans, self.outcome.step, self.step_size)
 
     def mean(self) -> NextModel:
         """Return the next model: the current one minus the defence's aggregate. Raise `SkippedRound` if it overflows."""
-        round_ = self.finish.round_
-        arrays = stepped(self.finish.start, round_.layout, round_.spans, self.outcome.step, self.step_size)
-        if (model := self.finish(arrays, self.buffers)) is None:
+        if (model := self.finish(self.stepped(), self.buffers)) is None:
             raise SkippedRound("the step overflows the model's dtype")
         return model
 
+    def repairs(self, arrays: Iterable[tuple[str, Tensor]]) -> dict[str, Pin]:
+        """Return the entries of a next model that `Finish` would keep from turning negative, by array name."""
+        pins = {}
+        for name, array in arrays:
+            if name not in self.buffers and (repaired := self.finish.in_range(name, array, pruned=True)) is not array:
+                pins[name] = Pin(repaired != array, repaired)
+        return pins | {name: pins[source] for name, source in self.ties.items() if source in pins}
+
     def unfinished_mean(self) -> ArrayRecord:
         """Return the kept client models' mean, for a server optimiser. It is at least float32, to preserve small steps."""
-        round_, start = self.finish.round_, self.finish.start
-        arrays = stepped(start, round_.layout, round_.spans, self.outcome.step, self.step_size)
-        moved = {name: array.clone() for name, array in arrays if name not in self.buffers}
-        mean = {name: moved[name] if name in moved else _floating(array) for name, array in start.items()}
-        (record := ArrayRecord()).update({name: wire.LazyArray(array, array.detach) for name, array in mean.items()})
-        return record
+        moved = {name: array.clone() for name, array in self.stepped() if name not in self.buffers}
+        mean = {name: moved[name] if name in moved else _floating(array) for name, array in self.finish.start.items()}
+        return record_of((name, wire.LazyArray(array, array.detach)) for name, array in mean.items())
 
-    def _decode(self, update: Update) -> dict[str, Tensor]:
-        total = sum(self.sizes[node] for node in self._kept)
-        step = self._term(update.node_id) * (self.step_size * total / self.sizes[update.node_id])
+    def _decode(self, update: Update) -> Model:
+        node = update.node_id
         buffers = update.buffers | update.exact if self.finish.round_.private else self.buffers
-        return local_model(self.expected.of(update.node_id), step, buffers, self._ties, differences=self.differences)
+        return self._reader(self.expected.of(node), functools.partial(self._step_of, node), buffers, self.ties)
 
-    def _term(self, node: int) -> Tensor:
-        """Return a node's contribution to the aggregated step, shape (d,)."""
-        if not isinstance(step := self.outcome.step, PackedSum):
-            return self._terms[node]
-        weights = [weight * (update.node_id == node) for update, weight in zip(step.updates, step.weights, strict=True)]
-        return replace(step, weights=weights).dense()
+    def _step_of(self, node: int, number: int) -> Tensor:
+        """Return one array of a node's step, so scaled that the steps' mean, weighted by ``sizes``, is the defence's step."""
+        scale = self.step_size * (self._total / self.sizes[node] if self.has_terms else 1)
+        if isinstance(terms := self._terms, Terms):
+            return terms.array(node, number, scale)
+        slot = self.expected.layout.compressed[number]
+        return scale * terms[node][slot.start : slot.stop]
 
     @functools.cached_property
     def _terms(self) -> Mapping[int, Tensor]:
-        if self.outcome.terms is None:
-            raise ConfigurationError(_NO_SUM)
-        return self.outcome.terms()
+        if isinstance(step := self.outcome.step, PackedSum):
+            return Terms.weighted(step.updates, step.layout, step.spans, [step.scale * weight for weight in step.weights])
+        return dict.fromkeys(self._kept, step) if self.outcome.terms is None else self.outcome.terms()
 
     @functools.cached_property
-    def _ties(self) -> dict[str, str]:
+    def ties(self) -> dict[str, str]:
+        """Maps the name of each array that most nodes report as tied to the name of its source."""
         return agreed_ties(self.finish.round_.updates)
 
 

@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import functools
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+import torch
 from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.flower import UNKNOWN_ERROR, error_reply, reply_to
-from flwr_robustcomp.strategies.core.finish import NextModel
+from flwr_robustcomp.flower import UNKNOWN_ERROR, Parameters, error_reply, reply_to
+from flwr_robustcomp.flower.aggregates import pending_aggregates
 from flwr_robustcomp.strategies.defence.attachments import Outlier
 from flwr_robustcomp.strategies.defended import Decoded
+from flwr_robustcomp.strategies.flower.consensus import Consensus
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent, model_key, reply_content, with_content
+from flwr_robustcomp.strategies.flower.optimisers import Pin
 from flwr_robustcomp.strategies.flower.private import NORM_BIT
 from flwr_robustcomp.strategies.replies.common import RESERVED, Update
 from flwr_robustcomp.strategies.replies.metrics import medians
-from flwr_robustcomp.wire.dense import stored_bytes
+from flwr_robustcomp.wire.dense import each_stored, record_of
 
 __all__ = ["Handed"]
 
@@ -27,25 +30,27 @@ __all__ = ["Handed"]
 class Handed:
     """Presents a round's compressed updates as dense Flower replies, for one call of the app's ``aggregate_train``.
 
-    Arrays are decompressed when read. The object also remembers what Flower's own aggregation returned for the replies.
+    An array is decoded each time that it is read, and is not stored.
 
     Under differential privacy every sampled node gets a reply, because the noise is calibrated to a fixed number of them. A
     trimmed, rejected or missing update becomes the unchanged model, and missing metrics are filled with medians.
 
-    Attributes
+    Parameters
     ----------
-    untouched : bool
-        Whether the app passed exactly these replies, unmodified, to Flower's method (``super().aggregate_train``).
-    finished : NextModel or None
-        That method's result, if it has already been post-processed by `Finish`.
+    decoded : Decoded
+        The round's updates.
+    pins : mapping of str to Pin
+        Entries that have the same values in all replies, by array name.
+    wide : bool
+        Whether floating arrays are float64. An optimiser would magnify the rounding error of a narrower mean into a step.
     """
 
-    def __init__(self, decoded: Decoded) -> None:
-        self.decoded, self.untouched = decoded, False
-        self._arrays: dict[int, dict[str, wire.LazyArray]] = {}
-        self._result: dict[str, bytes] = {}
-        self.finished: NextModel | None = None
+    def __init__(self, decoded: Decoded, pins: Mapping[str, Pin] | None = None, *, wide: bool = False) -> None:
+        self.decoded, self._pins, self._wide = decoded, pins or {}, wide
+        self.noised_update = False  # whether a privacy wrapper has added noise to what `is_update`
+        self._consensus: dict[str, Consensus] = {}
         self._metrics: dict[int, dict[str, Any]] = {}
+        self._aggregates: list[list[bytes]] = []
 
     @functools.cached_property
     def replies(self) -> dict[int, Message]:
@@ -65,15 +70,8 @@ class Handed:
         return model_key(self.decoded.updates, self.decoded.expected.arrays_key)
 
     def _reply(self, node: int, message: Message, update: Update | None) -> Message:
-        decoded, expected, sizes = self.decoded, self.decoded.expected, self.decoded.sizes
-
-        def read(name: str) -> Tensor:  # not through self: a cycle would keep the round's updates until a full collection
-            return decoded.model_of(node, update)[name]
-
-        model = expected.of(node).model
-        self._arrays[node] = {name: wire.LazyArray(array, functools.partial(read, name)) for name, array in model.items()}
-        (record := ArrayRecord()).update(self._arrays[node])
-        content = reply_content(message.content, self.key, record, alone=self.decoded.finish.round_.private)
+        expected, sizes = self.decoded.expected, self.decoded.sizes
+        content = reply_content(message.content, self.key, self._arrays(node, update), alone=self.decoded.finish.round_.private)
         if self.decoded.finish.round_.private:  # a private round is never retried, so fill in missing metrics
             (key, typical), sent = self._typical, _metrics(content)
             content.metric_records.clear()
@@ -82,6 +80,43 @@ class Handed:
             content["metrics"] = MetricRecord()
         _metrics(content)[expected.weight_key] = sizes[node] if node in sizes else statistics.median_low(sizes.values())
         return with_content(message, content)
+
+    def _arrays(self, node: int, update: Update | None) -> ArrayRecord:
+        model = functools.cache(functools.partial(self.decoded.model_of, node, update))
+        pins, consensus = self._pins, self._consensus  # not self: a cycle would keep the updates until a full collection
+
+        def read(name: str, dtype: torch.dtype) -> Tensor:
+            array = model()(name)
+            array = (torch.where(*pins[name], array) if name in pins else array).to(dtype)
+            if name in consensus:
+                consensus[name].add(array)
+            else:
+                consensus[name] = Consensus(array)
+            return array
+
+        return record_of(
+            (name, wire.LazyArray(array, functools.partial(read, name, dtype := self._dtype(array)), dtype))
+            for name, array in self.decoded.expected.of(node).model.items()
+        )
+
+    def _dtype(self, array: Tensor) -> torch.dtype:
+        if self._wide and array.is_floating_point():
+            return torch.float64
+        return torch.float32 if array.dtype == torch.bfloat16 else array.dtype  # NumPy has no bfloat16
+
+    def without_rounding(self, name: str, combined: Tensor, *, zeroed: bool) -> Tensor:
+        """Restore the entries of an aggregated array on which all replies agree, if they are off by a mean's rounding error.
+
+        ``zeroed`` says that the aggregation may turn integers into zeros. Noise for differential privacy is left alone.
+        """
+        if name not in self._consensus:
+            return combined
+        if not (before := self.decoded.finish.start[name]).is_floating_point():
+            return self._consensus[name].restored(combined, 1 if zeroed and not combined.numpy().any() else 1e-12)
+        if self.decoded.finish.round_.private:
+            return combined
+        eps = torch.finfo(torch.float32 if self._wide else self._dtype(before)).eps
+        return self._consensus[name].restored(combined, (len(self.replies) + 2) * eps)
 
     @functools.cached_property
     def _typical(self) -> tuple[str, dict[str, Any]]:
@@ -116,19 +151,6 @@ class Handed:
                 record[outlier.name] = outlier.value
             self._metrics[node] = dict(_metrics(self.replies[node].content))
 
-    def are_unchanged(self, replies: Sequence[Message]) -> bool:
-        """Whether ``replies`` are all those given to the app's strategy, with arrays and example counts unmodified."""
-        nodes, weight_key = [reply.metadata.src_node_id for reply in replies], self.decoded.expected.weight_key
-        if sorted(nodes) != sorted(self.replies):
-            return False
-        for node, reply in zip(nodes, replies, strict=True):
-            record, given = reply.content.array_records.get(self.key, ArrayRecord()), self._arrays[node]
-            same = all(record.get(name) is array and isinstance(array, wire.LazyArray) for name, array in given.items())
-            reweighted = _metrics(reply.content).get(weight_key) != self._metrics[node][weight_key]
-            if not same or len(record) != len(given) or reweighted:
-                return False
-        return True
-
     def as_sent(self, contents: Sequence[RecordDict] | None = None, *, bare: bool = False) -> list[RecordDict]:
         """Return the replies' contents as the nodes sent them, as input for the app's metrics aggregation function.
 
@@ -146,14 +168,22 @@ class Handed:
             updates = updates if len(given) == len(self.replies) else [update for update in updates if update.node_id in given]
         return contents_as_sent([*updates, *screened.abstentions], expected, bare=bare)
 
-    def note_result(self, arrays: ArrayRecord, finished: NextModel | None) -> None:
-        """Remember the model ``arrays`` from Flower's aggregation, and its post-processed version ``finished``, if any."""
-        self._result, self.finished = stored_bytes(arrays), finished
+    def note_aggregate(self) -> None:
+        """Remember what Flower's own code has made of replies that hold updates. Call this from its metrics function.
 
-    def is_inherited(self, arrays: ArrayRecord) -> bool:
-        """Whether ``arrays`` are the very objects that Flower's own aggregation returned, unmodified by the app."""
-        stored = stored_bytes(arrays)
-        return stored.keys() == self._result.keys() and all(data is self._result[name] for name, data in stored.items())
+        An override that returns that aggregate has returned an update, and any other has taken a step. The values cannot tell:
+        from a model of zeros, both can be equal.
+        """
+        for model in pending_aggregates() if self.decoded.differences else ():
+            self._aggregates.append(_bytes_in(model))
+
+    def is_update(self, model: ArrayRecord | Parameters) -> bool:
+        """Whether ``model`` holds the very bytes of Flower's aggregate of the updates (`note_aggregate`)."""
+        return any({*map(id, noted)} == {*map(id, _bytes_in(model))} for noted in self._aggregates)
+
+
+def _bytes_in(model: ArrayRecord | Parameters) -> list[bytes]:
+    return list(each_stored(model) if isinstance(model, ArrayRecord) else model.tensors)
 
 
 def _metrics(content: RecordDict) -> Any:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar, cast
+import contextlib
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar
 
 import numpy as np
+import torch
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, QFedAvg
+from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError, in_words, printable, where
@@ -20,17 +24,25 @@ from flwr_robustcomp.strategies.core.round import SkippedRound
 from flwr_robustcomp.strategies.defence.attachments import Outlier, clip_further_arrays, outliers, rare_texts
 from flwr_robustcomp.strategies.defended import Decoded, Defended
 from flwr_robustcomp.strategies.flower.builtin import (
+    flower_class,
     is_finite_state,
     is_optimiser,
     is_overridden,
-    is_user_code,
     layers_of,
     sampling_of,
 )
-from flwr_robustcomp.strategies.flower.dense_replies import changed_arrays, readable, warn_of_updates, with_content
-from flwr_robustcomp.strategies.flower.handing_over import FLOWERS_MEAN, aggregate_metrics, odd_ones, without_further_arrays
+from flwr_robustcomp.strategies.flower.dense_replies import for_numpy, readable, warn_of_updates, with_content
+from flwr_robustcomp.strategies.flower.handing_over import (
+    CHECK,
+    FLOWERS_MEAN,
+    aggregate_metrics,
+    check_leniently,
+    conform,
+    odd_ones,
+)
+from flwr_robustcomp.strategies.flower.hooks import Hooks
+from flwr_robustcomp.strategies.flower.optimisers import Pin, hold
 from flwr_robustcomp.strategies.flower.private import check_model, is_clipped, is_private, leave_out
-from flwr_robustcomp.strategies.flower.twin import Inherited, flower_class, twin
 from flwr_robustcomp.strategies.handed import Handed
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.replies.common import RESERVED
@@ -39,10 +51,12 @@ from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
 from flwr_robustcomp.strategies.report import Reason, Rejection, RoundReport, listed
 
-__all__ = ["Aggregate", "Combined", "Host"]
+__all__ = ["NO_RESULT", "Aggregate", "Combined", "Host"]
 
 Aggregate = tuple[ArrayRecord | None, Any]
 """The return value of a strategy's ``aggregate_train``: arrays and metrics."""
+
+NO_RESULT = "the inner strategy gave no result"
 
 _RETRIES = 2
 """How often a failed aggregation is retried: first excluding replies with missing fields, then those with extra fields."""
@@ -53,7 +67,8 @@ class Combined:
     """The result of aggregation: the next model, or the reason why the round is skipped.
 
     ``quorum`` is false if the skipped round counts towards the limit of consecutive failures that aborts the run. ``counted``
-    is false if the round's report should list no update as kept.
+    is false if the round's report should list no update as kept. ``failed`` is set if the app's strategy raised
+    (``error``), or computed values that are not finite.
     """
 
     model: NextModel | None = None
@@ -61,26 +76,16 @@ class Combined:
     skipped: str | None = None
     quorum: bool = True
     counted: bool = True
-
-
-@dataclass(frozen=True)
-class _Attempt:
-    """The result of one call of the app's ``aggregate_train``, and the suspect data to remove before a retry.
-
-    ``odd`` lists the replies structured unlike the majority's, and ``unbounded`` the outlying metrics not yet clipped.
-    """
-
-    combined: Combined
+    failed: bool = False
     error: Exception | None = None
-    unbounded: Sequence[Outlier] = ()
-    odd: Mapping[int, str] = field(default_factory=dict)
 
 
 class Host:
     """Runs the app's strategy (Message API), which samples, builds the messages, and aggregates updates and metrics.
 
-    Its ``aggregate_train`` receives replies that are decompressed when read (`Handed`). If it passes them unchanged to Flower's
-    averaging, the Byzantine defence's mean, computed on the compressed updates, is used instead.
+    The strategy's class decides how a round is aggregated. Flower's own means and optimisers get the defence's mean, computed
+    on the compressed updates. Any other ``aggregate_train`` is called with replies that are decoded when read (`Handed`). It
+    runs on the app's object, once a round, and again only after it has failed.
 
     Attributes
     ----------
@@ -96,18 +101,22 @@ class Host:
 
     method: ClassVar[str] = "aggregate_train"
     base: ClassVar[type] = FedAvg
+    zeroes_integers: ClassVar[bool] = False  # whether the mean of an integer array is 0
 
     def __init__(self, strategy: Any, ledger: Ledger, *, wrapper: str | None = None, differences: bool = False) -> None:
-        self.strategy, self.wrapper, self.differences, self.replaced = strategy, wrapper, differences, False
+        self.wrapper, self.differences, self.replaced = wrapper, differences, False
         self.call: dict[str, Any] = {}
         self._ledger = ledger
         self._evaluated = False  # whether its aggregate_evaluate has ever worked
-        self._weighs = True  # whether it may use metrics as weights; false while it leaves the model to Flower's code
         self._nodes = 0  # the largest number of connected nodes so far
         self._warned: set[str] = set()
-        self._dense: bool | None = None  # whether it read the arrays in the last round
+        self.adopt(strategy)
+
+    def adopt(self, strategy: Any) -> None:
+        """Run ``strategy`` from now on."""
+        self.strategy = strategy
         if self.private:  # the noise and the accountant count on a fixed number of sampled nodes
-            ledger.policy = replace(ledger.policy, quarantine_after=None)
+            self._ledger.policy = replace(self._ledger.policy, quarantine_after=None)
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for pickling, without the arguments of the call in progress, which may hold a Grid."""
@@ -126,19 +135,37 @@ class Host:
     @property
     def has_own_code(self) -> bool:
         """Whether the app overrides the training aggregation method, in the strategy or in one of its wrappers."""
-        return any(is_overridden(layer, self.method) for layer in layers_of(self.strategy))
+        return any(is_overridden(layer, self.method, CHECK) for layer in layers_of(self.strategy))
 
     @property
     def may_sum(self) -> bool:
         """Whether the app's custom aggregation might treat the replies' arrays as increments to sum, as SCAFFOLD does."""
         return self.has_own_code and not (self.differences or self.replaced or self.private)
 
+    @property
+    def evaluation_is_weighted(self) -> bool:
+        """Whether evaluation replies need example counts. Without a defence, Flower's mean is replaced by medians."""
+        function = getattr(self.core, "evaluate_metrics_aggr_fn", None)
+        own = any(is_overridden(layer, "aggregate_evaluate") for layer in layers_of(self.strategy))
+        return (own or function is not FLOWERS_MEAN) if self.wrapper else not own and function is not median_metrics
+
+    @property
+    def stays_packed(self) -> bool:
+        """Whether the defence's mean is all that the strategy needs of the updates."""
+        return self.replaced or (self._averages and self.strategy is self.core and not self.has_own_code)
+
+    @property
+    def _averages(self) -> bool:
+        """Whether Flower's part of the strategy sees the replies only through their weighted mean."""
+        inherited = getattr(flower_class(self.core), self.method)
+        return not self.private and (inherited is getattr(self.base, self.method) or is_optimiser(self.core))
+
     def sampling(self) -> dict[str, Any]:
         """Return the strategy's current sampling options and record keys, by their names in Flower's Message API."""
         return {"min_train_nodes": 1, "min_available_nodes": 1} | sampling_of(self.core)
 
-    def _run(self, strategy: Any, method: str, *args: Any) -> Any:
-        return getattr(strategy, method)(*args, *self.call.get("args", ()), **self.call.get("options", {}))
+    def _run(self, method: str, *args: Any) -> Any:
+        return getattr(self.strategy, method)(*args, *self.call.get("args", ()), **self.call.get("options", {}))
 
     def train_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
         """Return the training messages that the app's strategy builds."""
@@ -153,14 +180,14 @@ class Host:
         given = readable(arrays)
         if is_optimiser(self.core) and isinstance(self.core.current_arrays, ArrayRecord):
             self.core.current_arrays = given  # or FedAvgM would continue from its last result, before `Finish`
-        messages = list(self._run(self.strategy, "configure_train", server_round, given, config, grid))
+        messages = list(self._run("configure_train", server_round, given, config, grid))
         for message in messages if given is not arrays else ():
             message.content.update({key: arrays for key, record in message.content.items() if record is given})
         return messages
 
     def evaluate_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
         """Return the evaluation messages that the app's strategy builds."""
-        return list(self._run(self.strategy, "configure_evaluate", server_round, arrays, config, grid))
+        return list(self._run("configure_evaluate", server_round, arrays, config, grid))
 
     def screen(self, screened: Screened, expected: RoundRequest, trim: int, *, warn: bool) -> None:
         """Reject replies whose metrics would break the app's strategy, and clip outlying non-model arrays, in place.
@@ -189,67 +216,107 @@ class Host:
         succeeded yet, and no reply was rejected or differs from the majority.
         """
         decoded.differences, decoded.clipped = self._hands_differences(), is_clipped(self.strategy)
-        screened = decoded.screened
-        blameless = not screened.rejected and all(report.skipped is not None for report in reports)
-        attempt = self._attempt(decoded, trim, labels=False)
-        for _ in range(0 if self.private else _RETRIES):
-            if not (attempt.odd or attempt.unbounded) or isinstance(attempt.error, ConfigurationError):
-                break
-            why = attempt.combined.skipped or "the inner strategy's result has another form"
-            _reject(screened, {node: f"its records differ from most, it {how}, and {why}" for node, how in attempt.odd.items()})
+        blameless = not decoded.screened.rejected and all(report.skipped is not None for report in reports)
+        if isinstance(decoded, Defended) and self.stays_packed:
+            combined = self._attempt(functools.partial(self._combine_packed, decoded))
+        else:
+            combined = self._combine_with_retries(decoded, trim)
+        if combined.error is not None:
+            if blameless and not self._odd_ones(decoded, trim):
+                raise combined.error
+            LOG.warning("Where the inner strategy raised:\n%s", where(combined.error))
+        return combined
+
+    def _combine_with_retries(self, decoded: Decoded, trim: int) -> Combined:
+        """Call the strategy on dense replies, and again while it fails and a suspect reply or number can be removed.
+
+        Its code may weight updates by a metric, so outliers are clipped. Labels, which may be ids or flags, are clipped last.
+        """
+        if isinstance(decoded, Defended):
+            self._check_defence(decoded)
+        screened, labels, retries = decoded.screened, False, 0 if self.private else _RETRIES
+        while True:
+            suspect = self._outliers(decoded, trim)
+            clipped = [outlier for outlier in suspect if labels or not outlier.label]
+            combined = self._attempt(functools.partial(self._combine_dense, decoded, clipped))
+            odd = self._odd_ones(decoded, trim) if combined.error else {}
+            if not (combined.failed and retries and (odd or len(clipped) < len(suspect))):
+                return combined
+            why = combined.skipped
+            _reject(screened, {node: f"its records differ from most, it {how}, and {why}" for node, how in odd.items()})
             if (shortfall := decoded.finish.round_.policy.shortfall(len(screened.accepted), screened.voters)) is not None:
                 return Combined(skipped=shortfall, quorum=False, counted=False)
-            self._weighs = True
-            attempt = self._attempt(
-                decoded, trim, labels=attempt.combined.model is None and all(o.label for o in attempt.unbounded)
-            )
-        if attempt.error is not None:
-            if (blameless and not attempt.odd) or isinstance(attempt.error, ConfigurationError):
-                raise attempt.error
-            LOG.warning("Where the inner strategy raised:\n%s", where(attempt.error))
-        elif decoded.defended:
-            self._log_way(decoded)
-        return attempt.combined
+            labels, retries = not odd or retries == 1, retries - 1
 
-    def _attempt(self, decoded: Decoded, trim: int, *, labels: bool) -> _Attempt:
-        """Call the app's ``aggregate_train`` once; restore the strategy's attributes if it fails or must be retried.
-
-        The app's code may weight updates by a metric, so extreme values are clipped first, assuming ``trim`` attackers. Small
-        integers are spared, as they may be ids or flags. Nothing is clipped if the strategy last returned Flower's own
-        aggregate, as it then presumably only logs metrics. ``labels``, a last resort, removes both exemptions.
-        """
+    def _attempt(self, combine: Callable[[], Combined]) -> Combined:
+        """Aggregate once, and restore the strategy's attributes if that fails."""
         before = [(layer, _attributes(layer)) for layer in layers_of(self.strategy)]
-        handed, all_outliers = Handed(decoded), self._outliers(decoded, trim)
-        bounded = [outlier for outlier in all_outliers if labels or (self._weighs and not outlier.label)]
-        unbounded = [outlier for outlier in all_outliers if not labels and (outlier.label or not self._weighs)]
-        handed.correct(bounded)
-        self._warn_once("metrics", {outlier.name for outlier in bounded})
         try:
             with np.errstate(over="ignore", invalid="ignore"):  # overflow is detected afterwards
-                arrays, metrics = self._aggregate(decoded.finish.round_.number, handed)
-            combined = self._finished(handed, arrays, metrics or {})
+                combined = combine()
+        except ConfigurationError:
+            raise
         except SkippedRound as skipped:
-            attempt = _Attempt(Combined(skipped=str(skipped), counted=False))
+            combined = Combined(skipped=str(skipped), counted=False)
         except Exception as error:  # noqa: BLE001 - the app's code, on what clients chose to send
-            failure = Combined(skipped=f"the inner strategy raised {in_words(error)}", quorum=False, counted=False)
-            attempt = _Attempt(failure, error, unbounded, self._odd_ones(decoded, trim))
-        else:
-            if not arrays:
-                return _Attempt(combined)
-            inherited = handed.untouched and handed.is_inherited(arrays)
-            self._weighs = not inherited or self.private or isinstance(self.core, QFedAvg)
-            exposed = self._weighs and not all(outlier.label for outlier in unbounded)
-            reshaped = combined.model is not None and combined.model.step is None and decoded.defended and not self.private
-            odd = self._odd_ones(decoded) if reshaped else {}  # NumPy may have broadcast the model to a further array's shape
-            if combined.model is not None and not exposed and not odd:
-                return _Attempt(combined)
-            attempt = _Attempt(combined, None, unbounded, odd)
-        for layer, attributes in before:
+            why = f"the inner strategy raised {in_words(error)}"
+            combined = Combined(skipped=why, quorum=False, counted=False, failed=True, error=error)
+        for layer, attributes in before if combined.failed else ():
             vars(layer).clear()
             vars(layer).update(attributes)
-        return attempt
+        return combined
 
-    def _odd_ones(self, decoded: Decoded, trim: int = 0) -> dict[int, str]:
+    def _combine_packed(self, defended: Defended) -> Combined:
+        """Do what a stock mean or optimiser does, from the defence's mean."""
+        if self.replaced or not is_optimiser(self.core):
+            model: NextModel | None = defended.mean()
+        else:
+            model = defended.finish(wire.from_arrays(self._optimise(self.core, defended)).items(), defended.buffers)
+        return self._checked(defended, model, self._metrics(Handed(defended)))
+
+    def _combine_dense(self, decoded: Decoded, clipped: Sequence[Outlier]) -> Combined:
+        """Call the strategy's ``aggregate_train``, with the ``clipped`` values in place of outliers, and finish its model."""
+        handed = self._hand_over(decoded)
+        handed.correct(clipped)
+        self._warn_once("metrics", {outlier.name for outlier in clipped})
+        with self._before_the_noise(handed):
+            arrays, metrics = self._aggregate(decoded.finish.round_.number, handed)
+        if not arrays:  # a strategy with a model for each group of nodes need not return a global one
+            return Combined(None, metrics or {}, NO_RESULT, bool(decoded.expected.personal), self.wrapper is not None)
+        return self._checked(decoded, self._finish(handed, arrays), metrics or {})
+
+    def _before_the_noise(self, handed: Handed) -> Hooks:
+        """Return a context that notes whether a privacy wrapper adds its noise to an update, which the noise would hide."""
+        if not (handed.decoded.differences and self.private) or is_overridden(self.strategy, self.method):
+            return Hooks(self.strategy, {})
+        inner = self.strategy.strategy
+
+        def aggregate(*args: Any) -> Any:
+            model, metrics = getattr(inner, self.method)(*args)
+            handed.noised_update = bool(model) and handed.is_update(model)
+            return model, metrics
+
+        return Hooks(inner, {self.method: aggregate})
+
+    def _hand_over(self, decoded: Decoded) -> Handed:
+        """Prepare the replies, so that Flower's mean or optimiser gives an override a model that is fit to be saved.
+
+        That model has not passed `Finish` yet. So the entries that would need its repair are pinned to their repaired values,
+        and an optimiser is kept from moving those and the buffers.
+        """
+        if not isinstance(decoded, Defended) or not self._averages or decoded.differences:
+            return Handed(decoded)
+        if not is_optimiser(core := self.core):
+            return Handed(decoded, decoded.repairs(decoded.stepped()))
+        stock, pins = object.__new__(flower_class(core)), {}
+        vars(stock).update({name: value for name, value in _attributes(core).items() if not hasattr(stock, name)})
+        with contextlib.suppress(Exception):  # a subclass may keep its state in another form
+            pins = decoded.repairs(wire.from_arrays(self._optimise(stock, decoded)).items())
+            buffers = {name: Pin(torch.tensor(True), array) for name, array in for_numpy(dict(decoded.buffers)).items()}
+            hold(core, list(decoded.finish.start), pins | buffers)
+        return Handed(decoded, pins, wide=True)
+
+    def _odd_ones(self, decoded: Decoded, trim: int) -> dict[int, str]:
         """Find the replies whose records are structured unlike the majority's; return a description by node id.
 
         If some replies lack entries, only those are returned. If all have the same structure, up to ``trim`` replies that hold
@@ -265,8 +332,12 @@ class Host:
         """Whether the app's strategy gets model differences. Flower's optimisers, QFedAvg and DP clipping get weights."""
         if not self.differences or self.wrapper is not None:
             return self.differences
-        compares = is_optimiser(self.core) or flower_class(type(self.core)).__name__ == "QFedAvg" or is_clipped(self.strategy)
-        return self.has_own_code and not compares
+        return self.has_own_code and not self._compares
+
+    @property
+    def _compares(self) -> bool:
+        """Whether Flower's part of the strategy compares the replies with the model."""
+        return is_optimiser(self.core) or flower_class(self.core).__name__ == "QFedAvg" or is_clipped(self.strategy)
 
     def _outliers(self, decoded: Decoded, trim: int) -> list[Outlier]:
         """Return the metric and config values that lie far outside the other replies' range, allowing for ``trim`` attackers.
@@ -285,115 +356,65 @@ class Host:
 
     def _aggregate(self, server_round: int, handed: Handed) -> Aggregate:
         """Call the strategy's ``aggregate_train``."""
-        means: list[Aggregate] = []  # what an optimiser gets from FedAvg, where that is known
-
-        def sum_up(contents: Sequence[RecordDict] | None, key: str = handed.decoded.expected.weight_key) -> MetricRecord:
-            function = self.core.train_metrics_aggr_fn
-            if function is FLOWERS_MEAN and self.wrapper is not None:
-                return median_metrics(handed.as_sent(bare=True), key)  # of all, not of Krum's choice
-            sent = handed.as_sent(contents, bare=function in (FLOWERS_MEAN, median_metrics))
-            return aggregate_metrics(function, sent, key, "train_metrics_aggr_fn")
-
-        def every_reply() -> list[Message]:
-            return [*handed.replies.values(), *(handed.errors() if self.wrapper is None else ())]
-
-        def inherited(flowers: Callable[..., Aggregate], server_round: int, replies: Iterable[Message] | None) -> Aggregate:
-            given = None if replies is None else list(replies)
-            valid = [reply for reply in given or () if reply.has_content()]
-            contents = None if given is None else [reply.content for reply in valid]
-            handed.untouched = given is None or handed.are_unchanged(valid)
-
-            def run(mean: ArrayRecord | None) -> Aggregate:
-                means[:] = [(mean, sum_up(contents))] if mean else ()
-                return flowers(server_round, [] if mean else every_reply() if given is None else given)
-
-            return self._inherited(handed, run, lambda: sum_up(contents))
-
-        hooks: dict[tuple[type, str], Callable[..., Any]] = {(flower_class(type(self.core)), self.method): inherited}
-        hooks.setdefault((FedAvg, self.method), lambda flowers, *args: means.pop() if means else flowers(*args))
-        strategy = self._twin({"train_metrics_aggr_fn": sum_up, "_check_and_log_replies": self._check_leniently}, hooks)
-        # If the call reaches `inherited` at once, the replies are built only where Flower's code reads them.
-        direct = self.strategy is self.core and isinstance(self.core, FedAvg) and not self.has_own_code
-        result: Aggregate = self._run(strategy, self.method, server_round, None if direct else every_reply())
+        replies = [*handed.replies.values(), *(handed.errors() if self.wrapper is None else ())]
+        with self._hooks({"train_metrics_aggr_fn": functools.partial(self._metrics, handed)}, replies):
+            result: Aggregate = self._run(self.method, server_round, replies)
         return result
 
-    def _twin(self, attributes: Mapping[str, Any], inherited: Inherited) -> Any:
-        """Return a proxy of the app's strategy that overrides ``attributes`` and the Flower methods in ``inherited``.
+    def _optimise(self, optimiser: Any, defended: Defended) -> ArrayRecord:
+        """Let a stock optimiser take its step, on a single reply that holds the defence's mean."""
+        content = RecordDict({"arrays": defended.unfinished_mean(), "metrics": MetricRecord({optimiser.weighted_by_key: 1})})
+        reply = with_content(defended.screened.accepted[0].message, content)
+        with Hooks(optimiser, {"train_metrics_aggr_fn": lambda *_: None, CHECK: lambda replies, **_: (replies, [])}):
+            arrays: ArrayRecord = optimiser.aggregate_train(defended.finish.round_.number, [reply])[0]
+        return arrays
 
-        A strategy that does not derive from FedAvg is returned as it is.
-        """
-        *wrappers, core = layers_of(self.strategy)
-        if not isinstance(core, self.base):
-            return self.strategy
-        strategy = twin(core, attributes, inherited)
-        for wrapper in reversed(wrappers):
-            strategy = twin(wrapper, {"strategy": strategy})
-        return strategy
+    def _metrics(self, handed: Handed, contents: Any = None, key: str | None = None) -> Mapping[str, Any]:
+        """Call the strategy's metrics function on what the nodes sent. ``contents`` are the replies that it chose, if any."""
+        handed.note_aggregate()
+        function, key = self.core.train_metrics_aggr_fn, key or handed.decoded.expected.weight_key
+        if function is FLOWERS_MEAN and self.wrapper is not None:
+            return median_metrics(handed.as_sent(bare=True), key)  # of all, not of Krum's choice
+        sent = handed.as_sent(contents, bare=function in (FLOWERS_MEAN, median_metrics))
+        return aggregate_metrics(function, sent, key, "train_metrics_aggr_fn")
 
-    def _check_leniently(self, replies: Iterable[Message], is_train: bool, validate: bool = True) -> Any:
-        """Split the replies into valid ones and errors, as FedAvg does, but without failing if metric names differ."""
-        valid, errors = self.core._check_and_log_replies(replies, is_train, validate=False)
-        key = self.core.arrayrecord_key
-        return [without_further_arrays(reply, key) for reply in valid] if is_train and validate else valid, errors
+    def _hooks(self, functions: Mapping[str, Callable[..., Any]], replies: Sequence[Message] = ()) -> Hooks:
+        """Return a context in which a FedAvg has these metrics functions, and accepts the ``replies`` even if they differ."""
+        if not isinstance(core := self.core, self.base):
+            return Hooks(core, {})
+        lenient = replies and (self.differences or not conform(replies, self.core.weighted_by_key))
+        return Hooks(core, {**functions, CHECK: functools.partial(check_leniently, self.core)} if lenient else functions)
 
-    def _inherited(
-        self, handed: Handed, run: Callable[[ArrayRecord | None], Aggregate], sum_up: Callable[[], Any]
-    ) -> Aggregate:
-        """Run in place of Flower's ``aggregate_train`` when the app's strategy calls it; avoid decompression if possible.
+    def _checked(self, decoded: Decoded, model: NextModel | None, metrics: Mapping[str, Any]) -> Combined:
+        """Return the round's result; it has failed if the model (then None) or the strategy's state is not finite."""
+        if model is not None and is_finite_state(self.core, decoded.expected.model):
+            return Combined(model, metrics)
+        what = "the inner strategy's result" if model is None else "what the inner strategy carries to the next round"
+        return Combined(None, metrics, f"{what} is not finite", counted=self.wrapper is not None, failed=True)
 
-        ``run(None)`` calls Flower's original method on the replies. ``run(mean)`` calls it with their mean already computed
-        from the compressed updates. ``sum_up()`` aggregates only the metrics.
-        """
-        decoded, ancestors = cast("Defended", handed.decoded), type(self.core).__mro__
-        flowers, defended = flower_class(ancestors[0]), decoded.defended and not self.private
-        mixed_in = any(is_user_code(cls) and self.method in vars(cls) for cls in ancestors[ancestors.index(flowers) :])
-        packed = defended and decoded.is_whole and handed.untouched and not decoded.differences and not mixed_in
-        finished = None
-        if self.replaced or (packed and getattr(flowers, self.method) is getattr(self.base, self.method)):
-            finished, arrays, metrics = decoded.mean(), None, sum_up()
-        elif defended and not decoded.differences:
-            optimises = is_optimiser(self.core)
-            arrays, metrics = run(decoded.unfinished_mean() if packed and optimises else None)
-            # An optimiser's momentum would take a variance below zero, and the old API's mean of integers is 0.
-            buffers = {name: array for name, array in decoded.buffers.items() if optimises or not array.is_floating_point()}
-            finished = self._finish(handed, arrays, buffers) if arrays else None
-        else:
-            arrays, metrics = run(None)
-        if (arrays := arrays if finished is None else readable(finished.arrays).copy()) is not None:
-            handed.note_result(arrays, finished)
-        return arrays, metrics
-
-    def _finished(self, handed: Handed, arrays: ArrayRecord | None, metrics: Mapping[str, Any]) -> Combined:
-        """Post-process the app's model. Skip the round if it is missing, or if it or the strategy's state is not finite."""
-        expected, counted = handed.decoded.expected, self.wrapper is not None
-        if not arrays:  # a strategy with a model for each group of nodes need not return a global one
-            return Combined(None, metrics, "the inner strategy gave no result", bool(expected.personal), counted)
-        model = handed.finished if handed.finished and handed.is_inherited(arrays) else self._finish(handed, arrays)
-        if model is None:
-            return Combined(None, metrics, "the inner strategy's result is not finite", True, counted)
-        if not is_finite_state(self.core, expected.model):
-            return Combined(None, metrics, "what the inner strategy carries to the next round is not finite", True, counted)
-        return Combined(model, metrics)
-
-    def _finish(self, handed: Handed, arrays: ArrayRecord, buffers: Mapping[str, Any] | None = None) -> NextModel | None:
-        """Post-process the app's model (projection, dtypes, frozen and tied arrays); return None if it is not finite.
-
-        ``buffers`` replace the arrays of the same names. A model whose array names or shapes changed is returned as it is.
-        """
+    def _finish(self, handed: Handed, arrays: ArrayRecord) -> NextModel | None:
+        """Post-process the strategy's model (`Finish`), unless its names or shapes changed; None if it is not finite."""
         decoded, tensors = handed.decoded, {name: wire.view_dense(array) for name, array in arrays.items()}
-        start, layout = decoded.finish.start, decoded.expected.layout
+        start, defended = decoded.finish.start, decoded if isinstance(decoded, Defended) and not self.private else None
         if tensors.keys() != start.keys() or any(tensors[name].shape != start[name].shape for name in start):
+            further = [RecordDict(dict(update.message.content.array_records)) for update in decoded.updates]
+            if defended and 0 < len(odd_ones(further)) < len(further) / 2:  # NumPy may have broadcast the model to one of them
+                raise ValueError("the model changed its form")
             return NextModel(arrays, None) if is_finite_model(tensors, start) else None
-        if decoded.differences and self.wrapper is None and handed.is_inherited(arrays):  # Flower's aggregate of the updates
-            tensors |= {slot.name: start[slot.name] - tensors[slot.name] for slot in layout.compressed}
-            if isinstance(decoded, Defended) and not self.private:  # the old API's mean of integers is 0
-                tensors |= {name: array for name, array in decoded.buffers.items() if not array.is_floating_point()}
-        if handed.finished is not None and buffers is None:
-            moved = decoded.changed | changed_arrays(wire.shared_tensors(handed.finished.arrays), start, decoded.changed)
-        else:
-            moved = decoded.changed if decoded.models else set(layout.names)
-        copies = ((name, array.clone() if array.dtype == start[name].dtype else array) for name, array in tensors.items())
-        return decoded.finish(copies, buffers or {}, moved if buffers is None or decoded.models else None)
+        is_update = self.wrapper is None and (handed.noised_update or handed.is_update(arrays))
+        steps = {slot.name for slot in decoded.expected.layout.compressed} if is_update else ()
+
+        def combined(name: str) -> Tensor:
+            array = handed.without_rounding(name, tensors[name], zeroed=self.zeroes_integers)
+            return start[name] - array if name in steps else array.clone()
+
+        # An optimiser or QFedAvg would move a counter only part of the way.
+        buffers = defended.buffers if defended and self._compares else {}
+        counters = {name: array for name, array in buffers.items() if not array.is_floating_point()}
+        model = decoded.finish(((name, combined(name)) for name in tensors), counters, pruned=True)
+        if model is not None and self.has_own_code and not is_update:  # as in Flower, the record that it keeps is the model
+            arrays.update(readable(model.arrays))
+        return model
 
     def sum_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         """Call the strategy's ``aggregate_evaluate``; if it raises, retry without the replies that differ from the majority.
@@ -423,8 +444,8 @@ class Host:
             return aggregate_metrics(function, contents, weight_key, "evaluate_metrics_aggr_fn")
 
         replies = [with_content(reply.message, private_copy(reply.message.content)) for reply in accepted]
-        strategy = self._twin({"evaluate_metrics_aggr_fn": sum_up, "_check_and_log_replies": self._check_leniently}, {})
-        return MetricRecord(dict(self._run(strategy, "aggregate_evaluate", server_round, replies) or {}))
+        with self._hooks({"evaluate_metrics_aggr_fn": sum_up}, replies):
+            return MetricRecord(dict(self._run("aggregate_evaluate", server_round, replies) or {}))
 
     def _warn_once(self, what: str, names: set[str]) -> None:
         if names and what not in self._warned:
@@ -432,18 +453,21 @@ class Host:
             shown = listed([repr(printable(name, 64)) for name in sorted(names)])
             LOG.warning("\t> outliers in these %s are clipped or removed for %s: %s", what, type(self.strategy).__name__, shown)
 
-    def _log_way(self, decoded: Decoded) -> None:
-        """Log whether the updates had to be decompressed for the app's strategy, unless the last round was the same."""
-        name, dense = type(self.strategy).__name__, bool(decoded.models)
-        if self._dense == dense:
+    def _check_defence(self, defended: Defended) -> None:
+        """Log once what the defence does to the replies that the strategy gets; raise if Flower's code cannot use them."""
+        name = type(self.strategy).__name__
+        if not defended.has_terms and (self.private or not self.has_own_code):
+            raise ConfigurationError(
+                f"{name} reads the replies' arrays, so robustcomp.strategy must average the updates that it keeps: "
+                "use robust-compressed or norm-threshold, without rule, step and root"
+            )
+        if "replies" in self._warned:
             return
-        if self._dense is None and any(update.weight != decoded.sizes[update.node_id] for update in decoded.updates):
+        self._warned.add("replies")
+        if not defended.has_terms:
+            LOG.warning("\t> the defence is no mean of the updates, so each reply that %s gets holds their aggregate", name)
+        if any(update.weight != defended.sizes[update.node_id] for update in defended.updates):
             LOG.info("\t> %s gets the defence's weights as example counts; a roster declares the true ones", name)
-        if dense:
-            LOG.info("\t> %s reads or changes the replies, so it gets them dense, after the defence", name)
-        else:
-            LOG.info("\t> %s does not read the replies' arrays, so the round stays packed", name)
-        self._dense = dense
 
 
 def _attributes(strategy: object) -> dict[str, Any]:

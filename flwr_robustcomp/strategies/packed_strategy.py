@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -12,12 +13,21 @@ from flwr.serverapp.strategy import Result, Strategy
 from torch import Tensor
 
 from flwr_robustcomp.compressors.payload import Adversary
-from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.errors import require
+from flwr_robustcomp.flower import LOG, OldApiStrategy
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
-from flwr_robustcomp.strategies.flower.builtin import check_nodes, is_overridden, is_user_code, layers_of, start_arguments
-from flwr_robustcomp.strategies.flower.twin import twin
+from flwr_robustcomp.strategies.flower.builtin import (
+    check_hostable,
+    check_nodes,
+    check_parameters,
+    is_overridden,
+    is_user_code,
+    layers_of,
+    start_arguments,
+)
+from flwr_robustcomp.strategies.flower.hooks import Hooks
 from flwr_robustcomp.strategies.hosting import Host
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
@@ -78,10 +88,12 @@ def start_inside(outer: Strategy, server: PackedStrategy, inner: Strategy, *args
 
     The loop calls the configure and aggregate methods of ``outer``. ``server`` supplies the reply deadlines and the observer.
     """
-    start = twin(inner, {name: getattr(outer, name) for name in _OF_A_ROUND}).start
-    whole = is_overridden(inner, "start") or is_overridden(outer, "aggregate_train", "aggregate_evaluate")
+    own = is_overridden(inner, "start")
+    start = inner.start if own else functools.partial(type(inner).start, outer)
+    whole = own or is_overridden(outer, "aggregate_train", "aggregate_evaluate")
     args, options = _begun_arguments(server, start, args, options, whole)
-    result = start(*args, **options)
+    with Hooks(inner, {name: getattr(outer, name) for name in _OF_A_ROUND}) if own else contextlib.nullcontext():
+        result = start(*args, **options)
     initial = start_arguments(start, args, options).get("initial_arrays")
     unmoved = isinstance(result, Result) and all(report.skipped for report in server.reports)
     return _with_final_model(result, initial) if unmoved and initial else result
@@ -109,10 +121,26 @@ class StandsFor:
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Set an attribute on this object if it is defined here, and otherwise on the wrapped strategy."""
+        if name == "strategy" and "_host" in vars(self):
+            self._adopt(value)
         if "_host" not in vars(self) or name in vars(self) or hasattr(type(self), name):
             object.__setattr__(self, name, value)
         else:
             setattr(self._owner(name), name, value)
+
+    def _adopt(self, strategy: Any) -> None:
+        """Let another strategy run the coming rounds; raise `ConfigurationError` if it would need another wrapper."""
+        host = self._host
+        api = Strategy if isinstance(host.strategy, Strategy) else OldApiStrategy
+        require(isinstance(strategy, api), "strategy", strategy, f"an instance of {api.__module__}.Strategy")
+        check_hostable(strategy, host.wrapper or "configured_strategy")
+        check_parameters(core := layers_of(strategy)[-1])
+        receiver, evaluation = self._server.transport.receiver, self._server.transport.evaluation
+        key = getattr(core, "arrayrecord_key", receiver.arrays_key)
+        require(key == receiver.arrays_key, "strategy.arrayrecord_key", key, f"{receiver.arrays_key!r}, as before")
+        host.adopt(strategy)
+        receiver.weight_key = evaluation.weight_key = getattr(core, "weighted_by_key", receiver.weight_key)
+        evaluation.weight_required = host.evaluation_is_weighted
 
     def _owner(self, name: str) -> object:
         return self.strategy

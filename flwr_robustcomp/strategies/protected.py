@@ -10,12 +10,13 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
 from flwr_robustcomp._compat.resuming import as_released, combining_record
+from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.base import CompressedStrategy
-from flwr_robustcomp.strategies.flower.builtin import is_overridden, layers_of
+from flwr_robustcomp.strategies.flower.builtin import has_rule, layers_of
+from flwr_robustcomp.strategies.flower.private import is_private
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.hosting import Host
 from flwr_robustcomp.strategies.packed_strategy import StandsFor, start_inside
-from flwr_robustcomp.strategies.replies.metrics import median_metrics
 
 __all__ = ["Facade", "Protected", "server_of"]
 
@@ -28,15 +29,18 @@ class Facade(StandsFor):
     defence: CompressedStrategy
 
     def _stand_for(self, host: Host, defence: CompressedStrategy) -> None:
-        """Make this object a proxy for the app's strategy (``host.strategy``), with ``defence`` filtering its replies.
-
-        Evaluation replies then need example counts, unless the app overrides ``aggregate_evaluate`` or uses `median_metrics`.
-        """
-        function = getattr(host.core, "evaluate_metrics_aggr_fn", None)
-        custom_evaluation = any(is_overridden(layer, "aggregate_evaluate") for layer in layers_of(host.strategy))
-        defence._server.transport.evaluation.weight_required = not custom_evaluation and function is not median_metrics
+        """Make this object a proxy for the app's strategy (``host.strategy``), with ``defence`` filtering its replies."""
+        defence._server.transport.evaluation.weight_required = host.evaluation_is_weighted
         defence._server.host = host
         vars(self).update(strategy=host.strategy, defence=defence, _host=host)
+
+    def _adopt(self, strategy: Any) -> None:
+        """Refuse a strategy if the defence was chosen for the former one, or if it would be chosen for this one."""
+        layers = [*layers_of(self.strategy), *(layers_of(strategy) if hasattr(strategy, "__dict__") else ())]
+        fitted = self._host.replaced or any(is_private(layer) or has_rule(layer) for layer in layers)
+        allowed = "passed to configured_strategy, which fits the defence to a robust rule, an optimiser or a privacy wrapper"
+        require(strategy is self.strategy or not fitted, "strategy", type(strategy).__name__, allowed)
+        super()._adopt(strategy)
 
     def _owner(self, name: str) -> object:
         return self.defence if not hasattr(self.strategy, name) and hasattr(self.defence, name) else self.strategy
@@ -47,7 +51,7 @@ class Protected(Facade, Strategy):
 
     The defence receives, validates and filters the replies. The strategy's ``aggregate_train`` then gets the kept replies, with
     the defence's weights as example counts, and an error reply for each rejected one. Arrays are decoded and clipped when they
-    are read. If the replies reach Flower's averaging unchanged, the defence's mean of the compressed updates is used instead.
+    are read. Flower's own means and optimisers get the defence's mean of the compressed updates instead.
 
     Parameters
     ----------

@@ -476,7 +476,7 @@ class RobustCompressed(CompressedStrategy):
             step = left.packed_sum(survivors.weights.tolist(), self.step.step_size)
         elif type(self.step) is Plain and root is None:
             step = total.mul_(self.step.step_size)
-            terms = functools.partial(self._terms, survivors) if type(self.rule) is Mean else None
+            terms = functools.partial(clipped_terms, survivors, self.step.step_size) if type(self.rule) is Mean else None
         else:
             step, state = self.step.apply(total if root is None else root.joined(total), state, left.number)
         vectors, averaged = cast("Vectors", survivors.vectors), survivors.updates.weights or survivors.lengths
@@ -498,9 +498,6 @@ class RobustCompressed(CompressedStrategy):
             filtered={node: replace(verdict, array=causes[node].array) for node, verdict in judged.items()},
             terms=terms,
         )
-
-    def _terms(self, survivors: Survivors) -> dict[int, Tensor]:
-        return {node: term.mul_(self.step.step_size) for node, term in clipped_terms(survivors).items()}
 
     def remember(self, round_: Round) -> Callable[[], Matrix] | None:
         """Add the round's updates to the nodes' histories (moving averages of their sketched updates).

@@ -136,6 +136,7 @@ class Server:
             asked=len(asked) - len(screened.abstentions),
             private=private,
             full_norms=screened.full_norms,
+            needs_terms=self.host is not None and not self.host.stays_packed,
         )
 
     def _norms(self, screened: Screened, order: float) -> dict[int, float]:

@@ -21,6 +21,7 @@ __all__ = [
     "LazyArray",
     "LazyTensors",
     "dense_values",
+    "each_stored",
     "for_numpy",
     "from_arrays",
     "last_bytes",
@@ -66,6 +67,11 @@ def stored_bytes(record: ArrayRecord) -> dict[str, bytes]:
     return {name: array.data for name, array in record.items()}
 
 
+def each_stored(record: ArrayRecord) -> Iterator[bytes]:
+    """Yield each Array's bytes. A `LazyArray` is read when its turn comes."""
+    return (array.data for array in record.values())
+
+
 def for_numpy(tensors: Mapping[str, Tensor]) -> npy.DenseModel:
     """Return a model's tensors as NumPy arrays that share their memory."""
     if isinstance(tensors, LazyTensors):
@@ -76,14 +82,14 @@ def for_numpy(tensors: Mapping[str, Tensor]) -> npy.DenseModel:
 class LazyArray(Array):
     """A dense Array that gets its values from ``read()``, and serialises them, only when they are accessed.
 
-    ``like`` gives the shape and dtype. If it is bfloat16, ``read()`` must return float32.
+    ``like`` gives the shape, and by default the ``dtype``. If that is bfloat16, ``read()`` must return float32.
     """
 
     _read: Callable[[], Tensor]
 
-    def __init__(self, like: Tensor, read: Callable[[], Tensor]) -> None:
-        dtype = "float32" if like.dtype == torch.bfloat16 else dtype_name(like.dtype)
-        vars(self).update(dtype=dtype, shape=tuple(like.shape), stype=npy.NUMPY, _read=read)
+    def __init__(self, like: Tensor, read: Callable[[], Tensor], dtype: torch.dtype | None = None) -> None:
+        name = dtype_name(dtype or like.dtype)
+        vars(self).update(dtype="float32" if name == "bfloat16" else name, shape=tuple(like.shape), stype=npy.NUMPY, _read=read)
 
     @property
     def data(self) -> bytes:

@@ -90,6 +90,14 @@ class Blocks:
         self._first_rows = np.searchsorted(self.rows.edges, ends - self.sizes, side="right") - 1
         self._end_rows = np.searchsorted(self.rows.edges, ends)
 
+    @functools.cached_property
+    def pieces_of(self) -> list[list[Piece]]:
+        """The `pieces` of each array."""
+        pieces: list[list[Piece]] = [[] for _ in self.edges[1:]]
+        for piece in self.pieces:
+            pieces[piece.array].append(piece)
+        return pieces
+
     def touched_by(self, rows: Mask | None) -> tuple[Mask, Mask]:
         """Return two masks: which arrays, and which rotation blocks, overlap the model rows marked in ``rows`` (None: all)."""
         if rows is None:

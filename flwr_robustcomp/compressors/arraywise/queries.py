@@ -12,13 +12,13 @@ import numpy.typing as npt
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, Piece
 from flwr_robustcomp.compressors.arraywise.form import Coded, Form
 from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes, bitmaps_of
-from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.coding.masks import Floats, Mask
 from flwr_robustcomp.compressors.ops.columns import Signs
 from flwr_robustcomp.compressors.ops.hadamard import unrotate
 from flwr_robustcomp.compressors.ops.products import dense_dots, scale_of
 from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots, sign_products
 
-__all__ = ["accumulate", "array_norms", "decode", "dots", "exact_entries", "gram"]
+__all__ = ["accumulate", "array_norms", "decode", "decode_array", "dots", "exact_entries", "gram"]
 
 _COLUMNS = 1 << 13
 """Entries per vector that are converted to float64 at a time for the Gram matrix of the unquantised values."""
@@ -31,15 +31,27 @@ def decode(form: Form, vector: Coded) -> Floats:
     out = np.empty(form.blocks.edges[-1], vector.tails.dtype)
     form.blocks.tails.scatter(out, vector.tails)
     for piece in form.blocks.pieces:
-        if (values := vector.values(piece)) is not None:
-            out[piece.coordinates] = values
-        elif (quantised := vector.quantised(piece)) is None:
-            out[piece.coordinates] = 0
-        else:
-            form.unpacker(piece, [quantised], np.ones(1), out.dtype)(out[None, piece.coordinates], 0)
-            if vector.rows is not None:
-                form.blocks.untouched_in(piece, vector.rows).clear(out[piece.coordinates])
+        _decode_piece(form, out[piece.coordinates], vector, piece, vector.rows)
     return out
+
+
+def decode_array(form: Form, out: Floats, vector: Coded, array: int, rows: Mask | None) -> None:
+    """Decode the array at this index into ``out``. Quantisation noise stays only in the marked ``rows`` (None: in all)."""
+    blocks, start = form.blocks, 0
+    for piece in blocks.pieces_of[array]:
+        _decode_piece(form, out[start : (start := start + piece.size)], vector, piece, rows)
+    out[start:] = vector.tails[blocks.tails.lengths[:array].sum() :][: blocks.tails.lengths[array]]
+
+
+def _decode_piece(form: Form, out: Floats, vector: Coded, piece: Piece, rows: Mask | None) -> None:
+    if (values := vector.values(piece)) is not None:
+        out[:] = values
+    elif (quantised := vector.quantised(piece)) is None:
+        out[:] = 0
+    else:
+        form.unpacker(piece, [quantised], np.ones(1), out.dtype)(out[None], 0)
+        if rows is not None:
+            form.blocks.untouched_in(piece, rows).clear(out)
 
 
 def exact_entries(vector: Coded, array: int) -> Floats | None:

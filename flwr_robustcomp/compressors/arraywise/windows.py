@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import groupby, pairwise
-from operator import attrgetter
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -74,7 +73,6 @@ class Windows:
         for vector in vectors:
             touches += 1 if vector.rows is None else vector.rows
         self._touched, self._common = touches > 0, 2 * touches > len(vectors)
-        self._pieces = {array: list(group) for array, group in groupby(blocks.pieces, attrgetter("array"))}
         tails = np.array([vector.tails for vector in vectors], dtype)
         self._tails = np.split(tails, np.cumsum(blocks.tails.lengths)[:-1], axis=1)
         squares = [np.bincount(blocks.arrays[v.sent], np.square(v.norms, dtype=float), factors.shape[1]) for v in vectors]
@@ -84,7 +82,7 @@ class Windows:
         """Yield all updates' values in the array at this index, range by range in order. All-zero ranges may be skipped."""
         m, tail, start = len(self._vectors), self._tails[array], int(self._form.blocks.tails.starts[array])
         buffer = np.empty((m, max(1, _ENTRIES // (m * MAX_BLOCK)) * MAX_BLOCK), self._dtype)
-        for piece in self._pieces.get(array, ()):
+        for piece in self._form.blocks.pieces_of[array]:
             yield from self._of_piece(piece, buffer, step=buffer.shape[1])
         if size := tail.shape[1]:
             values = tail * self._factors[:, array, None].astype(self._dtype)
@@ -92,7 +90,7 @@ class Windows:
 
     def sample(self, array: int) -> Iterator[Window]:
         """Yield all updates' values in evenly spaced blocks of the array at this index; nothing if the array is small."""
-        if len(pieces := self._pieces.get(array, [])) > 1:
+        if len(pieces := self._form.blocks.pieces_of[array]) > 1:
             buffer = np.empty((len(self._vectors), MAX_BLOCK), self._dtype)
             for piece in pieces[::2]:
                 yield from self._of_piece(piece, buffer, step=_SAMPLED * MAX_BLOCK)
@@ -145,7 +143,7 @@ class DecodedWindows:
 
     def sample(self, array: int) -> Iterator[Window]:
         """Yield all updates' values in evenly spaced blocks of a large array, the same blocks as `Windows.sample`."""
-        pieces = [piece.coordinates for piece in self._blocks.pieces if piece.array == array]
+        pieces = [piece.coordinates for piece in self._blocks.pieces_of[array]]
         step = _SAMPLED * MAX_BLOCK
         ranges = [(a, min(a + MAX_BLOCK, piece.stop)) for piece in pieces[::2] for a in range(piece.start, piece.stop, step)]
         return self._windows(array, ranges if len(pieces) > 1 else [], MAX_BLOCK)

@@ -40,7 +40,7 @@ class ClippedSum:
     >>> import numpy as np
     >>> from flwr_robustcomp.compressors.ops.clipping import ClippedSum
     >>> total, out = ClippedSum(np.ones(3), np.zeros(3, bool), trim=1, margin=1.0), np.zeros(2)
-    >>> total.write(out, np.array([[1.0, 0.0], [2.0, 0.0], [-9.0, 7.0]]), exempt=np.zeros(2, bool))
+    >>> bounds = total.write(out, np.array([[1.0, 0.0], [2.0, 0.0], [-9.0, 7.0]]), exempt=np.zeros(2, bool))
     >>> out, total.shares().tolist()
     (array([2., 7.]), [1.0, 0.5, 0.4375])
     """
@@ -68,18 +68,20 @@ class ClippedSum:
         before, _, squares, _ = self._sums.T
         return np.asarray(np.divide(squares, before, out=np.zeros_like(before), where=(before > 0) & (squares < np.inf)))
 
-    def write(self, out: Floats, values: Floats, exempt: Mask) -> None:
+    def write(self, out: Floats, values: Floats, exempt: Mask) -> Floats:
         """Write the weighted sum of the rows of contiguous ``values`` to ``out``, after clipping outliers in each column.
 
-        Columns marked in ``exempt`` are not clipped. The statistics on how much each row was clipped are updated.
+        Columns marked in ``exempt`` are not clipped. The statistics on how much each row was clipped are updated. Returns each
+        column's lower and upper bound, shape (2, n).
         """
         m, n = values.shape
         if self._kernel is not None:
             bounds = np.empty((2, n), values.dtype)
             self._kernel(*map(kernels.address, (out, values, exempt, bounds)), n, *self._arguments)
-            return
+            return bounds
         out.fill(0)
-        clipped = self.clipped(values, exempt)
+        bounds = self._bounds(values, exempt)
+        clipped = np.where(self._spared[:, None], values, np.clip(values, *bounds))
         for weight, row in zip(self._weights, clipped, strict=True):
             out += weight * row
         sizes = np.zeros((m, 4, -(n // -_TILE), _TILE), values.dtype)
@@ -87,13 +89,12 @@ class ClippedSum:
         flat[:, 0], flat[:, 1], flat[:, 2], flat[:, 3] = abs(values), abs(clipped), values**2, (values - clipped) ** 2
         for lane in np.cumsum(sizes, axis=2)[:, :, -1].transpose(2, 0, 1):  # by tile, then by lane, as the kernel does
             self._sums += lane
+        return bounds
 
-    def clipped(self, values: Floats, exempt: Mask) -> Floats:
-        """Return ``values`` (m vectors, n coordinates) with the outliers clipped in each column that is not ``exempt``."""
+    def _bounds(self, values: Floats, exempt: Mask) -> Floats:
         m, (widening, floor) = len(values), self._limits
         low, high = np.sort(values, axis=0)[[self._trim, m - 1 - self._trim]]
         size = np.maximum(high, -low)
         room, quiet = widening * size, np.where(size < floor, floor + widening * floor, 0)
         least = np.where(exempt | (2 * np.count_nonzero(values, axis=0) <= m), np.inf, quiet).astype(values.dtype)
-        limited = np.clip(values, -np.fmax(room - low, least), np.fmax(high + room, least))
-        return np.where(self._spared[:, None], values, limited)
+        return np.array([-np.fmax(room - low, least), np.fmax(high + room, least)])

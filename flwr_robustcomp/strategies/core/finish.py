@@ -1,10 +1,10 @@
-"""Post-processing of every aggregated model: restore its dtypes, frozen arrays, non-negative arrays and tied weights."""
+"""Post-processing of every aggregated model: restore its dtypes, non-negative arrays and tied weights."""
 
 from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -22,9 +22,6 @@ from flwr_robustcomp.strategies.core.round import Round
 
 __all__ = ["Finish", "NextModel"]
 
-_ROUNDINGS = 16
-"""The tolerance, in units in the last place, for the rounding error in a mean of identical values."""
-
 
 @dataclass(frozen=True)
 class NextModel:
@@ -36,7 +33,7 @@ class NextModel:
 
 @dataclass(frozen=True)
 class Finish:
-    """Post-processes an aggregated model: l2 projection, and repair of dtypes, frozen, non-negative and tied arrays.
+    """Post-processes an aggregated model: l2 projection, and repair of dtypes, and of non-negative and tied arrays.
 
     Attributes
     ----------
@@ -57,7 +54,7 @@ class Finish:
     radius: float | None = None
 
     def __call__(
-        self, arrays: Iterable[tuple[str, Tensor]], buffers: Mapping[str, Tensor], moved: Container[str] | None = None
+        self, arrays: Iterable[tuple[str, Tensor]], buffers: Mapping[str, Tensor], *, pruned: bool = False
     ) -> NextModel | None:
         """Return the next model, or None if it is not finite in the model's dtypes.
 
@@ -67,11 +64,11 @@ class Finish:
             The combined arrays, in any precision. Each is overwritten before the next is read.
         buffers : mapping of str to Tensor
             Separately aggregated arrays, such as BatchNorm statistics; they replace the combined ones of the same name.
-        moved : container of str, optional
-            If dense replies were averaged, the arrays that some reply changed. Rounding errors in the others are undone.
+        pruned : bool
+            Whether zeros may be intended, as in the result of the app's strategy. Only negative entries are then repaired.
         """
         layout, distances = self.round_.layout, []
-        compressed = {slot.name: number for number, slot in enumerate(layout.compressed)}
+        compressed = {slot.name for slot in layout.compressed}
         finished: dict[str, Array] = {name: wire.to_array(tensor) for name, tensor in buffers.items()}
         if not is_finite_model(buffers, self.start):
             return None
@@ -79,14 +76,12 @@ class Finish:
             if name in buffers:
                 continue
             before = self.start[name]
-            frozen = moved is not None and name not in moved and _is_rounding_of(combined, before)
-            after = before.clone() if frozen else _in_dtype_of(before, combined)
+            after = _in_dtype_of(before, combined)
             if not is_finite_model({name: after}, self.start):
                 after = torch.where(before.isinf() & after.isnan(), before, after)  # an optimiser subtracts a mask from itself
                 if not is_finite_model({name: after}, self.start):
                     return None
-            if self.trim is not None and after.is_floating_point():
-                after = self._in_range(name, compressed.get(name), after, self.trim, strict=moved is not None)
+            after = self.in_range(name, after, pruned=pruned)
             finished[name] = wire.to_array(after)
             if name in compressed:
                 distances.append(finite_norm(after.sub_(before)))  # in place: the Array has its own bytes
@@ -99,19 +94,21 @@ class Finish:
         layout, model = self.round_.layout, {name: tensor.clone() for name, tensor in arrays}
         return (model | layout.split(project(layout.flatten(model), self.radius))).items()
 
-    def _in_range(self, name: str, number: int | None, after: Tensor, trim: int, *, strict: bool) -> Tensor:
+    def in_range(self, name: str, after: Tensor, *, pruned: bool) -> Tensor:
         """Keep a non-negative array, such as a variance, from turning negative through rounding, an optimiser or an attack.
 
         Of the nodes that changed the array, all but ``trim`` must have sent it losslessly and non-negative. An entry of
         ``after`` that fell to zero or below then becomes the smaller of its old value and those nodes' median, so the step
-        never grows. ``strict`` leaves zeros alone, as the app's strategy may prune. ``number`` is the array's index among the
-        compressed arrays, or None.
+        never grows. ``pruned`` leaves zeros alone. If nothing is repaired, ``after`` itself is returned.
         """
+        if (trim := self.trim) is None or not after.is_floating_point():
+            return after
         if not is_non_negative(before := as_numpy(self.start[name]).ravel()):
             return after
         values = as_numpy(after).ravel()
-        if not (fallen := np.flatnonzero((values < 0) if strict else (values <= 0) & (values < before))).size:
+        if not (fallen := np.flatnonzero((values < 0) if pruned else (values <= 0) & (values < before))).size:
             return after
+        number = next((i for i, slot in enumerate(self.round_.layout.compressed) if slot.name == name), None)
         sent = [self._exact_values(index, name, number, before) for index in range(len(self.round_))]
         voters = [entries for entries in sent if entries is None or not np.array_equal(entries, before)]
         kept = [entries[fallen] for entries in voters if entries is not None and (entries >= 0).all()]
@@ -141,12 +138,3 @@ class Finish:
 def _in_dtype_of(before: Tensor, after: Tensor) -> Tensor:
     """Cast ``after`` to the dtype of ``before``, because Flower's means of float16 and of integers have wider dtypes."""
     return (after.round() if after.is_floating_point() and not before.is_floating_point() else after).to(before.dtype)
-
-
-def _is_rounding_of(after: Tensor, before: Tensor) -> bool:
-    """Whether ``after``, a mean of copies of ``before``, differs from it only by rounding error."""
-    if not after.is_floating_point():
-        return not after.numpy().any()  # the old API's FedAvg casts each weight to the array's dtype, which makes it 0
-    info, before = torch.finfo(after.dtype), before.to(after.dtype)
-    close = torch.isclose(after.clamp(info.min, info.max), before, rtol=_ROUNDINGS * info.eps, atol=0.0)
-    return bool((close | ~before.isfinite()).all())

@@ -70,6 +70,8 @@ class Round:
         Whether a wrapper for differential privacy adds noise to the mean.
     full_norms : mapping of int to float
         For the earlier updates that stand in for slow nodes, the l2 norm before they were shortened, by node id.
+    needs_terms : bool
+        Whether the app's strategy will read the updates one by one (`Outcome.terms`).
 
     Examples
     --------
@@ -98,6 +100,7 @@ class Round:
     asked: int = 0
     private: bool = False
     full_norms: Mapping[int, float] = field(default_factory=dict)
+    needs_terms: bool = False
 
     def __len__(self) -> int:
         return len(self.updates)

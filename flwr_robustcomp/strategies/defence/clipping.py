@@ -9,7 +9,6 @@ from typing import Any, ClassVar, cast
 import numpy as np
 import torch
 from flwr.app import RecordDict
-from torch import Tensor
 
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, unmasked_norms
 from flwr_robustcomp.compressors.ops.norms import vector_norm
@@ -17,6 +16,7 @@ from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.base import all_but, shortening
 from flwr_robustcomp.filters.vectors import agreement_of
 from flwr_robustcomp.packing.spared import is_small_model
+from flwr_robustcomp.strategies.core.terms import Ranges, Terms
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Cause, Clipped, Survivors
 
@@ -154,23 +154,21 @@ def _unmasked(survivors: Survivors) -> Matrix:
     return np.asarray(np.concatenate(by_span, axis=1) * survivors.length_factors[:, None])
 
 
-def clipped_terms(survivors: Survivors) -> dict[int, Tensor]:
-    """Return each kept update's weighted and clipped contribution to the mean, as a dense vector of shape (d,), by node id."""
-    round_, kept = survivors.round_, np.flatnonzero(survivors.weights).tolist()
-    terms = torch.zeros(len(kept), round_.layout.dim, dtype=round_.layout.working_dtype)
-    _summed(survivors, terms)
-    return {round_.nodes[i]: term for i, term in zip(kept, terms, strict=True)}
+def clipped_terms(survivors: Survivors, step_size: float) -> Terms:
+    """Return the summands of ``step_size`` times `clipped_sum`, one for each kept update."""
+    terms = cast("Terms", clipped_sum(survivors).terms or _summed(survivors, with_terms=True).terms)
+    return replace(terms, weights=step_size * terms.weights)
 
 
 def clipped_sum(survivors: Survivors) -> Clipped:
     """Return the weighted mean of the surviving updates, with array and coordinate clipping applied. The result is cached."""
     if not survivors.summed:
-        survivors.summed.append(_summed(survivors, None))
+        survivors.summed.append(_summed(survivors, with_terms=survivors.round_.needs_terms))
     return survivors.summed[0]
 
 
-def _summed(survivors: Survivors, terms: Tensor | None) -> Clipped:
-    """Compute the weighted mean of the clipped updates. If given, the zero matrix ``terms`` gets each kept update's summand."""
+def _summed(survivors: Survivors, *, with_terms: bool) -> Clipped:
+    """Compute the weighted mean of the clipped updates. Its terms cost two models of memory, for the bounds."""
     round_, kept = survivors.round_, np.flatnonzero(survivors.weights)
     norms, weights, judged = round_.array_norms(), survivors.weights[kept], survivors.length_factors[kept]
     by_array, by_coordinate, cut = survivors.factors, np.ones_like(norms), np.zeros_like(norms)
@@ -178,24 +176,25 @@ def _summed(survivors: Survivors, terms: Tensor | None) -> Clipped:
         clipping = replace(clipping, trim=min(clipping.trim, (kept.size - 1) // 2))
     spared = survivors.spared[kept]
     total = torch.from_numpy(np.zeros(round_.layout.dim, f"f{round_.layout.working_dtype.itemsize}"))
+    bounds = np.zeros((2, len(total)), total.numpy().dtype) if with_terms and clipping else None
     for index, (span, arrays) in enumerate(zip(round_.spans, round_.arrays_by_span, strict=True)):
         packed = PackedArrays(
             span.compressor, [round_.updates[i].payloads[index] for i in kept.tolist()], round_.layout.shapes[arrays]
         )
         out, factors = total[span.start : span.stop], by_array[kept, arrays]
-        rows = None if terms is None else terms[:, span.start : span.stop]
         if clipping is None:
             packed.add(out, weights[:, None] * factors)
-            for i, row in enumerate(() if rows is None else rows):
-                replace(packed, payloads=packed.payloads[i : i + 1]).add(row, weights[i] * factors[i : i + 1])
         else:
+            ranges = None if bounds is None else bounds[:, span.start : span.stop]
             by_coordinate[kept, arrays], cut[kept, arrays] = packed.write_clipped(
-                out, judged[:, None] * factors, weights / judged, spared, clipping, rows
+                out, judged[:, None] * factors, weights / judged, spared, clipping, ranges
             )
+    terms = Terms([round_.updates[i] for i in kept.tolist()], round_.layout, round_.spans, weights[:, None] * by_array[kept])
     if clipping is not None:
-        factor = _shortening(survivors, vector_norm(total, 2), clipping.trim)
-        for tensor in (total,) if terms is None else (total, terms):
-            tensor.mul_(factor)
+        total.mul_(shortened := _shortening(survivors, vector_norm(total, 2), clipping.trim))
+        if bounds is not None:
+            terms = Terms.weighted(terms.updates, round_.layout, round_.spans, (shortened * weights / judged).tolist())
+            terms = replace(terms, ranges=Ranges(judged[:, None] * by_array[kept], bounds, spared))
     left, causes = by_array * by_coordinate, {}
     by_stage = {**survivors.array_factors, CoordinateClipping.name: by_coordinate}
     for i in kept[left[kept].min(axis=1) < REPORTED].tolist():
@@ -204,7 +203,8 @@ def _summed(survivors: Survivors, terms: Tensor | None) -> Clipped:
         causes[round_.nodes[i]] = Cause(stage, round_.layout.compressed[worst].name)
     before, after = np.hypot.reduce(norms, axis=1), np.hypot.reduce(norms * left, axis=1)
     cuts = np.square((1 - by_array * (1 - cut)) * norms / np.where(before > 0, before, 1)[:, None])
-    return Clipped(total, np.divide(after, before, out=np.ones_like(before), where=before > 0), cuts, causes)
+    shares = np.divide(after, before, out=np.ones_like(before), where=before > 0)
+    return Clipped(total, shares, cuts, causes, terms if with_terms else None)
 
 
 def _shortening(survivors: Survivors, length: float, trim: int) -> float:

@@ -19,6 +19,7 @@ from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.core.filtering import WeightedUpdates
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.sketch import Runs
+from flwr_robustcomp.strategies.core.terms import Terms
 from flwr_robustcomp.strategies.trusted_root import AskedRoot
 
 __all__ = ["Cause", "Clipped", "ClippedLengths", "Survivors"]
@@ -60,6 +61,7 @@ class Clipped:
     shares: Matrix  # (m,): the fraction of each update's norm that remains
     cuts: Matrix  # (m, arrays): the squared length of what was cut off, as a share of the update's
     causes: dict[int, Cause]  # by node id, for the updates that were clipped enough to report
+    terms: Terms | None = None  # the summands, if they were asked for
 
 
 @dataclass(frozen=True)

@@ -35,6 +35,7 @@ __all__ = [
     "FLOWER_STRATEGIES",
     "KEYS",
     "NEED_CLIENTS",
+    "RULES",
     "SAMPLING",
     "TREES_REFUSED",
     "TREE_NAMES",
@@ -44,6 +45,8 @@ __all__ = [
     "check_nodes",
     "check_parameters",
     "flower_ancestors",
+    "flower_class",
+    "has_rule",
     "is_finite_state",
     "is_optimiser",
     "is_overridden",
@@ -73,6 +76,9 @@ FLOWER_STRATEGIES: dict[str, type[FedAvg]] = {
 
 Averages are weighted by reported example counts; Krum, MultiKrum's selection, the median and the trimmed mean are not.
 """
+
+RULES = ("FedMedian", "FedTrimmedAvg", "Krum", "MultiKrum", "Bulyan")
+"""Flower's strategies, in both APIs, that have a robust aggregation rule."""
 
 NEED_CLIENTS: dict[str, str] = {"fed-prox": "proximal_mu", "q-fed-avg": "client_learning_rate"}
 """Strategies that need support in the client's training function, each with its required parameter."""
@@ -201,9 +207,19 @@ def sampling_of(strategy: Any) -> dict[str, Any]:
     return {name: getattr(strategy, theirs) for name, theirs in names.items() if hasattr(strategy, theirs)}
 
 
+def flower_class(strategy: object) -> Any:
+    """Return the nearest of Flower's classes that a strategy derives from."""
+    return next(cls for cls in type(strategy).__mro__ if cls.__module__.startswith("flwr."))
+
+
 def flower_ancestors(strategy: object) -> list[str]:
     """Return the names of Flower's classes that a strategy derives from, the nearest first."""
     return [cls.__name__ for cls in type(strategy).__mro__ if cls.__module__.startswith("flwr.")]
+
+
+def has_rule(strategy: object) -> bool:
+    """Whether a strategy of either API derives from one of Flower's robust rules."""
+    return not set(RULES).isdisjoint(flower_ancestors(strategy))
 
 
 def is_optimiser(strategy: object) -> bool:

@@ -6,7 +6,7 @@ import contextlib
 import copy
 import functools
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import NoReturn
 
 import numpy as np
@@ -17,17 +17,14 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import LOG, private_copy
-from flwr_robustcomp.packing.buffers import same_values
 from flwr_robustcomp.packing.spans import DELTA_METRIC, decompress_spans
 from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.strategies.replies.common import RESERVED, Update
 from flwr_robustcomp.strategies.replies.screening import RoundRequest
 
 __all__ = [
-    "changed_arrays",
     "contents_as_sent",
     "for_numpy",
-    "local_model",
     "mark_packed",
     "model_key",
     "readable",
@@ -61,8 +58,9 @@ def contents_as_sent(updates: Sequence[Update], expected: RoundRequest, *, bare:
         if (node := update.node_id) not in models:
             request = expected.of(node)
             step = decompress_spans(update.payloads, request.spans, request.layout.working_dtype)
-            models[node] = for_numpy(local_model(request, step, update.buffers | update.exact, update.tied))
-        return models[node][name]
+            trained = request.layout.flatten(request.model).sub_(step)
+            models[node] = for_numpy(request.layout.join(trained, update.buffers | update.exact))
+        return models[node][update.tied.get(name, name)]
 
     if bare:
         return [RecordDict({"metrics": MetricRecord(dict(update.metrics))}) for update in updates]
@@ -75,23 +73,6 @@ def contents_as_sent(updates: Sequence[Update], expected: RoundRequest, *, bare:
         content = reply_content(update.message.content, update.key, arrays, alone=False)
         contents.append(RecordDict({name: record for name, record in content.items() if not name.startswith(RESERVED)}))
     return contents
-
-
-def local_model(
-    request: RoundRequest, step: Tensor, buffers: Mapping[str, Tensor], tied: Mapping[str, str], *, differences: bool = False
-) -> dict[str, Tensor]:
-    """Return a node's trained model: the model that it was sent minus ``step``, shape (d,).
-
-    With ``differences``, return ``step`` itself, split into the model's arrays. ``buffers`` supplies the arrays that were sent
-    uncompressed, and ``tied`` maps each tied array's name to the array that it equals.
-    """
-    model = request.layout.join(step if differences else request.layout.flatten(request.model).sub_(step), buffers)
-    return model | {name: model[source] for name, source in tied.items()}
-
-
-def changed_arrays(model: Mapping[str, Tensor], before: Mapping[str, Tensor], known: set[str]) -> set[str]:
-    """Return the names of the arrays that differ between ``model`` and ``before``, skipping those in ``known``."""
-    return {name for name in model.keys() - known if not _equal(model[name], before[name])}
 
 
 def warn_of_updates(updates: Sequence[Update], expected: RoundRequest, wrapper: str | None = None) -> None:
@@ -138,11 +119,6 @@ def mark_packed(replies: Iterable[Message], reader: str) -> None:
                 for array in filter(wire.is_packed, record.values()):
                     array.__class__ = _PackedArray
                     vars(array)["reader"] = reader
-
-
-def _equal(first: Tensor, second: Tensor) -> bool:
-    dtype = torch.float32 if first.dtype == torch.bfloat16 else first.dtype
-    return same_values(first.to(dtype).numpy(), second.to(dtype).numpy())
 
 
 def with_content(message: Message, content: RecordDict) -> Message:

@@ -15,7 +15,10 @@ from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.replies.common import common_to_most, shown
 from flwr_robustcomp.strategies.replies.metrics import all_finite, filled_contents, finite_metrics, median_metrics
 
-__all__ = ["FLOWERS_MEAN", "aggregate_metrics", "odd_ones", "without_further_arrays"]
+__all__ = ["CHECK", "FLOWERS_MEAN", "aggregate_metrics", "check_leniently", "conform", "odd_ones"]
+
+CHECK = "_check_and_log_replies"
+"""The name of the method by which Flower's strategies split and validate their replies."""
 
 FLOWERS_MEAN = FedAvg().train_metrics_aggr_fn
 """Flower's default metrics aggregation function: a mean weighted by reported example counts."""
@@ -69,7 +72,24 @@ def aggregate_metrics(
     return median_metrics(contents, weight_key)
 
 
-def without_further_arrays(reply: Message, key: str) -> Message:
+def conform(replies: Sequence[Message], weight_key: str) -> bool:
+    """Whether the replies pass Flower's check: at most one ArrayRecord each, the same names in all, and example counts."""
+    contents = [reply.content for reply in replies if reply.has_content()]
+    names = {frozenset((key, frozenset(record)) for key, record in content.items()) for content in contents}
+    counts = [[record.get(weight_key) for record in content.metric_records.values()] for content in contents]
+    counted = all(len(count) == 1 and isinstance(count[0], int | float) for count in counts)
+    return len(names) <= 1 and counted and all(len(content.array_records) <= 1 for content in contents)
+
+
+def check_leniently(strategy: FedAvg, replies: Iterable[Message], is_train: bool, validate: bool = True) -> Any:
+    """Split replies into valid ones and errors, as the strategy's `CHECK` does, but accept those that do not `conform`."""
+    valid, errors = getattr(strategy, CHECK)(replies, is_train, validate=False)
+    if is_train and validate:
+        valid = [_without_further_arrays(reply, strategy.arrayrecord_key) for reply in valid]
+    return valid, errors
+
+
+def _without_further_arrays(reply: Message, key: str) -> Message:
     """Return a reply with only the model's ArrayRecord: Flower's mean would add the others to it."""
     arrays = list(reply.content.array_records)
     model = key if key in arrays else next(iter(arrays), "")

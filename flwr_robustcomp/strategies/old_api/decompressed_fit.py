@@ -13,6 +13,7 @@ from flwr_robustcomp.protocol.old_api_records import WEIGHT_KEY
 from flwr_robustcomp.strategies.decompressed import Decompressed
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.old_api.protected_fit import HostedFit, OldHost
+from flwr_robustcomp.strategies.packed_strategy import StandsFor
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
@@ -25,7 +26,7 @@ def _of_packed(name: str) -> Any:
     return property(lambda self: getattr(self._packed, name), lambda self, value: setattr(self._packed, name, value))
 
 
-class DecompressedFit(HostedFit):
+class DecompressedFit(StandsFor, HostedFit):
     """Screen and decompress replies for any strategy of ``flwr.server.strategy``; the old API's `Decompressed`.
 
     For each valid reply, the inner strategy gets an ordinary ``FitRes``: the global model minus ``step_size`` times the
@@ -96,8 +97,11 @@ class DecompressedFit(HostedFit):
             transport, OldHost(strategy, transport.history.ledger, wrapper="DecompressedFit"), step_size, reply
         )
         self.ledger, self.reports = transport.history.ledger, transport.history.reports
-        transport.evaluation.weight_required = True
         self._asked = {"train": {}, "evaluate": {}}
+        self._host = self._decompressed._host  # last: from now on, other attributes are the strategy's
+
+    def _adopt(self, strategy: Any) -> None:
+        self._decompressed.strategy = strategy
 
     @property
     def _packed(self) -> Decompressed:

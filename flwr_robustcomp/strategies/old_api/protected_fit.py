@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import UserList
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar
 
@@ -11,16 +12,17 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 from flwr.serverapp import Grid
 
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.flower import ClientManager, ClientProxy, FitRes, OldApiStrategy, Parameters, Scalar
+from flwr_robustcomp.flower import ClientManager, FitRes, OldApiStrategy, Parameters, Scalar
 from flwr_robustcomp.flower.old_strategies import OldFedAvg
 from flwr_robustcomp.protocol.old_api_records import WEIGHT_KEY, numbers_of
 from flwr_robustcomp.strategies.base import CompressedStrategy
+from flwr_robustcomp.strategies.defended import Decoded, Defended
 from flwr_robustcomp.strategies.flower.builtin import SAMPLING, is_optimiser
 from flwr_robustcomp.strategies.flower.dense_replies import readable
 from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
-from flwr_robustcomp.strategies.flower.twin import flower_class
+from flwr_robustcomp.strategies.flower.hooks import Hooks
 from flwr_robustcomp.strategies.handed import Handed
-from flwr_robustcomp.strategies.hosting import Aggregate, Host
+from flwr_robustcomp.strategies.hosting import NO_RESULT, Aggregate, Combined, Host
 from flwr_robustcomp.strategies.old_api.replies import (
     AvailableClients,
     metrics_of,
@@ -33,26 +35,40 @@ from flwr_robustcomp.strategies.old_api.replies import (
 from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
 from flwr_robustcomp.strategies.protected import Facade
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
+from flwr_robustcomp.wire.dense import each_stored, record_of
 
 __all__ = ["HostedFit", "OldHost", "ProtectedFit"]
 
-_Results = list[tuple[ClientProxy, FitRes]]
+_FIT_METRICS = "fit_metrics_aggregation_fn"
+
 _Pairs = list[tuple[int, dict[str, Scalar]]]
 """The example counts and metrics that the old API's aggregation functions take."""
 
 
-class _LazyParameters(Parameters):
-    """Parameters that are decoded when they are first read."""
+class _LazyTensors(UserList[bytes]):
+    """The ``tensors`` of a result. A loop decodes them one by one, and any other use decodes and keeps them all."""
 
-    def __init__(self, arrays: ArrayRecord) -> None:
-        self.tensor_type, self._arrays = "numpy.ndarray", arrays
+    def __init__(self, tensors: Iterable[bytes] | ArrayRecord = ()) -> None:
+        self._source = tensors
 
     @functools.cached_property
-    def tensors(self) -> list[bytes]:  # type: ignore[override]
-        return parameters_in(self._arrays).tensors
+    def data(self) -> list[bytes]:  # type: ignore[override]
+        return list(iter(self))
+
+    def __iter__(self) -> Iterator[bytes]:
+        source = vars(self).get("data", self._source)
+        return each_stored(source) if isinstance(source, ArrayRecord) else iter(source)
+
+    def __len__(self) -> int:
+        return len(vars(self).get("data", self._source))
+
+    def __copy__(self) -> Any:
+        return list(self)
+
+    copy = __copy__
 
     def __reduce__(self) -> Any:
-        return Parameters, (self.tensors, self.tensor_type)
+        return list, (list(self),)
 
 
 class OldHost(Host):
@@ -64,6 +80,8 @@ class OldHost(Host):
 
     method: ClassVar[str] = "aggregate_fit"
     base: ClassVar[type] = OldFedAvg
+    zeroes_integers: ClassVar[bool] = True  # FedAvg casts each reply's weight to the array's dtype
+    evaluation_is_weighted = True
 
     def sampling(self) -> dict[str, Any]:
         """Return the strategy's sampling options; all zero under `DecompressedFit`, so that only the strategy awaits nodes."""
@@ -98,62 +116,57 @@ class OldHost(Host):
             messages[-1].content["config"] = ConfigRecord({**ins.config, **config})
         return messages
 
+    def _combine_packed(self, defended: Defended) -> Combined:
+        if self._failures(defended) and not self.core.accept_failures:
+            return Combined(None, {}, NO_RESULT, quorum=False, counted=False)
+        combined = super()._combine_packed(defended)
+        self.call["metrics"] = combined.metrics
+        return replace(combined, metrics={})
+
     def _aggregate(self, server_round: int, handed: Handed) -> Aggregate:
-        sent = {node_of(proxy): result for proxy, result in self.call["results"]}
-        status, names = next(iter(sent.values())).status, list(handed.decoded.expected.model)
-        lazy = {node: _LazyParameters(reply.content.array_records[handed.key]) for node, reply in handed.replies.items()}
-        sizes = {node: reply.content["metrics"][WEIGHT_KEY] for node, reply in handed.replies.items()}
-        results: _Results = [
-            (self.call["proxies"][node], FitRes(status, lazy[node], sizes[node], metrics_of(reply.content, sent.get(node))))  # type: ignore[arg-type]
-            for node, reply in handed.replies.items()
-        ]
+        sent, results = self._sent(), []
+        for node, reply in handed.replies.items():
+            tensors: Any = _LazyTensors(reply.content.array_records[handed.key])
+            size: Any = reply.content["metrics"][WEIGHT_KEY]
+            result = FitRes(self._status, Parameters(tensors, "numpy.ndarray"), size, metrics_of(reply.content, sent.get(node)))
+            results.append((self.call["proxies"][node], result))
         given = [(result.num_examples, dict(result.metrics)) for _, result in results]
+        hooks = {_FIT_METRICS: lambda pairs: self._metrics(handed, None if pairs == given else pairs)}
+        with self._hooks(hooks if getattr(self.core, _FIT_METRICS, None) or handed.decoded.differences else {}):
+            parameters, self.call["metrics"] = self.strategy.aggregate_fit(
+                server_round, results, self._failures(handed.decoded)
+            )
+        return None if parameters is None else _named(parameters, handed.decoded), {}
+
+    def _optimise(self, optimiser: Any, defended: Defended) -> ArrayRecord:
+        result = FitRes(self._status, parameters_in(defended.unfinished_mean()), 1, {})
+        with Hooks(optimiser, {_FIT_METRICS: lambda pairs: {}}):
+            return _named(optimiser.aggregate_fit(defended.finish.round_.number, [(None, result)], [])[0], defended)
+
+    def _metrics(self, handed: Handed, contents: _Pairs | None = None, key: str | None = None) -> Mapping[str, Any]:
+        handed.note_aggregate()
+        if not (function := getattr(self.core, _FIT_METRICS)):
+            return {}
+        if contents is None:
+            sent, screened = self._sent(), handed.decoded.screened
+            updates = (*screened.accepted, *screened.abstentions)
+            contents = [(sent[u.node_id].num_examples, metrics_of(u.message.content, sent[u.node_id])) for u in updates]
+        return _summed_up(function, contents, _FIT_METRICS)
+
+    def _sent(self) -> dict[int, FitRes]:
+        return {node_of(proxy): result for proxy, result in self.call["results"]}
+
+    @property
+    def _status(self) -> Any:
+        return self.call["results"][0][1].status
+
+    def _failures(self, decoded: Decoded) -> list[Any]:
+        """Return Flower's failures and one for each rejected result; none under differential privacy, where all nodes count."""
+        sent = self._sent()
         faults = [
-            WireError(f"node {r.node_id} ({r.reason}): {r.detail}")
-            for r in handed.decoded.screened.rejected
-            if r.node_id in sent
+            WireError(f"node {r.node_id} ({r.reason}): {r.detail}") for r in decoded.screened.rejected if r.node_id in sent
         ]
-        averaged: _Pairs = []  # the pairs that a single result with their mean stands for
-
-        def record_of(parameters: Parameters | None) -> ArrayRecord | None:
-            model = None if parameters is None else model_of(parameters)
-            return ArrayRecord(dict(zip(names, model.values(), strict=True))) if model and len(model) == len(names) else model
-
-        def sum_up(pairs: _Pairs) -> dict[str, Scalar]:
-            if (pairs := averaged or pairs) == given:
-                screened = handed.decoded.screened
-                updates = (*screened.accepted, *screened.abstentions)
-                pairs = [(sent[u.node_id].num_examples, metrics_of(u.message.content, sent[u.node_id])) for u in updates]
-            return _summed_up(self.core.fit_metrics_aggregation_fn, pairs, "fit_metrics_aggregation_fn")
-
-        def inherited(flowers: Callable[..., Any], server_round: int, results: _Results, failures: list[Any]) -> Any:
-            if failures and not self.core.accept_failures:
-                return None, {}
-            pairs = [(result.num_examples, result.metrics) for _, result in results]
-            handed.untouched = sorted(node_of(proxy) for proxy, _ in results) == sorted(lazy) and all(
-                result.parameters is lazy[node := node_of(proxy)]
-                and "tensors" not in vars(lazy[node])
-                and result.num_examples == sizes[node]
-                for proxy, result in results
-            )
-
-            def run(mean: ArrayRecord | None) -> Aggregate:
-                averaged[:] = pairs if mean else ()
-                single = mean and [(results[0][0], FitRes(status, parameters_in(mean), 1, {}))]
-                parameters, metrics = flowers(server_round, single or results, failures)
-                return record_of(parameters), metrics
-
-            arrays, metrics = self._inherited(
-                handed, run, lambda: sum_up(pairs) if self.core.fit_metrics_aggregation_fn else {}
-            )
-            return None if arrays is None else parameters_in(arrays), metrics
-
-        has_function = getattr(self.core, "fit_metrics_aggregation_fn", None)
-        hooks = {(flower_class(type(self.core)), self.method): inherited}
-        strategy = self._twin({"fit_metrics_aggregation_fn": has_function and sum_up}, hooks)
-        failures = [] if self.private else [*self.call["failures"], *faults]
-        parameters, self.call["metrics"] = strategy.aggregate_fit(server_round, results, failures)
-        return record_of(parameters), {}
+        return [] if self.private else [*self.call["failures"], *faults]
 
     def _evaluate(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         contents = {reply.node_id: reply.message.content for reply in accepted if "loss" in reply.metrics}
@@ -165,10 +178,16 @@ class OldHost(Host):
         results = results if any(result.num_examples for _, result in results) else []  # their mean would divide by zero
         lost = [WireError("an evaluation was rejected")] * (len(self.call["results"]) - len(results))
         function = getattr(self.core, name := "evaluate_metrics_aggregation_fn", None)
-        strategy = self._twin({name: function and functools.partial(_summed_up, function, name=name)}, {})
-        loss, summary = strategy.aggregate_evaluate(server_round, results, [*self.call["failures"], *lost])
+        with self._hooks({name: functools.partial(_summed_up, function, name=name)} if function else {}):
+            loss, summary = self.strategy.aggregate_evaluate(server_round, results, [*self.call["failures"], *lost])
         self.call["metrics"] = {**(summary or {}), "robustcomp.evaluated": len(results)}
         return numbers_of({**(summary or {}), "loss": None if loss is None else float(loss)})
+
+
+def _named(parameters: Parameters, decoded: Decoded) -> ArrayRecord:
+    """Convert a strategy's result to an ArrayRecord, with the names of the model if it has as many arrays."""
+    model, names = model_of(parameters), decoded.expected.model
+    return record_of(zip(names, model.values(), strict=True)) if len(model) == len(names) else model
 
 
 def _summed_up(function: Callable[[_Pairs], Mapping[str, Scalar]], pairs: _Pairs, name: str) -> dict[str, Scalar]:
@@ -207,7 +226,6 @@ class ProtectedFit(Facade, HostedFit):
 
     def __init__(self, strategy: OldApiStrategy, defence: CompressedStrategy, *, differences: bool = False) -> None:
         self._stand_for(OldHost(strategy, defence.ledger, differences=differences), defence)
-        defence._server.transport.evaluation.weight_required = True
         vars(self)["_asked"] = {"train": {}, "evaluate": {}}
 
     @property

@@ -2,7 +2,6 @@
 
 import copy
 import inspect
-import logging
 import pickle
 
 import numpy as np
@@ -129,16 +128,13 @@ PAIRS = {
 
 
 @pytest.mark.parametrize("api", PAIRS)
-def test_a_subclass_that_calls_the_inherited_mean_stays_packed(api, monkeypatch, caplog):
-    monkeypatch.setattr(defended.Defended, "_decode", None)
+def test_a_subclass_that_calls_the_inherited_mean_gets_the_defended_mean(api):
     stock, saving, _ = PAIRS[api]()
-    with caplog.at_level(logging.INFO, "flwr"):
-        model, strategy = run(saving, {}, factors={0: -10})
-    assert_close(model, run(stock, {}, factors={0: -10})[0], 0)
+    model, strategy = run(saving, {}, factors={0: -10})
+    assert_close(model, run(stock, {}, factors={0: -10})[0])
     assert (strategy.history, strategy.nodes, len(strategy.reports)) == ([2], [1, 2, 3, 4], 2)
     assert type(saving) in (Saving, OldSaving)
     assert not {"aggregate_train", "configure_train"} & vars(saving).keys()
-    assert caplog.text.count("Saving does not read the replies' arrays") == 1
 
 
 @pytest.mark.parametrize("base", [new.FedAvg, new.FedProx, new.FedAdam, new.FedAvgM])
@@ -161,12 +157,10 @@ def test_a_subclass_that_leaves_the_aggregation_alone_stays_packed(base, monkeyp
         {"compressor": "l1-sign", "strategy": {"name": "norm-threshold", "trim": 1, "step_size": 0.5}},
     ],
 )
-def test_the_mean_of_the_dense_replies_is_the_defended_mean_whatever_is_claimed(api, factors, table, caplog):
+def test_the_mean_of_the_dense_replies_is_the_defended_mean_whatever_is_claimed(api, factors, table):
     stock, _, reading = PAIRS[api]()
-    with caplog.at_level(logging.INFO, "flwr"):
-        model, _ = run(reading, table or {"strategy": {"trim": 0.2}}, factors=factors, claims={1: 10**9}, rounds=1)
+    model, _ = run(reading, table or {"strategy": {"trim": 0.2}}, factors=factors, claims={1: 10**9}, rounds=1)
     assert_close(model, run(stock, table, factors=factors, rounds=1)[0])
-    assert "dense, after the defence" in caplog.text
 
 
 def test_dense_replies_have_the_sizes_of_the_roster():
@@ -352,8 +346,8 @@ def test_a_private_strategy_is_defended(make, caplog):
         (lambda: Checkpointed(new.FedAvg(), "nowhere"), {}, {}, r"Checkpointed\(configured_strategy"),
         (Saving, {"strategy": "fed-median"}, {}, "robustcomp.strategy.*Saving"),
         (Saving, {}, {"fraction_train": 0.5}, "fraction_train.*Saving"),
-        (Reading, {"strategy": {"rule": "median"}}, {}, "reads the replies' arrays"),
-        (Reading, {"step": "momentum"}, {}, "reads the replies' arrays"),
+        (lambda: new.QFedAvg(0.1), {"strategy": {"rule": "median"}}, {}, "reads the replies' arrays"),
+        (lambda: PRIVATE[0](1.0), {"step": "momentum"}, {}, "reads the replies' arrays"),
     ],
 )
 def test_what_cannot_work_gets_one_line(make, table, options, words):

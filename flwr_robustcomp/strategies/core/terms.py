@@ -1,0 +1,88 @@
+"""`Terms`, the summands of a weighted and clipped sum of compressed updates, decoded one array at a time."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from flwr_robustcomp.compressors.by_array import PackedArrays
+from flwr_robustcomp.compressors.coding.masks import Floats, Mask
+from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.packing.spans import Span
+from flwr_robustcomp.strategies.replies.common import Update
+
+__all__ = ["Ranges", "Terms"]
+
+
+@dataclass(frozen=True)
+class Ranges:
+    """The coordinate clipping of m updates: each array is multiplied by its factor, and then clipped to the bounds."""
+
+    factors: Matrix  # (m, arrays)
+    bounds: Floats  # (2, d)
+    spared: Mask  # (m,): the updates that are only multiplied
+
+
+@dataclass(frozen=True, eq=False)
+class Terms(Mapping[int, Tensor]):
+    """Maps the node ids of m updates to their summands, shape (d,). No summand is stored.
+
+    ``weights``, shape (m, arrays), multiply the arrays after any clipping to the ``ranges``.
+    """
+
+    updates: Sequence[Update]
+    layout: Layout
+    spans: Sequence[Span]
+    weights: Matrix
+    ranges: Ranges | None = None
+
+    @classmethod
+    def weighted(cls, updates: Sequence[Update], layout: Layout, spans: Sequence[Span], weights: Sequence[float]) -> Terms:
+        """Return the summands of a sum without clipping, in which each update has one weight."""
+        return cls(updates, layout, spans, np.outer(weights, np.ones(len(layout.compressed))))
+
+    def array(self, node: int, number: int, scale: float = 1.0) -> Tensor:
+        """Return ``scale`` times a node's summand in the compressed array at index ``number``, as a new flat tensor."""
+        i, slot, ranges = self._indices[node], self.layout.compressed[number], self.ranges
+        packed, within = (self._packed[0], number) if self.spans[0].name is None else (self._packed[number], 0)
+        values = np.empty(slot.stop - slot.start, f"f{self.layout.working_dtype.itemsize}")
+        packed.decode(values, i, within, as_summed=ranges is not None)
+        with np.errstate(over="ignore", invalid="ignore"):  # a model that is not finite is refused
+            if ranges is not None:
+                values *= float(ranges.factors[i, number])
+                if not ranges.spared[i]:
+                    low, high = ranges.bounds[:, slot.start : slot.stop]
+                    np.minimum(np.maximum(values, low, out=values), high, out=values)  # several times as fast as np.clip
+            values *= float(scale * self.weights[i, number])
+        return torch.from_numpy(values)
+
+    def __getitem__(self, node: int) -> Tensor:
+        return torch.cat([self.array(node, number) for number in range(len(self.layout.compressed))])
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._indices)
+
+    def __len__(self) -> int:
+        return len(self.updates)
+
+    @functools.cached_property
+    def _indices(self) -> dict[int, int]:
+        return {update.node_id: i for i, update in enumerate(self.updates)}
+
+    @functools.cached_property
+    def _packed(self) -> list[PackedArrays]:
+        shapes = self.layout.shapes
+        return [
+            PackedArrays(
+                span.compressor,
+                [update.payloads[index] for update in self.updates],
+                shapes if span.name is None else shapes[index : index + 1],
+            )
+            for index, span in enumerate(self.spans)
+        ]
