@@ -157,6 +157,7 @@ class Decompressed(StandsFor, PackedStrategy):
         transport.check_begun(grid, type(self).__name__, private=host.private)
         sampling: Any = SimpleNamespace(**{"fraction_train": 1.0, "configrecord_key": "config", **host.sampling()})
         sample = functools.partial(host.train_messages, server_round, arrays, config)
+        transport.receiver.reads_padding = self.step_size == 1 and not self._server.private
         return transport.ask_to_train(
             server_round, arrays, grid, sampling, sample, Need(type(host.core).__name__, self.check_nodes)
         )
