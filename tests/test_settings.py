@@ -311,7 +311,8 @@ def test_the_default_is_the_recipe(config: dict[str, Any]) -> None:
     assert strategy.outgoing.negotiates
     assert isinstance(strategy, RobustCompressed)
     assert [type(one).__name__ for one in strategy.filters] == ["Opposition"]
-    assert [stage.name for stage in strategy.clipping] == ["length-clipping", "array-clipping", "coordinate-clipping", "excess"]
+    stages = ["length-clipping", "array-clipping", "coordinate-clipping", "excess", "extrapolation"]
+    assert [stage.name for stage in strategy.clipping] == stages
     assert (strategy.trim, strategy.length_screen, strategy.weighting) == (0.2, 5.0, "vouched")
 
 
