@@ -20,7 +20,7 @@ class Counting(FedAvg):
 
     def aggregate_train(self, server_round, replies):
         """Average as FedAvg does."""
-        Counting.calls += 1
+        type(self).calls += 1
         arrays, metrics = super().aggregate_train(server_round, replies)
         metrics["calls"] = Counting.calls
         return arrays, metrics
