@@ -145,6 +145,8 @@ def _robust_compressed(strategy: Any) -> None:
     if "roster" not in state:
         strategy.roster = strategy.history.roster = _ours("roster:load_roster")(None)
     _add(strategy, weighting="equal", _warned=set(), _connected=[], _auto_screen=False)
+    if "_default_weighting" not in state:
+        _add(strategy, _former_stages=True)
     if "_agreement" in state:
         strategy._states = {"filters": state.pop("_agreement")}
 
