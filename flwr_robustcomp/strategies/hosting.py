@@ -38,6 +38,7 @@ from flwr_robustcomp.strategies.flower.handing_over import (
     aggregate_metrics,
     check_leniently,
     conform,
+    has_check,
     odd_ones,
 )
 from flwr_robustcomp.strategies.flower.hooks import Hooks
@@ -365,7 +366,8 @@ class Host:
         """Let a stock optimiser take its step, on a single reply that holds the defence's mean."""
         content = RecordDict({"arrays": defended.unfinished_mean(), "metrics": MetricRecord({optimiser.weighted_by_key: 1})})
         reply = with_content(defended.screened.accepted[0].message, content)
-        with Hooks(optimiser, {"train_metrics_aggr_fn": lambda *_: None, CHECK: lambda replies, **_: (replies, [])}):
+        quiet = {CHECK: lambda replies, **_: (replies, [])} if has_check() else {}
+        with Hooks(optimiser, {"train_metrics_aggr_fn": lambda *_: None, **quiet}):
             arrays: ArrayRecord = optimiser.aggregate_train(defended.finish.round_.number, [reply])[0]
         return arrays
 
@@ -383,7 +385,9 @@ class Host:
         if not isinstance(core := self.core, self.base):
             return Hooks(core, {})
         lenient = replies and (self.differences or not conform(replies, self.core.weighted_by_key))
-        return Hooks(core, {**functions, CHECK: functools.partial(check_leniently, self.core)} if lenient else functions)
+        return Hooks(
+            core, {**functions, CHECK: functools.partial(check_leniently, self.core)} if lenient and has_check() else functions
+        )
 
     def _checked(self, decoded: Decoded, model: NextModel | None, metrics: Mapping[str, Any]) -> Combined:
         """Return the round's result; it has failed if the model (then None) or the strategy's state is not finite."""
@@ -411,6 +415,7 @@ class Host:
         # An optimiser or QFedAvg would move a counter only part of the way.
         buffers = defended.buffers if defended and self._compares else {}
         counters = {name: array for name, array in buffers.items() if not array.is_floating_point()}
+        counters |= decoded.unclipped if isinstance(decoded, Defended) else {}  # their mean is a float, and got noise
         model = decoded.finish(((name, combined(name)) for name in tensors), counters, pruned=True)
         if model is not None and self.has_own_code and not is_update:  # as in Flower, the record that it keeps is the model
             arrays.update(readable(model.arrays))

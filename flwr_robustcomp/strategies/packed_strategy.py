@@ -100,8 +100,8 @@ def start_inside(outer: Strategy, server: PackedStrategy, inner: Strategy, *args
 
 
 def _with_final_model(result: Result, initial: ArrayRecord) -> Result:
-    """Fill in the initial model, in place, if the result has none. Flower leaves it empty if every round was skipped."""
-    if not result.arrays and initial:
+    """Fill in the initial model, in place, and warn, if no round gave a model. Until 1.42 Flower leaves the result empty."""
+    if initial and (not result.arrays or result.arrays is initial):
         LOG.warning("No round moved the model: the run returns the initial one")
         result.arrays = initial
     return result

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters.base import trim_of
+from flwr_robustcomp.flower.clipping import skipped_arrays
 from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
@@ -142,9 +143,11 @@ class Server:
     def _norms(self, screened: Screened, order: float) -> dict[int, float]:
         """Return the norm of every update. Under differential privacy buffers count too, as they reach the mean as they are."""
         expected, private, norms = self.transport.receiver.expected, self.private, {}
+        skipped = skipped_arrays(expected.model) if private else ()
         for update in screened.accepted:
             norm = screened.norms.get(node := update.node_id) or expected.of(node).norm(update, order)
-            norms[node] = math.hypot(norm, _moved(update.buffers | update.exact, expected.model)) if private else norm
+            buffers = {name: array for name, array in (update.buffers | update.exact).items() if name not in skipped}
+            norms[node] = math.hypot(norm, _moved(buffers, expected.model)) if private else norm
         return norms
 
     def _decoded(self, round_: Round, screened: Screened, defence: Defence, outcome: Outcome | None) -> Decoded:

@@ -15,6 +15,7 @@ from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.callers import callers
+from flwr_robustcomp.flower.clipping import skipped_arrays
 from flwr_robustcomp.packing.spans import Span, compress_spans
 
 if TYPE_CHECKING:
@@ -63,7 +64,7 @@ def within_clip(
     x : Tensor, shape (d,), working precision
         The update.
     aside : mapping of str to Tensor
-        The client's new values of the arrays that travel uncompressed.
+        The client's new values of the arrays that travel uncompressed. Those that Flower's clipping skips do not count.
     residual : Tensor, shape (d,), or None
         The error feedback residual e.
     spans, rng
@@ -86,6 +87,8 @@ def within_clip(
     and an unbiased quantiser increases the norm. So the norm of Q(p) is measured by a trial compression with a copy of the
     generator, and the bound holds for the actual payload.
     """
+    skipped = skipped_arrays(model)
+    aside = {name: tensor for name, tensor in aside.items() if name not in skipped}
     moved = math.hypot(*(_distance(tensor, model[name]) for name, tensor in aside.items()))
     if moved > bound:
         raise ConfigurationError(

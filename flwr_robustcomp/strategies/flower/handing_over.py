@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -10,12 +11,12 @@ from flwr.app import Array, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp.errors import in_words, printable
-from flwr_robustcomp.flower import LOG, private_copy
+from flwr_robustcomp.flower import LOG, private_copy, warn_once
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.replies.common import common_to_most, shown
 from flwr_robustcomp.strategies.replies.metrics import all_finite, filled_contents, finite_metrics, median_metrics
 
-__all__ = ["CHECK", "FLOWERS_MEAN", "aggregate_metrics", "check_leniently", "conform", "odd_ones"]
+__all__ = ["CHECK", "FLOWERS_MEAN", "aggregate_metrics", "check_leniently", "conform", "has_check", "odd_ones"]
 
 CHECK = "_check_and_log_replies"
 """The name of the method by which Flower's strategies split and validate their replies."""
@@ -79,6 +80,15 @@ def conform(replies: Sequence[Message], weight_key: str) -> bool:
     counts = [[record.get(weight_key) for record in content.metric_records.values()] for content in contents]
     counted = all(len(count) == 1 and isinstance(count[0], int | float) for count in counts)
     return len(names) <= 1 and counted and all(len(content.array_records) <= 1 for content in contents)
+
+
+def has_check() -> bool:
+    """Whether this Flower has the private method `CHECK` in the form that is replaced here; warns once if not."""
+    method = getattr(FedAvg, CHECK, None)
+    if callable(method) and list(inspect.signature(method).parameters) == ["self", "replies", "is_train", "validate"]:
+        return True
+    warn_once(f"FedAvg.{CHECK}", "replies whose records differ from the others' may be rejected, or cost a round")
+    return False
 
 
 def check_leniently(strategy: FedAvg, replies: Iterable[Message], is_train: bool, validate: bool = True) -> Any:

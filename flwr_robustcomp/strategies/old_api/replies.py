@@ -68,7 +68,9 @@ _MOST_WORDS = 3  # different failures that are quoted
 
 def refuse_secure_aggregation() -> None:
     """Raise `ConfigurationError` if one of Flower's workflows for secure aggregation is calling ``configure_fit``."""
-    if any(callers("flwr.server.workflow.secure_aggregation", {"__call__", "setup_stage"})):
+    if any(
+        "SecAgg" in cls.__name__ for _, owner in callers("flwr", {"__call__", "setup_stage"}) for cls in type(owner).__mro__
+    ):
         raise ConfigurationError(SECAGG_REFUSED)
 
 
