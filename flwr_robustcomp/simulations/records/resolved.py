@@ -44,7 +44,7 @@ _REGISTRIES: dict[str, Mapping[str, Callable[..., Any]]] = {
     "step": STEPS,
 }
 
-_DEFENCES = (DEFENCE, FORMER, default_filters(()))
+_DEFENCES = (FORMER, *(chain.removesuffix(last) for chain in (DEFENCE, default_filters(())) for last in ("", "+extrapolation")))
 
 Tables = dict[str, dict[str, Any]]
 """The name and parameters of each of a scenario's components, keyed by role, such as "strategy" or "compressor"."""
