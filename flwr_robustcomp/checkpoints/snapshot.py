@@ -88,9 +88,10 @@ def take_rounds(records: dict[str, RecordDict]) -> tuple[Entry, ...]:
 CHECKPOINT_FILE = "checkpoint.npz"
 """Name of the main file in a checkpoint's folder, with the model and the run's state."""
 
-_FORMAT = 4
+_FORMAT = 5
 # 1 and 2 also hold the state of NumPy's generator, which is ignored. Up to 3, `_compat.resuming` finds the former aggregation.
-_READ = (1, 2, 3, 4)
+# 5 adds the state of "extrapolation" and the mark of former stages, which a reader of 4 would silently drop.
+_READ = (1, 2, 3, 4, 5)
 _MANIFEST = "manifest.json"
 
 
