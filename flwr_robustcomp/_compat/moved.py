@@ -109,7 +109,6 @@ MOVED = {
     "filters.norm_clipping": "filters.clipping",
     "filters.scatter": "filters.vectors",
     "filters.specimen": "filters.vectors",
-    "filters.spread": "filters.spectral",
     "layout": "packing.layout",
     "observers.meters": "observers.instruments",
     "old_api": "protocol.old_api_records",

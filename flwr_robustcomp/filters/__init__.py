@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     from flwr_robustcomp.filters.over_time import OverTime
     from flwr_robustcomp.filters.profile import Profile
     from flwr_robustcomp.filters.sign_guard import SignGuard
-    from flwr_robustcomp.filters.spectral import Directions, Groups, Spectral, VectorSpread, spread_of, spread_seen
+    from flwr_robustcomp.filters.spectral import Directions, Groups, Spectral
+    from flwr_robustcomp.filters.spread import VectorSpread, spread_of, spread_seen
     from flwr_robustcomp.filters.vectors import Beside, Matrix, Root, Vectors
     from flwr_robustcomp.filters.zeno import Zeno
 else:

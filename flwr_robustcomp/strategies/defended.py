@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import torch
-from flwr.app import ArrayRecord
+from flwr.app import ArrayRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
@@ -18,6 +18,7 @@ from flwr_robustcomp.strategies.core.next_model import PackedSum, agreed_ties, s
 from flwr_robustcomp.strategies.core.order import by_content
 from flwr_robustcomp.strategies.core.round import Outcome, SkippedRound
 from flwr_robustcomp.strategies.core.terms import Terms
+from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.optimisers import Pin
 from flwr_robustcomp.strategies.flower.private import never_zero
 from flwr_robustcomp.strategies.replies.common import Update
@@ -60,6 +61,10 @@ class Decoded:
     def mean(self) -> NextModel:
         """Return the next model, computed from the compressed updates. Only the subclass `Defended` implements this."""
         raise NotImplementedError("without a defence the app's strategy combines the updates")
+
+    def as_sent(self, *, bare: bool) -> list[RecordDict]:
+        """Return the contents of all valid replies as the nodes sent them; with ``bare``, only the metrics."""
+        return contents_as_sent([*self.screened.accepted, *self.screened.abstentions], self.expected, bare=bare)
 
     def model_of(self, node: int, update: Update | None) -> Model:
         """Return a reader of a node's local model, in the model's dtypes. No update means an unchanged model."""

@@ -151,7 +151,7 @@ class Handed:
                 record[outlier.name] = outlier.value
             self._metrics[node] = dict(_metrics(self.replies[node].content))
 
-    def as_sent(self, contents: Sequence[RecordDict] | None = None, *, bare: bool = False) -> list[RecordDict]:
+    def as_sent(self, contents: Sequence[RecordDict], *, bare: bool) -> list[RecordDict]:
         """Return the replies' contents as the nodes sent them, as input for the app's metrics aggregation function.
 
         ``contents`` are the decompressed replies that the app's strategy gave to that function. If they are a subset, only
@@ -159,13 +159,11 @@ class Handed:
         ``contents`` are returned as they are. Nodes with zero examples are always added. ``bare`` omits the models.
         """
         screened, expected = self.decoded.screened, self.decoded.expected
-        updates: Sequence[Update] = screened.accepted
-        if contents is not None:
-            node_of = {id(_metrics(reply.content)): node for node, reply in self.replies.items()}
-            given = {node_of.get(id(metrics)): metrics for metrics in map(_metrics, contents)}
-            if any(node is None or dict(metrics) != self._metrics[node] for node, metrics in given.items()):
-                return [*contents, *contents_as_sent(screened.abstentions, expected)]
-            updates = updates if len(given) == len(self.replies) else [update for update in updates if update.node_id in given]
+        node_of = {id(_metrics(reply.content)): node for node, reply in self.replies.items()}
+        given = {node_of.get(id(metrics)): metrics for metrics in map(_metrics, contents)}
+        if any(node is None or dict(metrics) != self._metrics[node] for node, metrics in given.items()):
+            return [*contents, *contents_as_sent(screened.abstentions, expected)]
+        updates = [update for update in screened.accepted if update.node_id in given or len(given) == len(self.replies)]
         return contents_as_sent([*updates, *screened.abstentions], expected, bare=bare)
 
     def note_aggregate(self) -> None:

@@ -49,7 +49,6 @@ from flwr_robustcomp.strategies.core.filtering import (
     longest_left,
     verdicts,
 )
-from flwr_robustcomp.strategies.core.guarantee import length_line
 from flwr_robustcomp.strategies.core.memory import Memory, checked_memory, memory_in
 from flwr_robustcomp.strategies.core.next_model import PackedSum
 from flwr_robustcomp.strategies.core.order import in_content_order
@@ -67,7 +66,6 @@ from flwr_robustcomp.strategies.defence.default import Chain, default_defence, p
 from flwr_robustcomp.strategies.defence.extrapolation import Extrapolation
 from flwr_robustcomp.strategies.defence.former import FORMER_RECORD, former_stage
 from flwr_robustcomp.strategies.defence.lengths import LengthClipping, LengthScreen
-from flwr_robustcomp.strategies.defence.probation import Probation
 from flwr_robustcomp.strategies.defence.sizes import Sizes
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.stages import FilterChain, Sketch
@@ -107,6 +105,12 @@ _MANY = 1000
 def default_filters(compressors: Iterable[Compressor]) -> str:
     """Return the default filter names, joined by "+". Coordinate clipping is omitted if every compressor is too sparse."""
     return DEFENCE if any(map(has_ranges, compressors)) else DEFENCE.replace(f"+{CoordinateClipping.name}", "")
+
+
+def _probation() -> type[Agreement]:
+    from flwr_robustcomp.strategies.defence.probation import Probation  # noqa: PLC0415 - not for the default compressor
+
+    return Probation
 
 
 @renamed_method("reach", "norm_bound")
@@ -289,7 +293,7 @@ class RobustCompressed(CompressedStrategy):
     def _stages(self, trim: int = 0) -> list[Stage]:
         """Return all stages of the defence in order, for a round with ``trim`` Byzantine updates."""
         faithful = all(isinstance(compressor, Arraywise | Identity) for compressor in self.packing.compressors)
-        chain = FilterChain(trim, self.filters, self.root, self.remember, Agreement if faithful else Probation)
+        chain = FilterChain(trim, self.filters, self.root, self.remember, Agreement if faithful else _probation())
         sizes = Sizes(trim, self.weighting, self.roster, self._connected, explains_lengths=self.root is None)
         last = [replace(s, sampled=self._extrapolates) if isinstance(s, Extrapolation) else s for s in self.clipping]
         stages = [sizes, self._screen(trim), Sketch(trim, self.sketch, self.seed), chain, *last]
@@ -373,6 +377,8 @@ class RobustCompressed(CompressedStrategy):
             return INFO, "no theorem covers unequal weights: the default filters bound lengths only (docs/threat-model.md)"
         if len(self.filters) == 1 and type(self.filters[0]) is FILTERS["norm"] and isinstance(self.rule, Mean):
             return None
+        from flwr_robustcomp.strategies.core.guarantee import length_line  # noqa: PLC0415 - a run does not need it
+
         return INFO, length_line(self.filters, self.rule, nodes, trim_of(self.trim, nodes), self.norm_bound(nodes))
 
     def summary(self) -> None:

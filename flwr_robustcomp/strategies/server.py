@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -11,8 +12,9 @@ from flwr.app import ArrayRecord, Message, MetricRecord
 from flwr.serverapp.strategy import Bulyan, FedTrimmedAvg, MultiKrum
 from torch import Tensor
 
-from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.errors import ConfigurationError, where
 from flwr_robustcomp.filters.base import trim_of
+from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.clipping import skipped_arrays
 from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
@@ -173,11 +175,29 @@ class Server:
 
     def _combine(self, decoded: Decoded, trim: int) -> Combined:
         if self.host is not None:
-            return self.host.combine(decoded, trim, self.transport.history.reports)
+            return self._combine_in(self.host, decoded, trim)
         try:
             return Combined(decoded.mean())
         except SkippedRound as skipped:
             return Combined(skipped=str(skipped), counted=False)
+
+    def _combine_in(self, host: Host, decoded: Decoded, trim: int) -> Combined:
+        """Aggregate with the app's strategy. If it raises, the round is skipped, unless no client can be at fault.
+
+        That is so while no round has succeeded, if no reply was rejected or differs from the majority.
+        """
+        blameless = not decoded.screened.rejected and all(report.skipped for report in self.transport.history.reports)
+        if isinstance(decoded, Defended) and host.stays_packed:
+            combined = host.attempt(functools.partial(host.combine_packed, decoded))
+        else:
+            from flwr_robustcomp.strategies.dense_aggregation import DenseAggregation  # noqa: PLC0415 - not for the default
+
+            combined = DenseAggregation(host).combine(decoded, trim)
+        if combined.error is not None:
+            if blameless and not combined.suspects:
+                raise combined.error
+            LOG.warning("Where the inner strategy raised:\n%s", where(combined.error))
+        return combined
 
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message], sum_up: Callable[[int, Sequence[Evaluation]], MetricRecord]

@@ -17,7 +17,6 @@ from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
 from flwr_robustcomp.clients.mods.flower_privacy import check_mod_order, within_clip
 from flwr_robustcomp.clients.node import clipping_norm, is_training, partition_of, report_delta, round_of, seed_of
-from flwr_robustcomp.clients.state.estimate import KeptEstimate
 from flwr_robustcomp.clients.state.residual import RESIDUAL, compress_with_feedback, feedback_helps, hold_back
 from flwr_robustcomp.clients.trained import Trained
 from flwr_robustcomp.clients.update import (
@@ -41,6 +40,8 @@ from flwr_robustcomp.wire.packed import pack_values
 
 if TYPE_CHECKING:
     from torch import Tensor
+
+    from flwr_robustcomp.clients.state.estimate import KeptEstimate
 
 __all__ = ["RESIDUAL", "CompressionMod", "Packed", "compress_with_feedback", "feedback_helps"]
 
@@ -236,6 +237,8 @@ class CompressionMod(TrainingMod):
         if packing.randomized:
             plan.rng = self.generator(seed_of(context, self.seed), round_of(message), partition_of(context))
         if estimates:
+            from flwr_robustcomp.clients.state.estimate import KeptEstimate  # noqa: PLC0415 - for EF21 only
+
             plan.estimate = KeptEstimate.agreed(message, context.state, self.packing, layout, parts)
         elif feedback:
             sizes = [part.stop - part.start for part in parts]

@@ -10,7 +10,6 @@ import numpy.typing as npt
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, padding_is_zero, unpack_bits
-from flwr_robustcomp.compressors.coding.positions import read_positions, write_positions
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.errors import WireError
 
@@ -124,6 +123,8 @@ def write_mask(touched: Mask) -> bytes:
     changes = np.flatnonzero(np.diff(touched, prepend=True))
     if _is_bitmap(changes.size, touched.size):
         return pack_bits(touched)
+    from flwr_robustcomp.compressors.coding.positions import write_positions  # noqa: PLC0415 - dense updates have no mask
+
     return _COUNT.pack(changes.size) + write_positions(changes, touched.size, "entropy")
 
 
@@ -141,6 +142,8 @@ def read_mask(data: bytes, n: int) -> Mask:
             return touched
     elif len(data) > _COUNT.size and (changes := _COUNT.unpack_from(data)[0]) and not _is_bitmap(changes, n):
         flips = np.zeros(n, np.bool_)
+        from flwr_robustcomp.compressors.coding.positions import read_positions  # noqa: PLC0415 - dense updates have no mask
+
         flips[read_positions(data[_COUNT.size :], changes, n, "entropy")] = True
         return np.asarray(~np.logical_xor.accumulate(flips))
     raise WireError(f"the mask must leave out some of {n} segments, in its one form")

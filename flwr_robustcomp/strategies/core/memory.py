@@ -12,7 +12,6 @@ from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp._internal.numbers import is_number
-from flwr_robustcomp.compressors.ops.count_sketch import CountSketch
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix
 from flwr_robustcomp.packing.spans import decompress_spans
@@ -87,6 +86,8 @@ class Memory:
         Updates are decoded one at a time, because the compressor's random rotation differs between rounds. A client that
         knows ``seed`` can hide from the sketch.
         """
+        from flwr_robustcomp.compressors.ops.count_sketch import CountSketch  # noqa: PLC0415 - the default keeps no memory
+
         sketch, dtype = CountSketch(round_.layout.dim, _SIZE, seed), round_.layout.working_dtype
         decoded = (decompress_spans(update.payloads, round_.spans, dtype).numpy() for update in round_.updates)
         return self.after(dict(zip(round_.nodes, map(sketch, decoded), strict=True)))

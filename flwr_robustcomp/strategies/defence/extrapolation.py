@@ -16,7 +16,7 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.strategies.defence.clipping import clipped_sum
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.survivors import Clipped, ClippedLengths, Survivors
+from flwr_robustcomp.strategies.defence.survivors import ClippedLengths, Survivors
 
 __all__ = ["Extrapolation"]
 
@@ -111,7 +111,8 @@ def _lengthened(survivors: Survivors, gain: float) -> Survivors:
     """Multiply every update's coefficient by ``gain``. The clipped sum is linear in them, and so is not computed again."""
     lengths, summed = cast("ClippedLengths", survivors.lengths), clipped_sum(survivors)
     survivors = replace(survivors, lengths=replace(lengths, counted=gain * lengths.counted, radius=gain * lengths.radius))
-    survivors.summed.append(Clipped(gain * summed.total, summed.shares, summed.cuts, summed.causes))
+    terms = summed.terms and replace(summed.terms, weights=gain * summed.terms.weights)
+    survivors.summed.append(replace(summed, total=gain * summed.total, terms=terms))
     return survivors
 
 

@@ -116,14 +116,16 @@ class OldHost(Host):
             messages[-1].content["config"] = ConfigRecord({**ins.config, **config})
         return messages
 
-    def _combine_packed(self, defended: Defended) -> Combined:
+    def combine_packed(self, defended: Defended) -> Combined:
+        """Do what a stock mean or optimiser does, which may accept no failures."""
         if self._failures(defended) and not self.core.accept_failures:
             return Combined(None, {}, NO_RESULT, quorum=False, counted=False)
-        combined = super()._combine_packed(defended)
+        combined = super().combine_packed(defended)
         self.call["metrics"] = combined.metrics
         return replace(combined, metrics={})
 
-    def _aggregate(self, server_round: int, handed: Handed) -> Aggregate:
+    def aggregate(self, server_round: int, handed: Handed) -> Aggregate:
+        """Call the strategy's ``aggregate_fit``."""
         sent, results = self._sent(), []
         for node, reply in handed.replies.items():
             tensors: Any = _LazyTensors(reply.content.array_records[handed.key])
@@ -131,27 +133,33 @@ class OldHost(Host):
             result = FitRes(self._status, Parameters(tensors, "numpy.ndarray"), size, metrics_of(reply.content, sent.get(node)))
             results.append((self.call["proxies"][node], result))
         given = [(result.num_examples, dict(result.metrics)) for _, result in results]
-        hooks = {_FIT_METRICS: lambda pairs: self._metrics(handed, None if pairs == given else pairs)}
-        with self._hooks(hooks if getattr(self.core, _FIT_METRICS, None) or handed.decoded.differences else {}):
+
+        def sum_up(pairs: _Pairs) -> Mapping[str, Any]:
+            handed.note_aggregate()
+            return self._metrics(handed.decoded, None if pairs == given else pairs)
+
+        with self._hooks(
+            {_FIT_METRICS: sum_up} if getattr(self.core, _FIT_METRICS, None) or handed.decoded.differences else {}
+        ):
             parameters, self.call["metrics"] = self.strategy.aggregate_fit(
                 server_round, results, self._failures(handed.decoded)
             )
         return None if parameters is None else _named(parameters, handed.decoded), {}
 
-    def _optimise(self, optimiser: Any, defended: Defended) -> ArrayRecord:
+    def optimise(self, optimiser: Any, defended: Defended) -> ArrayRecord:
+        """Let a stock optimiser take its step, on a single result that holds the defence's mean."""
         result = FitRes(self._status, parameters_in(defended.unfinished_mean()), 1, {})
         with Hooks(optimiser, {_FIT_METRICS: lambda pairs: {}}):
             return _named(optimiser.aggregate_fit(defended.finish.round_.number, [(None, result)], [])[0], defended)
 
-    def _metrics(self, handed: Handed, contents: _Pairs | None = None, key: str | None = None) -> Mapping[str, Any]:
-        handed.note_aggregate()
+    def _metrics(self, decoded: Decoded, chosen: _Pairs | None = None, key: str | None = None) -> Mapping[str, Any]:
         if not (function := getattr(self.core, _FIT_METRICS)):
             return {}
-        if contents is None:
-            sent, screened = self._sent(), handed.decoded.screened
+        if chosen is None:
+            sent, screened = self._sent(), decoded.screened
             updates = (*screened.accepted, *screened.abstentions)
-            contents = [(sent[u.node_id].num_examples, metrics_of(u.message.content, sent[u.node_id])) for u in updates]
-        return _summed_up(function, contents, _FIT_METRICS)
+            chosen = [(sent[u.node_id].num_examples, metrics_of(u.message.content, sent[u.node_id])) for u in updates]
+        return _summed_up(function, chosen, _FIT_METRICS)
 
     def _sent(self) -> dict[int, FitRes]:
         return {node_of(proxy): result for proxy, result in self.call["results"]}

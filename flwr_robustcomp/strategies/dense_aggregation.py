@@ -1,0 +1,198 @@
+"""`DenseAggregation`: a round in which the app's strategy reads the replies, as an override or a robust rule does."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+from flwr.app import ArrayRecord, RecordDict
+from flwr.serverapp.strategy import QFedAvg
+from torch import Tensor
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.strategies.core.finish import NextModel
+from flwr_robustcomp.strategies.core.next_model import is_finite_model
+from flwr_robustcomp.strategies.defence.attachments import Outlier, outliers, rare_texts
+from flwr_robustcomp.strategies.defended import Decoded, Defended
+from flwr_robustcomp.strategies.flower.builtin import (
+    flower_class,
+    is_optimiser,
+    is_overridden,
+)
+from flwr_robustcomp.strategies.flower.dense_replies import for_numpy, readable
+from flwr_robustcomp.strategies.flower.handing_over import (
+    odd_ones,
+)
+from flwr_robustcomp.strategies.flower.hooks import Hooks
+from flwr_robustcomp.strategies.flower.optimisers import Pin, hold
+from flwr_robustcomp.strategies.flower.private import is_clipped
+from flwr_robustcomp.strategies.handed import Handed
+from flwr_robustcomp.strategies.hosting import NO_RESULT, Combined, Host, attributes_of, reject
+from flwr_robustcomp.strategies.replies.common import RESERVED
+
+__all__ = ["DenseAggregation"]
+
+_RETRIES = 2
+"""How often a failed aggregation is retried: first excluding replies with missing fields, then those with extra fields."""
+
+
+@dataclass(frozen=True)
+class DenseAggregation:
+    """Calls the ``aggregate_train`` of a host's strategy on replies that are decoded when read, and finishes its model."""
+
+    host: Host
+
+    def combine(self, decoded: Decoded, trim: int) -> Combined:
+        """Aggregate a round with ``trim`` Byzantine replies.
+
+        On failure, reject the replies whose records differ from the majority's, and retry. A differential privacy wrapper is
+        never retried, because its noise must be drawn once.
+
+        The strategy may weight updates by a metric, so outliers are clipped. Labels, such as ids and flags, are clipped last.
+        """
+        decoded.differences, decoded.clipped = self._hands_differences(), is_clipped(self.host.strategy)
+        if isinstance(decoded, Defended):
+            self._check_defence(decoded)
+        screened, labels, retries = decoded.screened, False, 0 if self.host.private else _RETRIES
+        while True:
+            suspect = self._outliers(decoded, trim)
+            clipped = [outlier for outlier in suspect if labels or not outlier.label]
+            combined = self.host.attempt(functools.partial(self._combine_once, decoded, clipped))
+            odd = self._odd_ones(decoded, trim) if combined.error else {}
+            if not (combined.failed and retries and (odd or len(clipped) < len(suspect))):
+                return replace(combined, suspects=bool(odd))
+            why = combined.skipped
+            reject(screened, {node: f"its records differ from most, it {how}, and {why}" for node, how in odd.items()})
+            if (shortfall := decoded.finish.round_.policy.shortfall(len(screened.accepted), screened.voters)) is not None:
+                return Combined(skipped=shortfall, quorum=False, counted=False)
+            labels, retries = not odd or retries == 1, retries - 1
+
+    def _combine_once(self, decoded: Decoded, clipped: Sequence[Outlier]) -> Combined:
+        """Call the strategy's ``aggregate_train``, with the ``clipped`` values in place of outliers, and finish its model."""
+        handed = self._hand_over(decoded)
+        handed.correct(clipped)
+        self.host.warn_once("metrics", {outlier.name for outlier in clipped})
+        with self._before_the_noise(handed):
+            arrays, metrics = self.host.aggregate(decoded.finish.round_.number, handed)
+        if not arrays:  # a strategy with a model for each group of nodes need not return a global one
+            return Combined(None, metrics or {}, NO_RESULT, bool(decoded.expected.personal), self.host.wrapper is not None)
+        return self.host.checked(decoded, self._finish(handed, arrays), metrics or {})
+
+    def _hand_over(self, decoded: Decoded) -> Handed:
+        """Prepare the replies, so that Flower's mean or optimiser gives an override a model that is fit to be saved.
+
+        That model has not passed `Finish` yet. So the entries that would need its repair are pinned to their repaired values,
+        and an optimiser is kept from moving those and the buffers.
+        """
+        if not isinstance(decoded, Defended) or not self.host.averages or decoded.differences:
+            return Handed(decoded)
+        if not is_optimiser(core := self.host.core):
+            return Handed(decoded, decoded.repairs(decoded.stepped()))
+        stock, pins = object.__new__(flower_class(core)), {}
+        vars(stock).update({name: value for name, value in attributes_of(core).items() if not hasattr(stock, name)})
+        with contextlib.suppress(Exception):  # a subclass may keep its state in another form
+            pins = decoded.repairs(wire.from_arrays(self.host.optimise(stock, decoded)).items())
+            buffers = {name: Pin(torch.tensor(True), array) for name, array in for_numpy(dict(decoded.buffers)).items()}
+            hold(core, list(decoded.finish.start), pins | buffers)
+        return Handed(decoded, pins, wide=True)
+
+    def _before_the_noise(self, handed: Handed) -> Hooks:
+        """Return a context that notes whether a privacy wrapper adds its noise to an update, which the noise would hide."""
+        if not (handed.decoded.differences and self.host.private) or is_overridden(self.host.strategy, self.host.method):
+            return Hooks(self.host.strategy, {})
+        inner = self.host.strategy.strategy
+
+        def aggregate(*args: Any) -> Any:
+            model, metrics = getattr(inner, self.host.method)(*args)
+            handed.noised_update = bool(model) and handed.is_update(model)
+            return model, metrics
+
+        return Hooks(inner, {self.host.method: aggregate})
+
+    def _finish(self, handed: Handed, arrays: ArrayRecord) -> NextModel | None:
+        """Post-process the strategy's model (`Finish`), unless its names or shapes changed; None if it is not finite."""
+        decoded, tensors = handed.decoded, {name: wire.view_dense(array) for name, array in arrays.items()}
+        start, defended = decoded.finish.start, decoded if isinstance(decoded, Defended) and not self.host.private else None
+        if tensors.keys() != start.keys() or any(tensors[name].shape != start[name].shape for name in start):
+            further = [RecordDict(dict(update.message.content.array_records)) for update in decoded.updates]
+            if defended and 0 < len(odd_ones(further)) < len(further) / 2:  # NumPy may have broadcast the model to one of them
+                raise ValueError("the model changed its form")
+            return NextModel(arrays, None) if is_finite_model(tensors, start) else None
+        is_update = self.host.wrapper is None and (handed.noised_update or handed.is_update(arrays))
+        steps = {slot.name for slot in decoded.expected.layout.compressed} if is_update else ()
+
+        def combined(name: str) -> Tensor:
+            array = handed.without_rounding(name, tensors[name], zeroed=self.host.zeroes_integers)
+            return start[name] - array if name in steps else array.clone()
+
+        # An optimiser or QFedAvg would move a counter only part of the way.
+        buffers = defended.buffers if defended and self._compares else {}
+        counters = {name: array for name, array in buffers.items() if not array.is_floating_point()}
+        counters |= decoded.unclipped if isinstance(decoded, Defended) else {}  # their mean is a float, and got noise
+        model = decoded.finish(((name, combined(name)) for name in tensors), counters, pruned=True)
+        if (
+            model is not None and self.host.has_own_code and not is_update
+        ):  # as in Flower, the record that it keeps is the model
+            arrays.update(readable(model.arrays))
+        return model
+
+    def _odd_ones(self, decoded: Decoded, trim: int) -> dict[int, str]:
+        """Find the replies whose records are structured unlike the majority's; return a description by node id.
+
+        If some replies lack entries, only those are returned. If all have the same structure, up to ``trim`` replies that hold
+        a rare non-numeric value are returned.
+        """
+        replies = Handed(decoded).replies
+        nodes, contents = list(replies), [reply.content for reply in replies.values()]
+        odd = odd_ones(contents) or rare_texts(contents, trim)
+        odd = {index: how for index, how in odd.items() if how.startswith("lacks")} or odd
+        return {nodes[index]: how for index, how in odd.items()} if len(odd) < len(nodes) else {}
+
+    def _outliers(self, decoded: Decoded, trim: int) -> list[Outlier]:
+        """Return the metric and config values that lie far outside the other replies' range, allowing for ``trim`` attackers.
+
+        There are none unless the strategy could weight updates by them: QFedAvg by its loss, or user code by any value.
+        """
+        core, accepted = self.host.core, decoded.screened.accepted
+        # QFedAvg weights by the power q of the loss, and divides by the power q - 1. This factor changes either by 2 at most.
+        weights = {core.train_loss_key: 2 ** (1 / max(1, core.q))} if isinstance(core, QFedAvg) else {}
+        if not trim or not (weights or self.host.has_own_code):
+            return []
+        contents = [update.message.content for update in accepted]
+        detected = outliers(contents, min(trim, (len(accepted) - 1) // 2), self.host.nodes, weights)
+        app_outliers = [o for o in detected if o.name != decoded.expected.weight_key and not o.name.startswith(RESERVED)]
+        return [outlier for outlier in app_outliers if self.host.has_own_code or outlier.name in weights]
+
+    def _hands_differences(self) -> bool:
+        """Whether the app's strategy gets model differences. Flower's optimisers, QFedAvg and DP clipping get weights."""
+        if not self.host.differences or self.host.wrapper is not None:
+            return self.host.differences
+        return self.host.has_own_code and not self._compares
+
+    @property
+    def _compares(self) -> bool:
+        """Whether Flower's part of the strategy compares the replies with the model."""
+        return (
+            is_optimiser(self.host.core) or flower_class(self.host.core).__name__ == "QFedAvg" or is_clipped(self.host.strategy)
+        )
+
+    def _check_defence(self, defended: Defended) -> None:
+        """Log once what the defence does to the replies that the strategy gets; raise if Flower's code cannot use them."""
+        name = type(self.host.strategy).__name__
+        if not defended.has_terms and (self.host.private or not self.host.has_own_code):
+            raise ConfigurationError(
+                f"{name} reads the replies' arrays, so robustcomp.strategy must average the updates that it keeps: "
+                "use robust-compressed or norm-threshold, without rule, step and root"
+            )
+        if not self.host.is_news("replies"):
+            return
+        if not defended.has_terms:
+            LOG.warning("\t> the defence is no mean of the updates, so each reply that %s gets holds their aggregate", name)
+        if any(update.weight != defended.sizes[update.node_id] for update in defended.updates):
+            LOG.info("\t> %s gets the defence's weights as example counts; a roster declares the true ones", name)
