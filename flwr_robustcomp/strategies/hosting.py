@@ -250,7 +250,7 @@ class Host:
         """Let a stock optimiser take its step, on a single reply that holds the defence's mean."""
         content = RecordDict({"arrays": defended.unfinished_mean(), "metrics": MetricRecord({optimiser.weighted_by_key: 1})})
         reply = with_content(defended.screened.accepted[0].message, content)
-        quiet = {CHECK: lambda replies, **_: (replies, [])} if has_check() else {}
+        quiet: dict[str, Callable[..., Any]] = {CHECK: lambda replies, **_: (replies, [])} if has_check() else {}
         with Hooks(optimiser, {"train_metrics_aggr_fn": lambda *_: None, **quiet}):
             arrays: ArrayRecord = optimiser.aggregate_train(defended.finish.round_.number, [reply])[0]
         return arrays
