@@ -13,6 +13,7 @@ SAME, OTHER = 1e-5, 1e-3
 """Distances between two models, as shares of the way that the release has moved."""
 
 STAGES = f'strategy.filters = "{FILTERS_OF_V3}"'
+STAGES_OF_V4 = 'strategy.filters = "opposition+length-clipping+array-clipping+coordinate-clipping+excess"'
 NAMED_STAGES = STAGES.replace("strict-", "")
 RECIPE = 'strategy.filters = "loose-clipping+directions+spectral"'
 EXACT, DENSE = "downlink.exact = true", 'downlink = "dense"'
@@ -50,6 +51,7 @@ def distance(ours, theirs):
 @pytest.mark.parametrize(
     ("name", "lines", "steps", "options"),
     [
+        case("sampling", V4, [DENSE], [STAGES_OF_V4], strategy="Sampling"),
         case("stages", V3, [], [EXACT, STAGES], faults=FAILING),
         case("six nodes", V3, [DENSE], [STAGES], nodes=6),
         case("idle nodes", V3, [], [EXACT, STAGES], faults={"idle": [ALWAYS[2:], [2]]}, rare=True),
@@ -152,6 +154,7 @@ def test_a_private_run_outlasts_a_failing_node_unless_the_quorum_needs_it(runnin
     ("name", "lines", "options"),
     [
         case("default", V4, [], faults=FAILING),
+        case("sampling", V4, [DENSE], strategy="Sampling"),
         case("named stages", V4, [DENSE, NAMED_STAGES, EXAMPLES]),
         case("own mean", V4, [], strategy="Reading", rare=True),
         case("optimiser", V4, [], strategy="FedAdam", rare=True),

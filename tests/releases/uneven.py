@@ -43,7 +43,16 @@ class Damped(flower.FedAvg):
         return _record({name: w.numpy() * (1 - 1e-8 * metrics["loss"]) for name, w in arrays.items()}), metrics
 
 
+class Sampling(flower.FedAvg):
+    """Leaves out another partition in each round."""
+
+    def configure_train(self, server_round, arrays, config, grid):
+        messages = super().configure_train(server_round, arrays, config, grid)
+        return [message for message in messages if grid.partition_of[message.metadata.dst_node_id] != server_round + 2]
+
+
 STRATEGIES = {
+    "Sampling": Sampling,
     "FedAvg": flower.FedAvg,
     "FedAdam": functools.partial(flower.FedAdam, tau=0.1),
     "FedAvgM": functools.partial(flower.FedAvgM, server_momentum=0.5),
