@@ -6,7 +6,7 @@ import inspect
 
 from flwr.app import ArrayRecord
 
-from flwr_robustcomp.flower import Parameters
+from flwr_robustcomp.flower import Parameters, warn_once
 
 __all__ = ["pending_aggregates"]
 
@@ -20,6 +20,9 @@ def pending_aggregates() -> list[ArrayRecord | Parameters]:
     while frame is not None:
         is_flowers = str(frame.f_globals.get("__name__")).startswith("flwr.")
         if is_flowers and frame.f_code.co_name in ("aggregate_train", "aggregate_fit"):
-            return [value for value in frame.f_locals.values() if isinstance(value, ArrayRecord | Parameters)]
+            models = [value for value in frame.f_locals.values() if isinstance(value, ArrayRecord | Parameters)]
+            if not models and not hasattr(frame.f_locals.get("self"), "strategy"):  # a wrapper has none yet
+                warn_once(frame.f_code.co_qualname, 'with reply = "update", your override must subtract the aggregate itself')
+            return models
         frame = frame.f_back
     return []

@@ -267,10 +267,10 @@ class Host:
         """Return a context in which a FedAvg has these metrics functions, and accepts the ``replies`` even if they differ."""
         if not isinstance(core := self.core, self.base):
             return Hooks(core, {})
-        lenient = replies and (self.differences or not conform(replies, self.core.weighted_by_key))
-        return Hooks(
-            core, {**functions, CHECK: functools.partial(check_leniently, self.core)} if lenient and has_check() else functions
-        )
+        # With differences, the check also restores a hook that the app has replaced: `Handed.note_aggregate` needs it.
+        if replies and (self.differences or not conform(replies, self.core.weighted_by_key)) and has_check():
+            functions = {**functions, CHECK: functools.partial(check_leniently, self.core)}
+        return Hooks(core, functions)
 
     def checked(self, decoded: Decoded, model: NextModel | None, metrics: Mapping[str, Any]) -> Combined:
         """Return the round's result; it has failed if the model (then None) or the strategy's state is not finite."""

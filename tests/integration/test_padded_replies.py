@@ -78,6 +78,11 @@ def test_one_node_cannot_shrink_the_model_by_padding(others):
     assert [*federation.strategy.reports[0].trimmed] == [1000] and abs(final["A"] - START["A"])[:31].max() < 0.1
 
 
+def test_nor_can_a_minority_that_exceeds_the_trim():
+    _, final = run(training((1, 1, 32, 32, 32, 32)), strategy={"trim": 1})
+    assert abs(final["A"] - START["A"]).max() < 0.1
+
+
 def test_padding_in_the_update_of_another_compressor_draws_no_advice(caplog):
     run(training(RANKS), ByRank(RANKS), compressor="identity")
     assert "robustcomp.reply" not in caplog.text

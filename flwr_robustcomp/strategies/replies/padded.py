@@ -18,7 +18,7 @@ from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
 __all__ = ["PaddedModel", "apply_padding"]
 
 _MARGIN = 2.0
-"""With t attackers, padding may remove this multiple of the (t + 1)-th largest norm that any padding removes from the array."""
+"""Padding may remove this multiple of the norm that half of the nodes remove from the array."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -42,12 +42,13 @@ class PaddedModel(Mapping[str, Tensor]):
 def apply_padding(screened: Screened, expected: RoundRequest, trim: int) -> RoundRequest:
     """Return the request with a personal model for each node that pads.
 
-    Padding bypasses the defence, so other nodes must vouch for it, of which ``trim`` may be Byzantine. Any other padding is
-    moved into its node's update, in place.
+    Padding bypasses the defence, so half of the nodes must vouch for it, unless no attacker is expected (``trim``). Fewer would
+    not do: a sample often holds more than ``trim`` attackers. Any other padding is moved into its node's update, in place.
     """
     if not any(update.padding for update in screened.accepted):
         return expected
-    unvouched, personal = _unvouched(screened.accepted, expected, trim), dict(expected.personal)
+    minority = (len(screened.accepted) - 1) // 2 if trim else 0
+    unvouched, personal = _unvouched(screened.accepted, expected, minority), dict(expected.personal)
     for index, update in enumerate(screened.accepted):
         request = expected.of(node := update.node_id)
         if node in unvouched:
