@@ -16,6 +16,7 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.finish import NextModel
 from flwr_robustcomp.strategies.core.next_model import is_finite_model
 from flwr_robustcomp.strategies.defence.attachments import Outlier, outliers, rare_texts
@@ -47,6 +48,7 @@ class DenseAggregation:
     """Calls the ``aggregate_train`` of a host's strategy on replies that are decoded when read, and finishes its model."""
 
     host: Host
+    roster: Roster
 
     def combine(self, decoded: Decoded, trim: int) -> Combined:
         """Aggregate a round with ``trim`` Byzantine replies.
@@ -166,6 +168,7 @@ class DenseAggregation:
             return []
         contents = [update.message.content for update in accepted]
         detected = outliers(contents, min(trim, (len(accepted) - 1) // 2), self.host.nodes, weights)
+        detected = [outlier for outlier in detected if not self.roster[accepted[outlier.index].node_id].trusted]
         app_outliers = [o for o in detected if o.name != decoded.expected.weight_key and not o.name.startswith(RESERVED)]
         return [outlier for outlier in app_outliers if self.host.has_own_code or outlier.name in weights]
 

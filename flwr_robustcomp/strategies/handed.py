@@ -169,15 +169,24 @@ class Handed:
     def note_aggregate(self) -> None:
         """Remember what Flower's own code has made of replies that hold updates. Call this from its metrics function.
 
-        An override that returns that aggregate has returned an update, and any other has taken a step. The values cannot tell:
-        from a model of zeros, both can be equal.
+        An override that returns that aggregate has returned an update, and any other has taken a step. The values alone cannot
+        tell: from a model of zeros, both can be equal.
         """
         for model in pending_aggregates() if self.decoded.differences else ():
             self._aggregates.append(_bytes_in(model))
 
     def is_update(self, model: ArrayRecord | Parameters) -> bool:
-        """Whether ``model`` holds the very bytes of Flower's aggregate of the updates (`note_aggregate`)."""
-        return any({*map(id, noted)} == {*map(id, _bytes_in(model))} for noted in self._aggregates)
+        """Whether ``model`` is Flower's aggregate of the updates (`note_aggregate`), or a copy that no step can explain."""
+        if not self._aggregates:
+            return False
+        returned, expected = _bytes_in(model), self.decoded.expected
+        if any({*map(id, noted)} == {*map(id, returned)} for noted in self._aggregates):
+            return True
+        compressed = {slot.name for slot in expected.layout.compressed}  # a reloaded model has other dtypes in its buffers
+        places = [i for i, name in enumerate(expected.model) if name in compressed]
+        same_size = [noted for noted in self._aggregates if len(noted) == len(returned) == len(expected.model)]
+        is_copy = any(all(noted[i] == returned[i] for i in places) for noted in same_size)
+        return is_copy and any(expected.model[name].any() for name in compressed)
 
 
 def _bytes_in(model: ArrayRecord | Parameters) -> list[bytes]:

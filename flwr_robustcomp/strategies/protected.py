@@ -38,7 +38,7 @@ class Facade(StandsFor):
         """Refuse a strategy if the defence was chosen for the former one, or if it would be chosen for this one."""
         layers = [*layers_of(self.strategy), *(layers_of(strategy) if hasattr(strategy, "__dict__") else ())]
         fitted = self._host.replaced or any(is_private(layer) or has_rule(layer) for layer in layers)
-        allowed = "passed to configured_strategy, which fits the defence to a robust rule, an optimiser or a privacy wrapper"
+        allowed = "passed to configured_strategy where a robust rule, a privacy wrapper or a replaced step shapes the defence"
         require(strategy is self.strategy or not fitted, "strategy", type(strategy).__name__, allowed)
         super()._adopt(strategy)
 

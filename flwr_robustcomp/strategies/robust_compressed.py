@@ -288,7 +288,8 @@ class RobustCompressed(CompressedStrategy):
         """Whether `Extrapolation` may lengthen this round's step."""
         staged = any(isinstance(stage, Extrapolation) for stage in self.clipping)
         sampled = self.fraction_train < 1 if self.history.sampled is None else self.history.sampled
-        return staged and sampled and self.weighting == "vouched" and self.length_screen is not None
+        plain = type(self.step) is Plain and self._server.takes_plain_steps
+        return staged and sampled and plain and self.weighting == "vouched" and self.length_screen is not None
 
     def _stages(self, trim: int = 0) -> list[Stage]:
         """Return all stages of the defence in order, for a round with ``trim`` Byzantine updates."""

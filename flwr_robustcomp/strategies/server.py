@@ -16,10 +16,12 @@ from flwr_robustcomp.errors import ConfigurationError, where
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.clipping import skipped_arrays
+from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
 from flwr_robustcomp.strategies.defended import Decoded, Defended, sizes_of
+from flwr_robustcomp.strategies.flower.builtin import is_optimiser
 from flwr_robustcomp.strategies.hosting import Combined, Host
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.screening import Screened
@@ -73,11 +75,19 @@ class Server:
 
     transport: Transport
     host: Host | None = None
+    _one_model: bool = True  # whether this round's nodes all trained the same weights, and replaced none
 
     @property
     def private(self) -> bool:
         """Whether the app's strategy is wrapped for differential privacy."""
         return self.host is not None and self.host.private
+
+    @property
+    def takes_plain_steps(self) -> bool:
+        """Whether one model follows the mean of fresh updates, as under FedAvg, without an optimiser or a step of the app's."""
+        host = self.host
+        plain = host is None or (host.averages and not is_optimiser(host.core) and not (host.has_own_code and host.differences))
+        return plain and self._one_model and not self.transport.arrivals.asynchronous
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message], defence: Defence) -> RoundResult:
         """Compute the next model from a round's replies. No client reply can cause an exception."""
@@ -88,12 +98,14 @@ class Server:
 
     def _aggregate(self, server_round: int, screened: Screened, defence: Defence) -> RoundResult:
         trim = max(0, min(trim_of(defence.trim, screened.voters), (len(screened.accepted) - 1) // 2))
+        replaced = False
         if self.host is not None:
             warn = not self.transport.history.reports and defence.step_size == 1
             self.host.screen(screened, self.transport.receiver.expected, trim, warn=warn)
             if self.host.may_sum and defence.step_size == 1 and not self.transport.outgoing.private:
-                self.transport.rebase(screened)
+                replaced = self.transport.rebase(screened)
             self.transport.receiver.pad(screened, trim)
+        self._one_model = not (replaced or self.transport.receiver.expected.personal)
         ahead, self.transport.sent_ahead = self.transport.sent_ahead, 0
         report = self.transport.outgoing.traffic.account(RoundReport(server_round), bytes_sent_ahead=ahead)
         if (why := self.transport.policy.shortfall(len(screened.accepted), screened.voters)) is not None:
@@ -192,7 +204,7 @@ class Server:
         else:
             from flwr_robustcomp.strategies.dense_aggregation import DenseAggregation  # noqa: PLC0415 - not for the default
 
-            combined = DenseAggregation(host).combine(decoded, trim)
+            combined = DenseAggregation(host, self.transport.history.roster or Roster()).combine(decoded, trim)
         if combined.error is not None:
             if blameless and not combined.suspects:
                 raise combined.error

@@ -178,14 +178,15 @@ class Transport:
         if self._stand_ins is not None:
             self._stand_ins.forget(rejection.node_id for rejection in screened.rejected)
 
-    def rebase(self, screened: Screened) -> None:
-        """Handle arrays that most clients overwrite instead of training, such as SCAFFOLD's control variates.
+    def rebase(self, screened: Screened) -> bool:
+        """Handle arrays that most clients overwrite, such as SCAFFOLD's control variates; return whether there are any.
 
         Each update is rewritten in place as if its node had received zeros in those arrays. That needs the model that the node
         received, so once such arrays appear, the server stops substituting earlier updates for late nodes.
         """
-        if self.receiver.rebase(screened, self.outgoing.model_of) and self._stand_ins is not None:
+        if (replaced := self.receiver.rebase(screened, self.outgoing.model_of)) and self._stand_ins is not None:
             self._stand_ins.suspend("the nodes replace some of the model's arrays")
+        return replaced
 
     def receive_evaluations(self, replies: Iterable[Message]) -> list[Evaluation]:
         """Return the evaluation replies that pass validation."""

@@ -33,7 +33,8 @@ class Ranges:
 class Terms(Mapping[int, Tensor]):
     """Maps the node ids of m updates to their summands, shape (d,). No summand is stored.
 
-    ``weights``, shape (m, arrays), multiply the arrays after any clipping to the ``ranges``.
+    ``weights``, shape (m, arrays), multiply the arrays after any clipping to the ``ranges``. ``common`` is a vector that
+    belongs to no update, with each summand's share of it. ``scale`` multiplies everything.
     """
 
     updates: Sequence[Update]
@@ -41,6 +42,8 @@ class Terms(Mapping[int, Tensor]):
     spans: Sequence[Span]
     weights: Matrix
     ranges: Ranges | None = None
+    common: tuple[Floats, Matrix] | None = None
+    scale: float = 1.0
 
     @classmethod
     def weighted(cls, updates: Sequence[Update], layout: Layout, spans: Sequence[Span], weights: Sequence[float]) -> Terms:
@@ -59,7 +62,10 @@ class Terms(Mapping[int, Tensor]):
                 if not ranges.spared[i]:
                     low, high = ranges.bounds[:, slot.start : slot.stop]
                     np.minimum(np.maximum(values, low, out=values), high, out=values)  # several times as fast as np.clip
-            values *= float(scale * self.weights[i, number])
+            values *= float(scale * self.scale * self.weights[i, number])
+            if self.common is not None:
+                vector, shares = self.common
+                values += float(scale * self.scale * shares[i]) * vector[slot.start : slot.stop]
         return torch.from_numpy(values)
 
     def __getitem__(self, node: int) -> Tensor:

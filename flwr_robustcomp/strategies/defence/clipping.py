@@ -20,7 +20,16 @@ from flwr_robustcomp.strategies.core.terms import Ranges, Terms
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Cause, Clipped, Survivors
 
-__all__ = ["REPORTED", "ArrayClipping", "CoordinateClipping", "Excess", "clipped_sum", "clipped_terms", "silenced_arrays"]
+__all__ = [
+    "REPORTED",
+    "ArrayClipping",
+    "CoordinateClipping",
+    "Excess",
+    "clipped_sum",
+    "clipped_terms",
+    "plus_momentum",
+    "silenced_arrays",
+]
 
 REPORTED = 0.5
 """Clipping is reported only if less than this fraction of an array remains, since most honest updates are clipped a little."""
@@ -157,7 +166,7 @@ def _unmasked(survivors: Survivors) -> Matrix:
 def clipped_terms(survivors: Survivors, step_size: float) -> Terms:
     """Return the summands of ``step_size`` times `clipped_sum`, one for each kept update."""
     terms = cast("Terms", clipped_sum(survivors).terms or _summed(survivors, with_terms=True).terms)
-    return replace(terms, weights=step_size * terms.weights)
+    return replace(terms, scale=step_size)
 
 
 def clipped_sum(survivors: Survivors) -> Clipped:
@@ -204,7 +213,16 @@ def _summed(survivors: Survivors, *, with_terms: bool) -> Clipped:
     before, after = np.hypot.reduce(norms, axis=1), np.hypot.reduce(norms * left, axis=1)
     cuts = np.square((1 - by_array * (1 - cut)) * norms / np.where(before > 0, before, 1)[:, None])
     shares = np.divide(after, before, out=np.ones_like(before), where=before > 0)
-    return Clipped(total, shares, cuts, causes, terms if with_terms else None)
+    return plus_momentum(Clipped(total, shares, cuts, causes, terms if with_terms else None), survivors)
+
+
+def plus_momentum(summed: Clipped, survivors: Survivors) -> Clipped:
+    """Add the survivors' momentum, if any, to their sum. Each summand takes a share in proportion to its node's size."""
+    if (momentum := survivors.momentum) is None:
+        return summed
+    sizes = survivors.updates.sizes[np.flatnonzero(survivors.weights)]
+    terms = summed.terms and replace(summed.terms, common=(momentum, sizes / sizes.sum()))
+    return replace(summed, total=summed.total + torch.from_numpy(momentum), terms=terms)
 
 
 def _shortening(survivors: Survivors, length: float, trim: int) -> float:

@@ -38,7 +38,7 @@ def default_defence() -> tuple[Filter | Stage, ...]:
         ArrayClipping(margins=(1.1, 2.0), small_model_margin=20.0),
         CoordinateClipping(widest=4.0, shortest=0.85),
         Excess(share=0.15),
-        Extrapolation(exponent=4.0, tolerance=0.7),
+        Extrapolation(exponent=4.0, largest_gain=10.0, boost=4.0),
     )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import statistics
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, cast
@@ -10,11 +9,12 @@ from typing import Any, ClassVar, cast
 import numpy as np
 from flwr.app import RecordDict
 
+from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
-from flwr_robustcomp.strategies.defence.clipping import clipped_sum
+from flwr_robustcomp.strategies.defence.clipping import clipped_sum, plus_momentum
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import ClippedLengths, Survivors
 
@@ -29,46 +29,43 @@ _LEAST_SPREAD = 1.4
 _LEAST_LENGTH = 1.2
 """Norms count as growing with the sizes if their example-weighted mean is at least this multiple of their median."""
 
-_FIRST_GAIN = 3.0
-"""The largest gain allowed starts here, so that a higher one must first prove stable."""
+_RESTART = -0.2
+"""The velocity is halved if its cosine with the round's mean falls below this, which is a sign of overshooting."""
 
 _LARGEST = 2.0**64
 """Pooled sizes and relative norms are clamped to this, which keeps their products finite."""
 
-_SKETCH = 4093
-"""The number of entries in the sketch of a step. It is prime, so that it does not align with the rows of an array."""
-
 
 @dataclass(frozen=True)
 class Extrapolation(Stage):
-    """Lengthen the defended step to make up for the large nodes that a sample is too small to vouch for.
+    """Add momentum to the defended step, to make up for the large nodes that a sample is too small to vouch for.
 
     With heavy-tailed sizes, FedAvg owes most of its progress to the few rounds that draw a very large node. Such a node looks
     like an attacker, and cannot be given its weight. So this stage takes the direction from the majority, and the length from
     the latest replies, pooled over rounds. It acts only if their sizes are skewed and larger nodes send longer updates.
 
     A sample often holds more than its share of attackers. So sizes are first capped by the pool, at most at its upper quartile,
-    and updates are clipped to the round's median norm. Their mean is then multiplied by a gain, which changes no node's share.
-    The gain aims at the pool's example-weighted mean norm. Attackers can inflate that, so it has three further limits:
+    and updates are clipped to the round's median norm. Their mean then gets Nesterov momentum of 1 - 1 / gain, which lengthens
+    only the directions that last from round to round. A larger step size would overshoot in the steep ones. The more the mean
+    points along the velocity, the more of it is added to that, up to ``boost`` times.
 
-    - It is at most the `_spread` of the pooled sizes to the power ``exponent``.
-    - After a step that overshoots, the updates agree with each other but not with that step. So each round multiplies the
-      largest gain allowed by exp(c - a + ``tolerance``), where c is the cosine of consecutive steps, and a is the mean's norm
-      over the mean norm. The cosine alone would not do: it is about -0.2 both under sampling noise and in a diverging network.
-    - The step stays within the length screen's limit. Without that screen the stage does nothing.
+    The gain aims at the pool's example-weighted mean norm. Attackers can inflate that, so it is at most ``largest_gain``, and
+    at most the `_spread` of the pooled sizes to the power ``exponent``. The step stays within the length screen's limit.
 
-    The strategy sets ``sampled`` in rounds that ask only some of the nodes. Other rounds pass unchanged.
+    The strategy sets ``sampled`` in rounds that ask only some of the nodes, unless the step has momentum or lag of its own.
     """
 
     exponent: float = 4.0
-    tolerance: float = 0.7
+    largest_gain: float = 10.0
+    boost: float = 4.0
     sampled: bool = False
 
     name: ClassVar[str] = "extrapolation"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Scale the step. The state holds the pooled replies, a sketch of the last step, and the largest gain allowed."""
+        """Lengthen the step. The state holds the pooled replies, and the velocity while the stage acts."""
         updates, round_ = survivors.updates, survivors.round_
+        velocity, state = state.get("velocity"), {"pool": state["pool"]}
         if not (self.sampled and survivors.lengths and survivors.expected(self.trim)) or updates.believed.all():
             return survivors, state
         norms = np.maximum(updates.norms, [round_.full_norms.get(node, 0.0) for node in updates.nodes])
@@ -77,42 +74,41 @@ class Extrapolation(Stage):
         # Norms relative to their round's median stay comparable while training slows down. A dropped update has no length.
         relative = np.minimum(norms, _LARGEST * median) / median * (survivors.weights > 0)
         replies = np.stack([np.clip([update.weight for update in round_.updates], 1, _LARGEST), relative], axis=1)
-        state = state | {"pool": np.concatenate([state["pool"], replies])[-max(_POOL, len(replies)) :]}  # (replies, 2)
+        state = {"pool": np.concatenate([state["pool"], replies])[-max(_POOL, len(replies)) :]}  # (replies, 2)
         sizes, lengths = state["pool"].T
         spread, length = _spread(sizes), float(sizes @ lengths / (sizes @ (lengths > 0) or 1))
         if spread < _LEAST_SPREAD or length < _LEAST_LENGTH:
             return survivors, state
         survivors = _capped(survivors, spread * float(np.median(sizes)), median)
-        step = clipped_sum(survivors).total.numpy()
-        if not 0 < (norm := array_norm(step)) < math.inf:
+        mean = clipped_sum(survivors).total.numpy()
+        if not 0 < (norm := array_norm(mean)) < survivors.limit:
             return survivors, state
-        direction, agreement = _direction(step), norm / float(survivors.weights @ updates.norms)
-        allowed = float(state["allowed"]) * math.exp(direction @ state["direction"] + self.tolerance - agreement)
-        allowed = max(1.0, min(allowed, spread**self.exponent, survivors.limit / norm))
         wanted = length * min(median / norm, length)  # updates that merely cancel are no reason for a long step
-        state |= {"direction": direction, "allowed": np.array(allowed)}
-        return _lengthened(survivors, max(1.0, min(wanted, allowed))), state
+        gain = max(1.0, min(wanted, spread**self.exponent, self.largest_gain))
+        velocity = self._accelerated(velocity if np.shape(velocity) == mean.shape else np.zeros_like(mean), mean, gain)
+        velocity *= min(1.0, (survivors.limit - norm) / (array_norm(velocity) or 1.0))
+        return _with_momentum(survivors, velocity * (mean != 0)), state | {"velocity": velocity}  # frozen weights stay
+
+    def _accelerated(self, velocity: Floats, mean: Floats, gain: float) -> Floats:
+        """Return the next velocity, which is what this round adds to its ``mean``."""
+        cosine = float(np.sum(velocity / (array_norm(velocity) or 1.0) * mean, dtype=np.float64)) / array_norm(mean)
+        push = min(gain, 1 + (self.boost - 1) * max(0.0, cosine))
+        return (1 - 1 / gain) * (velocity * (0.5 if cosine < _RESTART else 1.0) + push * mean)
 
     def load(self, records: RecordDict) -> Any:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
-        state = super().load(records) or {
-            "pool": np.zeros((0, 2)),
-            "direction": np.zeros(_SKETCH),
-            "allowed": np.array(_FIRST_GAIN),
-        }
-        unsigned = state | {"direction": 1 - abs(state.get("direction", np.zeros(0)))}
-        self.checked(unsigned, pool=(np.size(state.get("pool", ())) // 2, 2), direction=(_SKETCH,), allowed=())
+        state = super().load(records) or {"pool": np.zeros((0, 2))}
+        finite = np.where(np.isfinite(velocity := state.get("velocity", np.zeros(0))), 0, np.nan)
+        self.checked(state | {"velocity": finite}, pool=(np.size(state.get("pool", ())) // 2, 2), velocity=(velocity.size,))
         valid = (state["pool"] >= (1, 0)) & (state["pool"] <= _LARGEST)
         require(bool(valid.all()), f"state of {self.name!r}", state["pool"][~valid][:1].tolist(), "reported sizes and norms")
         return state
 
 
-def _lengthened(survivors: Survivors, gain: float) -> Survivors:
-    """Multiply every update's coefficient by ``gain``. The clipped sum is linear in them, and so is not computed again."""
-    lengths, summed = cast("ClippedLengths", survivors.lengths), clipped_sum(survivors)
-    survivors = replace(survivors, lengths=replace(lengths, counted=gain * lengths.counted, radius=gain * lengths.radius))
-    terms = summed.terms and replace(summed.terms, weights=gain * summed.terms.weights)
-    survivors.summed.append(replace(summed, total=gain * summed.total, terms=terms))
+def _with_momentum(survivors: Survivors, momentum: Floats) -> Survivors:
+    """Add a vector to the step, without computing the clipped sum again."""
+    summed, survivors = clipped_sum(survivors), replace(survivors, momentum=momentum)
+    survivors.summed.append(plus_momentum(summed, survivors))
     return survivors
 
 
@@ -130,11 +126,3 @@ def _spread(sizes: Matrix) -> float:
     ordered, quarter = np.sort(sizes), sizes.size // 4
     median = np.median(ordered)
     return float(min(median / ordered[quarter], ordered[-1 - quarter] / median))
-
-
-def _direction(step: Matrix) -> Matrix:
-    """Return a unit vector whose inner products estimate the cosines between steps: the step, folded to `_SKETCH` entries."""
-    whole = step.size - step.size % _SKETCH
-    folded = step[:whole].reshape(-1, _SKETCH).sum(axis=0, dtype=np.float64)
-    folded[: step.size - whole] += step[whole:]
-    return np.asarray(folded / (array_norm(folded) or 1.0))

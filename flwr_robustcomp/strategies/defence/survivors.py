@@ -11,6 +11,7 @@ import numpy.typing as npt
 from torch import Tensor
 
 from flwr_robustcomp.compressors.by_array import Clipping
+from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.weights import capped
@@ -97,6 +98,7 @@ class Survivors:
     array_factors: Mapping[str, Matrix] = field(default_factory=dict)  # by stage, (m, arrays)
     coordinate_clipping: Clipping | None = None  # how the sum clips each coordinate
     shortest: float = 1.0  # the smallest factor by which that sum is then shortened
+    momentum: Floats | None = None  # (d,): it is added to the clipped sum
     summed: list[Clipped] = field(default_factory=list, init=False)  # that sum, once it is made; a changed copy has none
 
     @property
@@ -157,8 +159,8 @@ class Survivors:
 
     @property
     def is_clipped(self) -> bool:
-        """Whether a stage has chosen to clip single arrays or coordinates when the updates are summed."""
-        return bool(self.array_factors) or self.coordinate_clipping is not None
+        """Whether a stage has chosen to clip single arrays or coordinates, or to add momentum, when the updates are summed."""
+        return bool(self.array_factors) or self.coordinate_clipping is not None or self.momentum is not None
 
     @property
     def factors(self) -> Matrix:

@@ -5,12 +5,13 @@ import pytest
 import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord
 from flwr.clientapp import ClientApp
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 from flwr_robustcomp import ConfigurationError, Identity, configured_mod, configured_strategy, to_arrays
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.defence.extrapolation import Extrapolation
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
+from flwr_robustcomp.strategies.server_step import Momentum
 from tests.strategies.defence.test_sizes_and_lengths import MODEL, TRIMS, D, most_share, similar, strategy_of
 from tests.strategies.rounds import answer
 from tests.support.effort import effort
@@ -60,6 +61,7 @@ def test_sampled_nodes_of_skewed_sizes_keep_the_pace_of_fedavg(seed):
         ({"weighting": "equal"}, {}, 40),
         ({"weighting": "examples"}, {}, 40),
         ({"length_screen": None}, {}, 40),
+        ({"step": Momentum()}, {}, 40),
     ],
     ids=str,
 )
@@ -107,12 +109,26 @@ def test_false_sizes_and_lengths_cannot_make_the_step_overshoot_for_long():
     assert np.linalg.norm(error) < 1e-3
 
 
-def test_the_gain_ends_where_nodes_agree_on_a_new_direction_in_every_round():
-    strategy = strategy_of(filters="length-clipping+extrapolation")
-    for round_, _, claims in sampled(12):
-        lengths = np.where(claims == claims.max(), 4.0, 1.0)
-        step, _ = play(strategy, round_, lengths[:, None] * np.eye(1, D, round_), claims)
-    assert np.linalg.norm(step) == pytest.approx(1, rel=1e-5)
+@pytest.mark.parametrize("seed", range(3))
+def test_flat_directions_speed_up_and_steep_ones_do_not_swing(seed):
+    def errors(strategy):
+        error, rates = np.ones(D), np.where(np.arange(D) < 4, 0.02, 1e-4)
+        for round_, _, claims in sampled(30, seed=seed):
+            error = error - play(strategy, round_, (1 - (1 - rates) ** claims[:, None]) * error, claims)[0]
+            yield abs(error[[0, -1]])
+
+    (steep, flat), (_, slow) = (np.transpose([*errors(strategy_of(filters=filters))]) for filters in (None, WITHOUT))
+    assert steep[10:].max() < 0.05 and flat[-1] < 0.9 * slow[-1]
+
+
+def test_momentum_stops_where_the_nodes_freeze_a_weight():
+    *rounds, (last, rows, claims) = sampled(6)
+    travelled(strategy := strategy_of(), rounds)
+    assert not play(strategy, last, rows * (np.arange(D) > 3), claims)[0][:4].any()
+
+
+def test_a_server_optimiser_gets_no_second_momentum():
+    assert [configured_strategy(cls(0.1), {}).norm_bound(10) for cls in (FedAvg, FedAvgM)] == [5, 1.5]
 
 
 def test_a_strategy_that_averages_the_replies_itself_takes_the_same_step():
@@ -147,8 +163,8 @@ def test_a_resumed_run_goes_on_as_it_began(filters):
     assert travelled(resumed, rounds[4:]) == travelled(strategy, rounds[4:])
 
 
-@pytest.mark.parametrize("name", ["pool", "direction", "allowed"])
-@pytest.mark.parametrize("damage", [lambda x: np.stack([x, x]), lambda x: -3.0 - x, lambda x: x * np.nan])
+@pytest.mark.parametrize("name", ["pool", "velocity"])
+@pytest.mark.parametrize("damage", [lambda x: np.stack([x, x]), lambda x: x - np.inf, lambda x: x * np.nan])
 def test_a_damaged_state_is_refused(name, damage):
     travelled(strategy := strategy_of(), sampled(2))
     arrays = (state := strategy.state())[Extrapolation().record]

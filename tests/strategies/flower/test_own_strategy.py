@@ -199,6 +199,28 @@ def test_flowers_aggregate_of_updates_is_subtracted(api, name):
     assert_close(*(one_round(cls, {"reply": "update"}, wrap, start)[0] for cls in (passing_on(base), base)))
 
 
+def test_a_reloaded_aggregate_of_updates_is_subtracted():
+    class Reloading(new.FedAvg):
+        def aggregate_train(self, server_round, replies):
+            mean, metrics = super().aggregate_train(server_round, replies)
+            return record({name: w.astype(START[name].dtype) for name, w in values(mean).items()}), metrics
+
+    assert_close(*(one_round(cls, {"reply": "update"})[0] for cls in (Reloading, new.FedAvg)))
+
+
+@pytest.mark.parametrize(("trusted", "rank"), [(False, 10), (True, 16)])
+def test_the_metrics_of_a_trusted_node_are_not_clipped(trusted, rank):
+    class Ranking(new.FedAvg):
+        def aggregate_train(self, server_round, replies):
+            self.rank = max(reply.content["metrics"]["rank"] for reply in replies)
+            return super().aggregate_train(server_round, replies)
+
+    strategy = configured_strategy(Ranking(), {}, roster={"partition-0": {"trusted": trusted}})
+    grid = federation(metrics=lambda node, number: {"rank": 2 if node else 16}, moves=lambda w, node: 1)
+    strategy.start(grid, record({"w": noise(0)}), num_rounds=1)
+    assert strategy.rank == rank
+
+
 def test_a_step_from_zeros_is_not_taken_for_an_update():
     class Adding(new.FedAvg):
         def aggregate_train(self, server_round, replies):
