@@ -110,10 +110,10 @@ def test_an_integer_weight_of_zero_does_not_stall_the_run():
     assert abs(run(Weighing(fraction_evaluate=0.0), attach)[0] - 0.01).max() < 0.005
 
 
-def test_a_strategy_that_only_logs_metrics_sees_them_as_they_were_sent():
+def test_an_override_sees_clipped_metrics_and_the_metrics_function_those_that_were_sent():
     (strategy := Weighing(fraction_evaluate=0.0)).first = 9
     run(strategy, lambda node, _: ({"node": node, "loss": 1.0 if node else 91.0}, {}), rounds=2)
-    assert strategy.seen[0] == 91.0
+    assert strategy.seen[0] == 5.0
     assert [run.metrics[round_]["loss"] for round_ in (1, 2)] == pytest.approx([10, 10])
 
 
