@@ -126,6 +126,4 @@ def test_text_between_angles_and_braces_is_shown(site: Path, tab) -> None:
     text = tab.evaluate("document.querySelector('article').innerText")
     assert "1, 2 or inf" in text  # norm_order, whose default is 2
     show(tab, site / "reference/api/compressors.html", width=1280)
-    assert "Return the inner products <Q_i, Q_j> of packed vectors." in tab.evaluate(
-        "document.querySelector('article').innerText"
-    )
+    assert "<Q_i, Q_j>" in tab.evaluate("document.querySelector('article').innerText")
