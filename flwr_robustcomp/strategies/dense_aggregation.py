@@ -27,9 +27,7 @@ from flwr_robustcomp.strategies.flower.builtin import (
     is_overridden,
 )
 from flwr_robustcomp.strategies.flower.dense_replies import for_numpy, readable
-from flwr_robustcomp.strategies.flower.handing_over import (
-    odd_ones,
-)
+from flwr_robustcomp.strategies.flower.handing_over import odd_ones
 from flwr_robustcomp.strategies.flower.hooks import Hooks
 from flwr_robustcomp.strategies.flower.optimisers import Pin, hold
 from flwr_robustcomp.strategies.flower.private import is_clipped
@@ -133,15 +131,14 @@ class DenseAggregation:
             array = handed.without_rounding(name, tensors[name], zeroed=self.host.zeroes_integers)
             return start[name] - array if name in steps else array.clone()
 
-        # An optimiser or QFedAvg would move a counter only part of the way.
-        buffers = defended.buffers if defended and self._compares else {}
+        # QFedAvg would move a counter only part of the way, and an optimiser of the old API towards its mean of 0.
+        held = is_optimiser(self.host.core) and not self.host.zeroes_integers
+        buffers = defended.buffers if defended and self._compares and not held else {}
         counters = {name: array for name, array in buffers.items() if not array.is_floating_point()}
         counters |= decoded.unclipped if isinstance(decoded, Defended) else {}  # their mean is a float, and got noise
         model = decoded.finish(((name, combined(name)) for name in tensors), counters, pruned=True)
-        if (
-            model is not None and self.host.has_own_code and not is_update
-        ):  # as in Flower, the record that it keeps is the model
-            arrays.update(readable(model.arrays))
+        if model is not None and self.host.has_own_code and not is_update:
+            arrays.update(readable(model.arrays))  # as in Flower, the record that the strategy keeps is the model
         return model
 
     def _odd_ones(self, decoded: Decoded, trim: int) -> dict[int, str]:

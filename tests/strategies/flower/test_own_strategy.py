@@ -199,6 +199,15 @@ def test_flowers_aggregate_of_updates_is_subtracted(api, name):
     assert_close(*(one_round(cls, {"reply": "update"}, wrap, start)[0] for cls in (passing_on(base), base)))
 
 
+@pytest.mark.parametrize("base", [new.FedAvg, new.FedAdam])
+def test_an_override_can_roll_the_whole_model_back(base):
+    class Undoing(base):
+        def aggregate_train(self, server_round, replies):
+            return record(START), super().aggregate_train(server_round, replies)[1]
+
+    assert_close(one_round(Undoing, {})[0], START)
+
+
 def test_a_reloaded_aggregate_of_updates_is_subtracted():
     class Reloading(new.FedAvg):
         def aggregate_train(self, server_round, replies):
