@@ -91,6 +91,8 @@ def test_no_history_gives_attackers_more_than_the_stated_weight_pull_or_norm(see
 @pytest.mark.parametrize("seed", range(effort(5, 100)))
 def test_surplus_attackers_in_one_sample_are_capped_by_the_pool_and_the_median(seed):
     *rounds, (last, _, claims) = sampled(8, seed=seed)
+    for _, rows, _ in rounds:
+        rows[:, :10] = 0  # no momentum enters the coordinates that measure each node's pull
     travelled(strategy := strategy_of(), rounds)
     lengths = claims**0.6
     lengths[:4], claims[:4] = 1e4, 1e9
