@@ -234,9 +234,8 @@ def _evidence(survivors: Survivors, update: Tensor) -> Evidence:
 
 def _alignment(survivors: Survivors) -> Matrix:
     """Return each update's cosine with the sum of the others' directions, or 0 if that is negative; shape (m,)."""
-    cosines = cast("Vectors", survivors.vectors).cosines
-    products = cosines.sum(axis=1) - cosines.diagonal()
-    squares = cosines.sum() - 2 * products - cosines.diagonal()
+    products, moving = cast("Vectors", survivors.vectors).cross_cosines(), survivors.updates.norms > 0
+    squares = products.sum() + moving.sum() - 2 * products - moving
     return np.asarray(np.clip(products / np.sqrt(np.maximum(squares, 1e-12)), 0, 1))
 
 
