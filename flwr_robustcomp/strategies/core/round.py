@@ -112,11 +112,7 @@ class Round:
 
     def without(self, nodes: Container[int]) -> Round:
         """Return the same round without the updates of some nodes."""
-        kept = [i for i, update in enumerate(self.updates) if update.node_id not in nodes]
-        rest = replace(self, updates=[self.updates[i] for i in kept])
-        if "_array_norms" in vars(self):
-            vars(rest)["_array_norms"] = self._array_norms[kept]
-        return rest
+        return replace(self, updates=[update for update in self.updates if update.node_id not in nodes])
 
     @property
     def budget(self) -> Budget:

@@ -41,15 +41,9 @@ _MARGIN = 1.5
 _GROWTH = 1.2
 """From one round to the next, the root's norm and a norm that a node has earned may grow by this factor."""
 
-_PROBE = 0.5
-"""The share of the step at which the root trains.
 
-Halfway, a product with the root's update estimates what an update does for the loss over the whole step (the midpoint rule).
-At the end of the step, attackers who overshoot make the honest updates look harmful. At its start, they look helpful.
-"""
-
-_BRAKING, _SHORTEST = (0.2, 1.2), 0.3
-"""The step shrinks to the last value as its updates' mean cosine falls through so many standard deviations below zero."""
+_BRAKING = (0.2, 1.2)
+"""The step shrinks to a tenth as its updates' mean cosine falls through so many standard deviations below zero."""
 
 _FALLBACK = f"{RECORD}.without-root"
 
@@ -95,7 +89,7 @@ class Learnt:
 class LearntWeights(Stage):
     """Learn each node's weight from the clean examples of a `TrustedRoot`, whose own update never enters the model.
 
-    The root trains once, from a candidate halfway along the step of the present weights. An update that points the root's way
+    The root trains once, from the candidate model that the present weights lead to. An update that points the root's way there
     should count more, and one that points against it less (`Reputation`). FedLAW (Li et al. 2023) and MeritFed (Tupitsa et al.
     2024) also learn aggregation weights from clean data, by several steps of descent in each round.
 
@@ -133,8 +127,7 @@ class LearntWeights(Stage):
 
         reputation = state.reputation.after(round_.nodes, evidence, round_.layout.dim)
         now, confirmed = reputation.of(round_.nodes), evidence.cosines > 0
-        # A node gains weight or length only in the next round, whose candidate tries that.
-        standing = Standing(np.maximum(now.doubt, before.doubt), now.merit * confirmed, before.earned * confirmed, now.last)
+        standing = now._replace(merit=now.merit * confirmed, earned=before.earned * confirmed)  # only this length was tried
         kept = self._granted(survivors.scaled(array_factors(round_, update, trim), self.name), standing, usual)
         kept = _amended(
             kept,
@@ -153,12 +146,12 @@ class LearntWeights(Stage):
         return FilterChain(self.trim, [Opposition(self.trim)])(screened, agreement)
 
     def _tried(self, survivors: Survivors) -> tuple[Tensor, Mapping[str, Tensor]]:
-        """Let the root train from halfway along these updates' step; return its update and its model."""
+        """Let the root train from the model that these updates lead to; return its update and its model."""
         round_, root = survivors.round_, cast("TrustedRoot", self.root)
         step = round_.packed_sum(survivors.weights.tolist())
         buffers = {slot.name: round_.model[slot.name] for slot in round_.layout.uncompressed}
         finish = Finish(round_, round_.model, survivors.expected(self.trim))
-        candidate = finish(stepped(round_.model, round_.layout, round_.spans, step, _PROBE * self.step_size), buffers)
+        candidate = finish(stepped(round_.model, round_.layout, round_.spans, step, self.step_size), buffers)
         if candidate is None:
             raise ConfigurationError("the model for the root overflows")
         model = wire.shared_tensors(candidate.arrays)
@@ -171,13 +164,11 @@ class LearntWeights(Stage):
         trusted = np.zeros(len(nodes), np.bool_) if updates.weights is None else updates.weights.trusted
         vouched = _MARGIN * np.sort(norms)[-1 - survivors.expected(self.trim)]
         ordinary = min(_ORDINARY_NORM * usual, vouched or usual)
-        credit = standing.factors**2  # a node in doubt must not make up for its weight by its norm or its size
-        limits = np.interp(credit, (0, 1), (min(ordinary, usual), ordinary))
-        limits = np.maximum(np.minimum(_GROWTH * standing.earned, self.most * usual), limits)
+        limits = np.maximum(np.minimum(_GROWTH * standing.earned, self.most * usual), ordinary)
         lengths = np.where(trusted, 1.0, shortening(updates.lengths, limits))
         factors = np.where(trusted, 1.0, standing.factors)
         grants = dict(zip(nodes, map(_Grant, factors, lengths, standing.earned > 0), strict=True))
-        sizes = self._sizes(survivors, np.minimum(standing.earned, norms) / (usual or 1.0), credit)
+        sizes = self._sizes(survivors, np.minimum(standing.earned, norms) / (usual or 1.0))
         spared = survivors.spared | standing.spared
         weights = Weights(np.maximum(sizes / sizes.sum(), np.finfo(float).tiny), spared, np.inf)
         lowered = {node: Cause(self.name) for node, grant in grants.items() if grant.factor * grant.length < REPORTED}
@@ -188,12 +179,12 @@ class LearntWeights(Stage):
             learnt=Learnt(grants),
         ).without({node for node, grant in grants.items() if not grant.factor}, self.name)
 
-    def _sizes(self, survivors: Survivors, earned: Matrix, credit: Matrix) -> Matrix:
+    def _sizes(self, survivors: Survivors, earned: Matrix) -> Matrix:
         """Limit the reported sizes, which a majority can vouch for. ``earned`` are the earned norms over the usual one."""
         updates = survivors.updates
         usual = middle_third(updates.sizes)[0]
         claims = [update.weight for update in survivors.round_.updates] if self.reads_sizes else updates.sizes
-        ordinary = np.minimum(updates.sizes, np.interp(credit, (0, 1), (1, _ORDINARY_SIZE)) * usual)
+        ordinary = np.minimum(updates.sizes, _ORDINARY_SIZE * usual)
         larger = np.minimum(claims, np.minimum(earned**2, self.most) * usual)  # noisy steps add up like a random walk
         return np.where(updates.believed, updates.sizes, np.maximum(ordinary, larger))
 
@@ -243,8 +234,9 @@ def _evidence(survivors: Survivors, update: Tensor) -> Evidence:
 
 def _alignment(survivors: Survivors) -> Matrix:
     """Return each update's cosine with the sum of the others' directions, or 0 if that is negative; shape (m,)."""
-    products, moving = cast("Vectors", survivors.vectors).cross_cosines(), survivors.updates.norms > 0
-    squares = products.sum() + moving.sum() - 2 * products - moving
+    cosines = cast("Vectors", survivors.vectors).cosines
+    products = cosines.sum(axis=1) - cosines.diagonal()
+    squares = cosines.sum() - 2 * products - cosines.diagonal()
     return np.asarray(np.clip(products / np.sqrt(np.maximum(squares, 1e-12)), 0, 1))
 
 
@@ -255,7 +247,7 @@ def _brake(survivors: Survivors, evidence: Mapping[int, float]) -> float:
     """
     pulls = survivors.weights * survivors.updates.norms
     mean = pulls @ [evidence[node] for node in survivors.round_.nodes] / (pulls.sum() or 1.0)
-    return float(np.interp(-mean, _BRAKING, (1.0, _SHORTEST)))
+    return float(np.interp(-mean, _BRAKING, (1.0, 0.1)))
 
 
 def _warnings(excluded: int, nodes: int, trim: int) -> dict[str, str]:

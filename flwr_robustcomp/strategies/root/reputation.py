@@ -13,11 +13,10 @@ from flwr_robustcomp.filters import Matrix
 
 __all__ = ["Evidence", "Reputation", "Standing", "middle_third"]
 
-_SLACK = 1.4
+_SLACK = 0.7
 """A cosine adds to a node's doubt only if it lies this many standard deviations below the typical one.
 
-That allows for chance, which cancels between nodes. What an update shares with the others does not, and gets no allowance. It
-also shrinks with the node's weight: to win that back, a node must do better than the typical one.
+That allows for chance, which cancels between nodes. What an update shares with the others does not, and gets no allowance.
 """
 
 _FREE, _WIDTH, _EXCLUDED, _MOST_DOUBT = 1.0, 3.0, 5.5, 20.0
@@ -26,10 +25,7 @@ _FREE, _WIDTH, _EXCLUDED, _MOST_DOUBT = 1.0, 3.0, 5.5, 20.0
 _FADING, _RETURN = 0.98, 0.5
 """The share of its doubt that a node keeps from reply to reply, and how much good replies count while it is excluded."""
 
-_HELPFUL = 0.25
-"""An update earns its length if it beats the median update by this many standard deviations."""
-
-_MERIT_FADING, _SPARED = 0.7, 0.75
+_MERIT_FADING, _SPARED = 0.7, 0.25
 """The decay of a node's mean lead over the median cosine, and the lead, in standard deviations, from which it is spared."""
 
 _MOST_NOISE = 0.25
@@ -117,11 +113,11 @@ class Reputation:
         upper = middle_third(cosines)[1]
         bulk = np.average(np.minimum(cosines, upper + deviation), weights=before.factors)
         typical = max(0.0, np.clip(bulk, upper - _TERCILE * deviation, upper))
-        helpful = progress - max(0.0, np.median(progress)) > _HELPFUL * deviation * lengths
+        helpful = progress - max(0.0, np.median(progress)) > _SPARED * deviation * lengths
         overlong = np.where(helpful, 0, np.log(np.maximum(1, lengths / 3 / short))) if short else 0.0
         independence = 1 - alignment**2
-        shortfall = (typical - cosines) / deviation - _SLACK * independence * before.factors + overlong
-        stake = np.clip(lengths / (short or np.median(lengths)), 1, 2)  # a longer update does more harm
+        shortfall = (typical - cosines) / deviation - _SLACK * independence + overlong
+        stake = np.clip(lengths / np.median(lengths), 1, 2)  # a longer update does more harm
         shortfall *= np.where(shortfall > 0, stake, independence * np.where(before.factors > 0, 1.0, _RETURN))
         doubt = np.minimum(_relative(np.maximum(_FADING * before.doubt + np.clip(shortfall, -3, 8), 0)), _MOST_DOUBT)
         lead = np.clip((cosines - max(0.0, np.median(cosines))) / deviation, -3, 3)
