@@ -45,6 +45,18 @@ class _SpreadFacts(_Line):
     cosines: Annotated[list[_Number | None], Field(min_length=3, max_length=3)] | None = None
 
 
+class _FindingFacts(_Line):
+    """A node's `Finding`."""
+
+    level: Literal["broken", "unusual"]
+    kind: str
+    seen: str
+    since: _Count
+    causes: list[str]
+    advice: str
+    cleared: bool
+
+
 class RoundLine(_Line):
     """The schema of a round record. Any further field is a metric: a number or a list of numbers, as in Flower."""
 
@@ -67,6 +79,7 @@ class RoundLine(_Line):
     spread: _SpreadFacts | None = None
     minority_warning: str | None = None
     roster_warning: str | None = None
+    node_findings: dict[_Node, _FindingFacts] = {}
     node_names: dict[_Node, str] = {}
     node_examples: dict[_Node, Annotated[float, Field(ge=0, le=2**53)]] = {}
     node_weights: dict[_Node, Annotated[float, Field(ge=0, le=1)]] = {}

@@ -93,6 +93,9 @@ class Server:
         """Compute the next model from a round's replies. No client reply can cause an exception."""
         self.transport.trims = (defence.trim, *defence.trims, *(_trims_of(self.host.core) if self.host else ()))
         result = self._aggregate(server_round, self.transport.receive(replies), defence)
+        if result.screened.accepted and not (self.private or self.transport.outgoing.private):  # statistics have no noise
+            history, model = self.transport.history, self.transport.receiver.expected.model
+            history.evidence.compare_variances(result.screened.accepted, model, result.arrays)
         self.transport.settle(result.screened)
         return result
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from flwr.app import ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
@@ -18,15 +18,19 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch, StepWatch, common_fault
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.nodes.releases import Releases
 from flwr_robustcomp.strategies.nodes.sampling import Need, SamplingView, ask_enough, sample_size
+from flwr_robustcomp.strategies.nodes.steps import StepWatch
+from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.observer import MetricNames, Observer, Source, harmless
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch
 
 __all__ = ["LEDGER_RECORD", "RunHistory"]
 
@@ -44,6 +48,8 @@ class RunHistory:
     sampled: bool | None = None  # whether the latest round left out available nodes; None before the first
 
     learns = False  # whether clean examples set the weights
+    _accuracy = 0.0  # of the server's last evaluation
+    _summarised = 0  # the number of reports at the last table of findings
 
     def __init__(
         self, on_round: Callable[[RoundReport], None] | None, policy: Policy | None, arrivals: Arrivals | None = None
@@ -60,13 +66,20 @@ class RunHistory:
         self.roster: Roster | None = None  # by node id; None for a strategy that takes none
         self.releases = Releases()
         self.believed = False  # whether the strategy weights by reported sizes
-        self.node_watch = NodeWatch()
+        self.evidence = Evidence()
         self._without_quorum = 0
         self._watch = StepWatch()
         self._proven = False  # whether a reply was ever accepted: the configuration then works for somebody
         self._connected = 0
         self._fault: str | None = None
         self._ended_at: float | None = None  # when the last aggregation or evaluation ended
+
+    @functools.cached_property
+    def node_watch(self) -> NodeWatch:
+        """The findings and warnings so far. It is made when a round first gives it something to follow."""
+        from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch  # noqa: PLC0415 - not for a quiet run
+
+        return NodeWatch()
 
     @property
     def longest_step(self) -> float | None:
@@ -87,6 +100,9 @@ class RunHistory:
         if, in round 1, the options of ``sampling`` give too few nodes for the quorum or for the strategy's minimum ``need``.
         """
         self._check_patience()
+        if server_round == 1 and self.reports and self.reports[-1].round_ > 1:  # a new run
+            self.evidence = Evidence()
+            vars(self).pop("node_watch", None)
         self._connected, self.resting = len(list(grid.get_node_ids())), 0
         view = SamplingView(grid, functools.partial(self._available, server_round, sampling, need))
         draw = functools.partial(self._draw, server_round, sample, view)
@@ -169,7 +185,7 @@ class RunHistory:
             names = self.ledger.names = self.roster.names
             nodes = sorted({*screened.asked, *report.late, *report.overdue})
             report = replace(report, names={node: names[node] for node in nodes if node in names})
-        report = self.node_watch.judge(report, self.roster, believed=self.believed, learns=self.learns)
+        report = self._diagnosed(report, screened)
         if report.quorum or screened.asked or screened.late or not self._connected:
             report.log(self.reports[-1] if self.reports else None)
             self._without_quorum = 0 if report.quorum else self._without_quorum + 1
@@ -181,9 +197,12 @@ class RunHistory:
         if report.rejected:
             LOG.warning("\t> rejected so far: %s", self.ledger.total())
         self._proven = self._proven or bool(accepted)
-        if not self._proven and (fault := common_fault(report.rejected, screened.asked, self._connected)) is not None:
-            LOG.error("\t> round %d: %s", report.round_, fault)
-            self._fault = None if self.policy.patience is None else fault  # without patience, a run never gives up
+        if not self._proven:
+            from flwr_robustcomp.strategies.nodes.diagnostics import common_fault  # noqa: PLC0415 - not for a quiet run
+
+            if (fault := common_fault(report.rejected, screened.asked, self._connected)) is not None:
+                LOG.error("\t> round %d: %s", report.round_, fault)
+                self._fault = None if self.policy.patience is None else fault  # without patience, a run never gives up
         self.reports.append(report)
         if self.on_round is not None:
             with harmless(self.on_round) if isinstance(self.on_round, Observer) else nullcontext():
@@ -193,8 +212,29 @@ class RunHistory:
         metrics.update(self.ledger.metrics())
         return metrics
 
+    def _diagnosed(self, report: RoundReport, screened: Screened) -> RoundReport:
+        (evidence := self.evidence).examine(report, screened, learns=self.learns)
+        self.evidence, sizes = Evidence(evidence.peak), report.examples.values() or [0]
+        notable = evidence.symptoms or evidence.collapse or report.alarm or report.trimmed or max(sizes) > 1.1 * min(sizes)
+        if not notable and "node_watch" not in vars(self):
+            return report
+        return self.node_watch.judge(report, self.roster, believed=self.believed, learns=self.learns, evidence=evidence)
+
+    def log_findings(self) -> None:
+        """Log the table of findings, as ``start`` does when it ends. Nothing is logged twice for one round."""
+        if "node_watch" in vars(self) and self._summarised != len(self.reports):
+            self._summarised = len(self.reports)
+            for line in self.node_watch.summary(self.roster):
+                LOG.info("%s", line)
+
     def evaluated(self, server_round: int, metrics: Mapping[str, Any] | None, source: Source = "server") -> None:
         """Pass an evaluation's metrics to the `Observer`, if any, without the plugin's ``robustcomp.*`` metrics."""
+        if source == "server" and metrics and isinstance(now := metrics.get("accuracy"), float):
+            before, self._accuracy = self._accuracy, now
+            if server_round and now < min(before / 2, before - 0.3) and self.reports and not self.reports[-1].alarm:
+                alarm = self.node_watch.alarm(f"accuracy fell from {before:.3g} to {now:.3g}", self.reports[-1], self.roster)
+                self.reports[-1] = replace(self.reports[-1], alarm=alarm)
+                LOG.warning("\t> ALARM in round %d: %s", server_round, alarm)
         if metrics is None or not isinstance(self.on_round, Observer):
             return
         app_metrics = {name: value for name, value in metrics.items() if not name.startswith("robustcomp.")}
@@ -204,13 +244,15 @@ class RunHistory:
         self._ended_at = time.monotonic()
 
     def state(self) -> ConfigRecord:
-        """Return the nodes' rejection counts, the recent step norms and the filters' recent drops, for a checkpoint.
+        """Return the nodes' rejection counts, the findings, and the recent step norms and drops, for a checkpoint.
 
         The count of consecutive rounds without a quorum is not saved.
         """
         state = self.ledger.state()
         state["steps"] = list(self._watch.norms)
-        state["held-back"] = self.node_watch.model_dump_json()
+        state["peak"] = self.evidence.peak
+        if "node_watch" in vars(self):
+            state["held-back"] = self.node_watch.model_dump_json()
         state["judged"] = self._proven or bool(self.reports)
         return state
 
@@ -221,8 +263,13 @@ class RunHistory:
         steps = state.get("steps", [])  # checkpoints of 0.1.0 have none
         if not isinstance(steps, list) or not all(isinstance(norm, float) and norm >= 0 for norm in steps):
             raise ConfigurationError(f"{LEDGER_RECORD}.steps must be a list of lengths, got {type(steps).__name__}")
-        node_watch = NodeWatch.restored(state.get("held-back"))
+        from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch  # noqa: PLC0415 - not for a quiet run
+
+        node_watch, peak = NodeWatch.restored(state.get("held-back")), state.get("peak", 0.0)
+        require(isinstance(peak, float) and peak >= 0, f"{LEDGER_RECORD}.peak", peak, "a length")
         self.ledger.restore(state)
-        self.node_watch = node_watch
+        self.node_watch, self.evidence = node_watch, Evidence(float(str(peak)))
+        if "held-back" not in state:
+            del self.node_watch
         self._watch = StepWatch(float(str(norm)) for norm in steps)
         self._proven = bool(state.get("judged", True))  # a run that has had rounds was judged in its first one
