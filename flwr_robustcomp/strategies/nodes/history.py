@@ -100,9 +100,6 @@ class RunHistory:
         if, in round 1, the options of ``sampling`` give too few nodes for the quorum or for the strategy's minimum ``need``.
         """
         self._check_patience()
-        if server_round == 1 and self.reports and self.reports[-1].round_ > 1:  # a new run
-            self.evidence = Evidence()
-            vars(self).pop("node_watch", None)
         self._connected, self.resting = len(list(grid.get_node_ids())), 0
         view = SamplingView(grid, functools.partial(self._available, server_round, sampling, need))
         draw = functools.partial(self._draw, server_round, sample, view)

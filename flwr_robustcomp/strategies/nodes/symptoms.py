@@ -101,7 +101,7 @@ class Evidence:
         tests = {  # the gravest first
             "huge": (ratios > 20 * larger) & (norms > 5 * peak),
             "unchanged": ~moving,
-            "opposed": (lengths > np.where(sizes < 0.5, 2, 1.5)) & (agreement < typical / 2) & (typical > 0.05),
+            "opposed": (lengths > 1.5) & (agreement < typical / 2) & (typical > 0.05),
             "aligned": long & held & (ratios < 5) & (agreement > max(0.5, 0.8 * typical)),
             "long": long,
             "size": (sizes > 100) & (ratios < 2),
