@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from flwr_robustcomp.clients.attacks.base import ALWAYS, Attack, Kind, Schedule
 from flwr_robustcomp.clients.attacks.faint_backdoor import FaintBackdoor
+from flwr_robustcomp.clients.attacks.faults import InputScale, LearningRate, StaleModel
 from flwr_robustcomp.clients.attacks.gradients import FewWeights, GradientAscent, Overshoot
 from flwr_robustcomp.clients.attacks.labels import (
     BackdoorTrigger,
@@ -26,8 +27,10 @@ __all__ = [
     "FlippedLabels",
     "GaussianNoise",
     "GradientAscent",
+    "InputScale",
     "Kind",
     "LabelAttack",
+    "LearningRate",
     "Overshoot",
     "Poison",
     "PoisonedFL",
@@ -36,6 +39,7 @@ __all__ = [
     "Schedule",
     "ShiftedLabels",
     "SignFlip",
+    "StaleModel",
     "UpdateAttack",
     "Zero",
 ]
@@ -47,12 +51,15 @@ ATTACK_MODS: dict[str, type[UpdateAttack] | type[LabelAttack]] = {
     "flipped-labels": FlippedLabels,
     "gaussian-noise": GaussianNoise,
     "gradient-ascent": GradientAscent,
+    "input-scale": InputScale,
+    "learning-rate": LearningRate,
     "overshoot": Overshoot,
     "poisoned-fl": PoisonedFL,
     "random-labels": RandomLabels,
     "scaling": Scaling,
     "shifted-labels": ShiftedLabels,
     "sign-flip": SignFlip,
+    "stale-model": StaleModel,
     "zero": Zero,
 }
 """Every Byzantine mod by the name that scenarios use."""

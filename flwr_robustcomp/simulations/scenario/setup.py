@@ -26,9 +26,11 @@ from flwr_robustcomp.clients import (
     CompressionMod,
     FaintBackdoor,
     GradientAscent,
+    InputScale,
     LabelAttack,
     LocalPrivacy,
     Schedule,
+    StaleModel,
     UpdateAttack,
     configured_mod,
 )
@@ -352,7 +354,7 @@ def _around(compression: list[Mod], scenario: Scenario, reply: Reply) -> list[Mo
         if cast("type[Collusion]", _attack_type(scenario.attack)).needs_gradient:
             inner.insert(0, GradientAscent("array", partitions=attack.partitions, schedule=attack.schedule, reply=reply))
         return [attack, *compression, *inner]  # the mark is outermost under both threat models
-    on_payloads = scenario.adversary == "arbitrary" and not isinstance(attack, FaintBackdoor)
+    on_payloads = scenario.adversary == "arbitrary" and not isinstance(attack, FaintBackdoor | StaleModel)
     return [attack, *compression, *inner] if on_payloads else [*compression, attack, *inner]
 
 
@@ -481,6 +483,8 @@ def _check_data(scenario: Scenario) -> None:
             f"attack must be one on updates for the problem {scenario.problem.name!r}, which has no labels, "
             f"got {scenario.attack.name!r}"
         )
+    scalable = isinstance(problem, StampedProblem) or not issubclass(attack, InputScale)
+    require(scalable, "attack", scenario.attack.name, f"one on labels or updates for the problem {scenario.problem.name!r}")
     has_images = isinstance(problem, StampedProblem) and scenario.problem.params.get("data") != "csv"
     if issubclass(attack, BackdoorTrigger | BoxedBackdoor) and not has_images:
         raise ConfigurationError(

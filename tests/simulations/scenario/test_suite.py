@@ -82,6 +82,7 @@ def test_a_strategy_may_bring_its_own_client_momentum() -> None:
 def test_the_suites_of_robustness_have_every_attack_without_labels_and_ten_seeds() -> None:
     suite, *others = (Suite.from_toml(ROOT / "examples" / f"{name}.toml") for name in ("robustness", "colluders", "deep"))
     attacks = {attack.name for each in (suite, *others) for attack in each.attacks}
+    attacks |= {"learning-rate", "stale-model"}  # bugs, which benchmarks/accuracy/findings.py measures
     assert attacks == {name for name, attack in ATTACKS.items() if attack.kind != "label"}, "name it in one of the three"
     assert len(suite.seeds) == 10
     assert (suite.base["nodes"], suite.base["rounds"], max(suite.byzantine)) == (200, 150, 20)
