@@ -74,7 +74,9 @@ def new_buffers(
     for name, senders in Counter(name for update in updates for name in update.exact).items():
         if 2 * senders > len(updates):
             columns[name] = [update.exact.get(name, model[name]) for update in updates]
-    return {name: _median(values) if weights is None else weighted_mean(values, weights) for name, values in columns.items()}
+    if weights is not None:
+        return {name: weighted_mean(values, weights) for name, values in columns.items()}
+    return {name: _median(values, model.get(name)) for name, values in columns.items()}
 
 
 def agreed_ties(updates: Sequence[Update]) -> dict[str, str]:
@@ -82,9 +84,15 @@ def agreed_ties(updates: Sequence[Update]) -> dict[str, str]:
     return dict(common_to_most([update.tied.items() for update in updates]))
 
 
-def _median(values: list[Tensor]) -> Tensor:
-    dtype = values[0].dtype
-    return torch.stack(values).to(_SORTABLE.get(dtype, dtype)).median(dim=0).values.to(dtype)
+def _median(values: list[Tensor], before: Tensor | None) -> Tensor:
+    """Return the lower median. If half of the nodes would make the array jump, the middle values nearer to ``before`` win."""
+    dtype, stacked = values[0].dtype, torch.stack(values)
+    lower = stacked.to(_SORTABLE.get(dtype, dtype)).median(dim=0).values.to(dtype)
+    if len(values) % 2 or before is None or not dtype.is_floating_point or not (jump := lower.dist(before)) > 3 * before.norm():
+        return lower
+    upper = -stacked.neg_().median(dim=0).values
+    nearer = torch.where((upper - before).abs() < (lower - before).abs(), upper, lower)
+    return nearer if 10 * nearer.dist(before) < jump else lower
 
 
 def weighted_mean(values: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
