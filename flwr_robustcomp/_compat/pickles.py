@@ -96,11 +96,17 @@ def _nodes(nodes: Any) -> None:
         _add(nodes, by_id=defaultdict(node, {id_: node(version) for id_, version in versions.items()}))
 
 
+def _node_watch(watch: Any) -> None:
+    _default_settings(watch)
+    for name in vars(watch).keys() - type(watch).model_fields.keys():
+        del vars(watch)[name]
+
+
 def _history(history: Any) -> None:
     if "releases" not in vars(history):
         _add(history, resting=0, roster=None, releases=_ours("strategies.nodes.releases:Releases")())
         _add(history, metric_names=_ours("strategies.observer:MetricNames")())
-    _add(history, believed=False, node_watch=_ours("strategies.nodes.diagnostics:NodeWatch")())
+    _add(history, believed=False, evidence=_ours("strategies.nodes.symptoms:Evidence")())
 
 
 def _transport(state: dict[str, Any]) -> Any:
@@ -197,6 +203,7 @@ UPGRADES: dict[str, dict[str, _Upgrade]] = {
     "strategies.decompressed": {"Decompressed": _decompressed},
     "strategies.downlink.nodes": {"Nodes": _nodes},
     "strategies.downlink.outgoing": {"Outgoing": _adding(paused=False)},
+    "strategies.nodes.diagnostics": {"NodeWatch": _node_watch},
     "strategies.nodes.history": {"RunHistory": _history},
     "strategies.nodes.ledger": {"Ledger": lambda ledger: _add(ledger, names={})},
     "strategies.old_api.decompressed_fit": {"DecompressedFit": _decompressed_fit},

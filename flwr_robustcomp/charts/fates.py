@@ -19,7 +19,7 @@ _MOST = 40
 class Span:
     """The rounds ``first`` to ``last``, inclusive, in which a node's update was excluded for the same reason.
 
-    ``fate`` is the reason: "trimmed" by a filter, "rejected" by validation, or "late".
+    ``fate`` is the reason: "trimmed" by a filter, "rejected" by validation, "late", or late with a "stand-in".
     """
 
     node: str
@@ -54,7 +54,12 @@ class Fates:
     others: int = 0
 
     subject: ClassVar[str] = "fate"
-    colours: ClassVar[Mapping[str, str]] = {"trimmed": "var(--s1)", "rejected": "var(--s3)", "late": "var(--s4)"}
+    colours: ClassVar[Mapping[str, str]] = {
+        "trimmed": "var(--s1)",
+        "rejected": "var(--s3)",
+        "late": "var(--s4)",
+        "stand-in": "var(--s0)",
+    }
 
     @property
     def legend(self) -> list[tuple[str, int]]:
@@ -99,6 +104,7 @@ def fates_of(
             ("trimmed", record.get("trimmed")),
             ("rejected", record.get("rejected")),
             ("late", record.get("late")),
+            ("stand-in", {*map(int, record.get("staleness", ()))}.difference(record.get("trimmed", ()))),
         ):
             for node in map(int, excluded or ()):
                 left_out.setdefault(node, []).append((record["round"], fate))

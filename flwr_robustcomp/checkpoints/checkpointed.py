@@ -150,6 +150,9 @@ class Checkpointed(Strategy):
             super().start(
                 streaming, self._result.arrays, left, timeout, train_config, evaluate_config, evaluate_fn=hook, **more
             )
+        for layer in layers_of(self.strategy):
+            if isinstance(server := server_of(layer), PackedStrategy):
+                server.history.log_findings()
         return self._result
 
     def note(self, value: Any) -> None:

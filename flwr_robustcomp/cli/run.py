@@ -140,10 +140,22 @@ def run(
     backdoor = "" if (success := last.get("backdoor")) is None else f"; backdoor success {success:.0%}"
     console.out.print(_rounds_table(metric, records))
     say(
+        *_findings(records),
         _traffic(volume(records)),
         f"{scenario.stem}: {metric} {format_metric(metric, number(last.get(metric)))} after {config.rounds} rounds{took} "
         f"with {config.byzantine} of {config.nodes} nodes Byzantine{backdoor}; record in {out / ROUNDS_FILE}",
     )
+
+
+def _findings(records: list[RoundRecord]) -> list[str]:
+    """Return the lines of the table of broken and unusual nodes."""
+    from flwr_robustcomp.records.findings import findings_in
+    from flwr_robustcomp.records.record import node_names
+    from flwr_robustcomp.strategies.finding import table
+    from flwr_robustcomp.strategies.report import node_label
+
+    names = node_names(records)
+    return table(findings_in(records), lambda node: node_label(node, names))
 
 
 def _notes(scenario: Scenario) -> list[str]:

@@ -83,6 +83,8 @@ class Recorder(Observer):
             self._begin()
         known = self._last if server_round == self._last["round"] else {"round": server_round}
         record: RoundRecord = {**known, **{name: value for name, value in metrics.items() if name not in BY_ROUND}}
+        if alarm := getattr(metrics, "alarm", None):
+            record["alarm"] = alarm
         if seconds is not None:
             so_far = dict(record.get("seconds", {}))
             # Nodes and server can both evaluate a round.

@@ -6,11 +6,9 @@ from pathlib import Path
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.records.record import Recorder, RoundRecord, read_records
+from flwr_robustcomp.records.schema import FORMAT
 
 __all__ = ["FORMAT", "LoneRecorder"]
-
-FORMAT = 1
-"""The format version written into each line of a standalone record file. Older, unversioned lines have the same fields."""
 
 
 class LoneRecorder(Recorder):

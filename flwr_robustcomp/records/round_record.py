@@ -6,6 +6,7 @@ import statistics
 from collections.abc import Collection, Iterable, Mapping
 
 from flwr_robustcomp.filters import VectorSpread
+from flwr_robustcomp.records.findings import RECORDED
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.strategies import RoundReport
 
@@ -67,6 +68,10 @@ def _record(report: RoundReport, names: Mapping[int, int]) -> RoundRecord:
         record["minority_warning"] = report.minority_warning
     if report.roster_warning is not None:
         record["roster_warning"] = report.roster_warning
+    for finding in report.findings:
+        if finding.round_ == report.round_:
+            entry = {name: getattr(finding, name) for name in RECORDED} | {"causes": list(finding.causes)}
+            record.setdefault("node_findings", {})[str(names.get(finding.node, finding.node))] = entry
     if report.names:
         record["node_names"] = {str(names.get(node, node)): name for node, name in report.names.items()}
     if report.abstained:

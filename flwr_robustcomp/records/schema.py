@@ -10,8 +10,11 @@ from flwr_robustcomp.errors import printable
 
 __all__ = ["BY_ROUND", "FORMAT", "CellLine", "CostLine", "ProblemFacts", "RoundLine", "StartLine"]
 
-FORMAT = 1
-"""The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``; absent means 0."""
+FORMAT = 2
+"""The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``; absent means 0.
+
+Format 2 adds ``node_findings`` and ``node_weights``. Earlier readers would skip every round that has them.
+"""
 
 _Count = Annotated[int, Field(ge=0, le=2**63 - 1)]
 _NodeId = Annotated[int, Field(ge=0, le=2**64 - 1)]
@@ -45,6 +48,18 @@ class _SpreadFacts(_Line):
     cosines: Annotated[list[_Number | None], Field(min_length=3, max_length=3)] | None = None
 
 
+class _FindingFacts(_Line):
+    """A node's `Finding`."""
+
+    level: Literal["broken", "unusual"]
+    kind: str
+    seen: str
+    since: _Count
+    causes: list[str]
+    advice: str
+    cleared: bool
+
+
 class RoundLine(_Line):
     """The schema of a round record. Any further field is a metric: a number or a list of numbers, as in Flower."""
 
@@ -67,6 +82,7 @@ class RoundLine(_Line):
     spread: _SpreadFacts | None = None
     minority_warning: str | None = None
     roster_warning: str | None = None
+    node_findings: dict[_Node, _FindingFacts] = {}
     node_names: dict[_Node, str] = {}
     node_examples: dict[_Node, Annotated[float, Field(ge=0, le=2**53)]] = {}
     node_weights: dict[_Node, Annotated[float, Field(ge=0, le=1)]] = {}

@@ -258,7 +258,9 @@ def _replaced(stock: Any, settings: Settings, options: Mapping[str, Any]) -> Com
         kept["train_metrics_aggr_fn"] = functools.partial(_old_metrics, stock.fit_metrics_aggregation_fn)
         kept["evaluate_metrics_aggr_fn"] = functools.partial(_old_evaluation, stock.evaluate_metrics_aggregation_fn)
         if not stock.accept_failures:
-            LOG.warning("accept_failures = False is not kept: set %s.policy.quorum = 1.0 for the same", TABLE)
+            LOG.warning(
+                "accept_failures = False is not kept: set %s.policy.quorum = 1.0 if one failure should skip a round", TABLE
+            )
     else:
         kept |= {name: getattr(stock, name) for name in _METRICS}
     if (optimiser := optimiser_of(stock)) and not _yields(stock, settings, options):

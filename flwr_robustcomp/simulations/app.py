@@ -183,6 +183,7 @@ def serve(
         record: RoundRecord = {"round": server_round, **metrics}
         if timed:
             record["virtual_seconds"] = round(resumed_at() + clock.virtual_clock(), 6)
+        strategy.history.check_accuracy(server_round, metrics)  # now, so that the record gets the alarm
         reports = strategy.reports
         if reports and reports[-1].round_ == server_round:
             record |= simulated_record(reports[-1], partition_of, byzantine, rooted=setup.scenario.root_samples > 0)

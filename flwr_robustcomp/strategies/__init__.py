@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from flwr_robustcomp.strategies.defence.default import default_defence
     from flwr_robustcomp.strategies.defence.stage import Stage
     from flwr_robustcomp.strategies.defence.survivors import Survivors
+    from flwr_robustcomp.strategies.finding import Finding
     from flwr_robustcomp.strategies.majority_vote import SignMajorityVote
     from flwr_robustcomp.strategies.nodes.ledger import Ledger
     from flwr_robustcomp.strategies.norm_threshold import NormThreshold
@@ -43,6 +44,7 @@ __all__ = [
     "Decompressed",
     "DecompressedFit",
     "FedNL",
+    "Finding",
     "Ledger",
     "Momentum",
     "NodeMomentum",

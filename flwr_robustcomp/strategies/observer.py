@@ -22,6 +22,9 @@ Source = Literal["server", "nodes"]
 class EvaluationMetrics(dict[str, Any]):
     """Evaluation metrics as an `Observer` receives them: a dict whose ``source`` attribute is "server" or "nodes"."""
 
+    alarm: str | None = None
+    """The round's alarm. A fall in accuracy raises one only now, after the observer got the round's report."""
+
     def __init__(self, metrics: Metrics, source: Source) -> None:
         super().__init__(metrics)
         self.source = source

@@ -78,7 +78,9 @@ def _begun(start: Callable[..., Result]) -> Callable[..., Result]:
     @functools.wraps(start)
     def begin_and_start(self: PackedStrategy, /, *args: Any, **options: Any) -> Result:
         args, options = _begun_arguments(self, functools.partial(start, self), args, options, None)
-        return start(self, *args, **options)
+        result = start(self, *args, **options)
+        self.history.log_findings()
+        return result
 
     return begin_and_start
 
@@ -94,6 +96,7 @@ def start_inside(outer: Strategy, server: PackedStrategy, inner: Strategy, *args
     args, options = _begun_arguments(server, start, args, options, whole)
     with Hooks(inner, {name: getattr(outer, name) for name in _OF_A_ROUND}) if own else contextlib.nullcontext():
         result = start(*args, **options)
+    server.history.log_findings()
     initial = start_arguments(start, args, options).get("initial_arrays")
     unmoved = isinstance(result, Result) and all(report.skipped for report in server.reports)
     return _with_final_model(result, initial) if unmoved and initial else result
@@ -198,6 +201,7 @@ class PackedStrategy(Strategy):
         result = super().start(
             streaming, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate_fn, **later_options
         )
+        self.history.log_findings()
         return _with_final_model(result, initial_arrays)
 
     def observed(self, evaluate_fn: EvaluateFn | None) -> EvaluateFn | None:

@@ -7,13 +7,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from logging import INFO, WARNING
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from flwr.app import MetricRecord
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.filters import VectorSpread
 from flwr_robustcomp.flower import LOG
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.finding import Finding
 
 __all__ = [
     "STRANGERS",
@@ -198,7 +201,7 @@ class RoundReport:
     step : float or None
         ||w_t - w_{t+1}|| over the compressed arrays; None if the round was skipped.
     alarm : str or None
-        A warning that the step is zero, or a thousand times as long as recent steps (`StepWatch`).
+        A warning that the step is zero, or that the model has collapsed, with the nodes and the last good round.
     weakened : str or None
         Which filters assumed fewer attackers than configured, because too few replies came.
     survived : dict of int to float
@@ -242,11 +245,13 @@ class RoundReport:
     names : dict of int to str
         The names that the roster, the operator's list of nodes, gives to the round's nodes.
     roster_warning : str or None
-        A warning, once per run, that names persistently filtered nodes, their share of the data, and the setting to change.
+        A line for each of the ``findings`` that arose in this round, and once per run one on large nodes that lack weight.
     weights : mapping of int to float
         Each update's normalised weight before clipping; empty if neither sizes nor a root set the weights.
     staleness : dict of int to int
         For each of the ``stand_ins``, how many rounds ago its node received the model.
+    findings : tuple of Finding
+        The open finding of each node that looks broken or unusual, and those that cleared in this round.
 
     Examples
     --------
@@ -294,6 +299,7 @@ class RoundReport:
     weights: Mapping[int, float] = field(default_factory=dict)
     staleness: dict[int, int] = field(default_factory=dict)
     bytes_sent_ahead: int = 0
+    findings: tuple[Finding, ...] = ()
 
     @property
     def missed(self) -> list[int]:
@@ -394,8 +400,10 @@ class RoundReport:
                 self.round_,
                 self.weakened,
             )
+        if cleared := [f"node {label(finding.node)} {finding}" for finding in self.findings if finding.cleared]:
+            LOG.warning("\t> round %d: %s", self.round_, listed(cleared))
         for warning in filter(None, (self.minority_warning, self.roster_warning)):
-            LOG.warning("\t> round %d: %s", self.round_, warning)
+            LOG.warning("\t> round %d: %s", self.round_, warning.replace("\n", "\n\t> "))
         if self.alarm is not None:
             LOG.warning("\t> ALARM in round %d: %s", self.round_, self.alarm)
         if self.skipped is not None:

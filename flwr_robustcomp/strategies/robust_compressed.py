@@ -70,7 +70,6 @@ from flwr_robustcomp.strategies.defence.sizes import Sizes
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.stages import FilterChain, Sketch
 from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
-from flwr_robustcomp.strategies.nodes.diagnostics import uncovered_warning, unlisted_warning
 from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.server import Defence
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
@@ -101,7 +100,7 @@ _WANTED_NODES = 5
 
 _UNDEFENDED = (
     f"none, because it takes {FEWEST_DEFENDED} nodes to outvote a Byzantine one. Updates are still compressed and screened. "
-    "Sample more nodes, or set strategy.trim = 0 if all are honest"
+    "Sample more nodes"
 )
 
 _MANY = 1000
@@ -434,10 +433,14 @@ class RobustCompressed(CompressedStrategy):
         self.roster = self.history.roster = resolved_on(self.roster, grid)
         self.history.believed = believed = self.weighting == "examples"
         self.history.learns = self._learning is not None
+        self.history.takes_root = self._default_filters and type(self.rule) is Mean and self.root is None
         self._connected = list(grid.get_node_ids()) if self.roster.sites or believed else []
         if self._learning and (root := self.root) and root != TrustedRoot(root.train, reply=root.reply):
             self._warn("unused", f'{LEARNT} uses neither the loss nor the share of the root: filters = "fl-trust" does')
-        self._warn("unlisted", unlisted_warning(self.roster, self._connected, believed=believed))
+        if self.roster.sites:
+            from flwr_robustcomp.strategies.nodes.diagnostics import unlisted_warning  # noqa: PLC0415 - for a roster only
+
+            self._warn("unlisted", unlisted_warning(self.roster, self._connected, believed=believed))
         if self.roster.smallest and not believed:
             self._check_coverage(federation_sizes(self._connected, self.roster), len(messages))
         return messages
@@ -450,6 +453,8 @@ class RobustCompressed(CompressedStrategy):
         return replace(super()._need(), wanted=_WANTED_NODES if self._trims else 0)
 
     def _check_coverage(self, sizes: Mapping[int, float], m: int) -> None:
+        from flwr_robustcomp.strategies.nodes.diagnostics import uncovered_warning  # noqa: PLC0415 - for a roster only
+
         if self._trims and m >= FEWEST_DEFENDED:
             trim = max(trim_of(trim, m) for trim in self._trims)
             self._warn("uncovered", uncovered_warning(sizes, self.roster, weight_budget(trim / m, sizes.values())))
@@ -509,7 +514,7 @@ class RobustCompressed(CompressedStrategy):
         if survivors.is_clipped:
             clipped = clipped_sum(survivors)
             total, unclipped, causes = clipped.total, unclipped * clipped.shares, {**clipped.causes, **causes}
-            self.history.node_watch.silenced = silenced_arrays(survivors)
+            self.history.evidence.silenced = silenced_arrays(survivors)
         elif type(self.rule) is not Mean or type(self.step) is not Plain or root is not None:
             total, uncut = left.combine(self.rule, rows, survivors.budget.left(self.trim))
         step: Tensor | PackedSum
@@ -525,6 +530,8 @@ class RobustCompressed(CompressedStrategy):
         nothing, survived = dict.fromkeys(lengths, 0.0), survivors.by_node(filtered * unclipped)
         stages = {node: cause.stage for node, cause in causes.items()}
         judged = verdicts(stages, lengths, survived, survivors.by_node(distances(vectors, filtered)))
+        if any(stage.trim and "agreement" in stage.looks_at for stage in self.filters):
+            self.history.evidence.agreement = survivors.by_node(vectors.agreement)
         undefended = self._trims and survivors.asked < FEWEST_DEFENDED and self.root is None
         return Outcome(
             step,

@@ -93,6 +93,10 @@ class Server:
         """Compute the next model from a round's replies. No client reply can cause an exception."""
         self.transport.trims = (defence.trim, *defence.trims, *(_trims_of(self.host.core) if self.host else ()))
         result = self._aggregate(server_round, self.transport.receive(replies), defence)
+        evidence = self.transport.history.evidence
+        evidence.private = self.private or self.transport.outgoing.private
+        if result.screened.accepted and not evidence.private:  # the noise would hide the model's statistics
+            evidence.compare_variances(result.screened.accepted, self.transport.receiver.expected.model, result.arrays)
         self.transport.settle(result.screened)
         return result
 

@@ -8,6 +8,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
+from flwr_robustcomp.records.findings import findings_in
 from flwr_robustcomp.records.record import RoundRecord, node_names
 from flwr_robustcomp.strategies.nodes.diagnostics import Drops, standing_out
 from flwr_robustcomp.strategies.report import NO_GARBAGE, STRANGERS, node_label
@@ -47,6 +48,8 @@ class Account:
         Whether it is known to be Byzantine, as in a simulation.
     node : int
         Its id, or its partition in a simulation.
+    finding : str
+        The status of its open `Finding`, if it has one.
     """
 
     name: str
@@ -58,6 +61,7 @@ class Account:
     persistent: bool = False
     byzantine: bool = False
     node: int = STRANGERS
+    finding: str = ""
 
     @property
     def left_out(self) -> int:
@@ -79,7 +83,7 @@ class Account:
         """A heuristic assessment of the node, such as "suspicious" or "probably honest". It is no proof."""
         if self.garbage or (self.trimmed and (self.ratio or 0) >= FAR):
             return "suspicious"
-        if self.persistent:
+        if self.persistent or (self.trimmed and self.finding):
             return "unclear"
         if self.trimmed:
             return "probably honest"
@@ -96,7 +100,9 @@ class Account:
             parts.append(f"{near} {self.ratio:.3g} times the threshold")
         elif self.trimmed:
             parts.append("trimmed by the filters")
-        if self.verdict == "unclear":
+        if self.finding:
+            parts.append(f"looks {self.finding}")
+        elif self.verdict == "unclear":
             parts.append("trimmed again and again: Byzantine, or an outlier in non-IID data")
         if self.rejected.total() > self.garbage:
             parts.append("its app or its connection fails")
@@ -143,6 +149,9 @@ def accounts_of(records: Sequence[RoundRecord], partitions: int = 0, byzantine: 
                 by_node[int(node)].excess.append(ratio)
     for node in standing_out(drops):
         by_node[node].persistent = True
+    for finding in findings_in(records):
+        if finding.node in by_node and not finding.cleared:
+            by_node[finding.node].finding = finding.status
     order = Verdict.__args__  # type: ignore[attr-defined]  # typing's own
     accounts = [account for account in by_node.values() if account.left_out]
     return sorted(accounts, key=lambda entry: (order.index(entry.verdict), -entry.left_out, len(entry.name), entry.name))

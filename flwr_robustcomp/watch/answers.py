@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
+from flwr_robustcomp.records.findings import findings_in
 from flwr_robustcomp.records.record import RoundRecord, format_metric, node_names
 from flwr_robustcomp.records.traffic import volume
 from flwr_robustcomp.strategies.report import node_label
@@ -71,8 +72,15 @@ def view_of(run: WatchedRun) -> View:
         _saved(records),
         _late(records),
         _duration(records),
+        _broken(records),
     ]
     return View(run, records, accounts, answers, _warnings(records))
+
+
+def _broken(records: Sequence[RoundRecord]) -> Answer:
+    names, findings = node_names(records), [finding for finding in findings_in(records) if not finding.cleared]
+    named = [f"{node_label(finding.node, names)} ({finding.status})" for finding in findings[:_MOST_NAMES]]
+    return Answer("Who looks broken or unusual?", _listed(named, len(findings)) or "Nobody.", bool(findings))
 
 
 def _suspicious(accounts: Sequence[Account]) -> Answer:
@@ -87,7 +95,7 @@ def _suspicious(accounts: Sequence[Account]) -> Answer:
     unclear = [account.name for account in accounts if account.verdict == "unclear"]
     if unclear:
         names = _listed(unclear[:_MOST_NAMES], len(unclear))
-        return Answer(question, f"Perhaps {names}: trimmed more often than chance would have it.")
+        return Answer(question, f"Perhaps {names}: trimmed more often than chance would have it, or with a finding.")
     return Answer(question, "Nobody.")
 
 
@@ -121,11 +129,16 @@ def _late(records: Sequence[RoundRecord]) -> Answer:
     counts: dict[int, int] = defaultdict(int)
     recent = [record for record in records if record["round"] > 0][-WINDOW:]
     for record in recent:
-        for node in record.get("late", ()):
+        for node in {*record.get("late", ()), *map(int, record.get("staleness", ()))}:
             counts[node] += 1
+    replaced = Counter(int(node) for record in recent for node in record.get("staleness", ()))
+    stood_in = {node: f"; an earlier update stood in for it in {count}" for node, count in replaced.items()}
     worst = sorted(counts, key=lambda node: (-counts[node], node))
     names = node_names(records)
-    named = [f"{node_label(node, names)} (in {counts[node]} of {len(recent)} rounds)" for node in worst[:_MOST_NAMES]]
+    named = [
+        f"{node_label(node, names)} (in {counts[node]} of {len(recent)} rounds{stood_in.get(node, '')})"
+        for node in worst[:_MOST_NAMES]
+    ]
     return Answer("Who is late?", _listed(named, len(worst)) or "Nobody.", bool(worst))
 
 
@@ -158,7 +171,8 @@ def _warnings(records: Sequence[RoundRecord]) -> list[str]:
     warnings = []
     for record in reversed(records):
         for kind in ("alarm", "skipped", "minority_warning", "roster_warning"):
-            if text := record.get(kind):
+            tabled = kind == "roster_warning" and "node_findings" in record
+            if (text := record.get(kind)) and not tabled:
                 prefix = {"alarm": "ALARM: ", "skipped": "the model was left as it is: "}.get(kind, "")
                 warnings.append(f"round {record['round']}: {prefix}{text}")
     return warnings[:8]

@@ -20,6 +20,7 @@ from flwr_robustcomp.charts.library import library
 from flwr_robustcomp.charts.palette import style_sheet
 from flwr_robustcomp.charts.specs import CONFIG, specification
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.records.findings import finding_rows
 from flwr_robustcomp.watch.answers import View, view_of
 from flwr_robustcomp.watch.panels import panels_of
 from flwr_robustcomp.watch.watched import Watched
@@ -62,6 +63,7 @@ def _shown(view: View) -> dict[str, Any]:
         "name": view.run.name,
         "progress": view.progress,
         "answers": [{"question": answer.question, "text": answer.text, "calls": answer.calls} for answer in view.answers],
+        "findings": finding_rows(view.records),
         "warnings": view.warnings,
         "nodes": [
             [

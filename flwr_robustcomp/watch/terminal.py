@@ -10,6 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from flwr_robustcomp.errors import printable
+from flwr_robustcomp.records.findings import finding_rows
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.watch.accounts import Account
 from flwr_robustcomp.watch.answers import View
@@ -17,7 +18,7 @@ from flwr_robustcomp.watch.answers import View
 __all__ = ["screen"]
 
 _COLOURS = {"suspicious": "bold red", "unclear": "yellow", "probably honest": "green", "failing": "magenta", "late": "cyan"}
-_MARKS = {"trimmed": ("T", "red"), "rejected": ("R", "magenta"), "late": ("L", "cyan")}
+_MARKS = {"trimmed": ("T", "red"), "rejected": ("R", "magenta"), "late": ("L", "cyan"), "staleness": ("S", "blue")}
 _MOST_ROWS = 12
 _STRIP = 40
 """The number of recent rounds shown in each node's row."""
@@ -26,6 +27,8 @@ _STRIP = 40
 def screen(view: View) -> RenderableType:
     """Return the terminal display of a run, as a renderable of the library Rich."""
     parts: list[RenderableType] = [_answers(view)]
+    for node, status, seen, _, advice in finding_rows(view.records)[:_MOST_ROWS]:
+        parts.append(Text.assemble((f"{node}, {status}", "bold"), f", {seen}. {advice}"))
     if view.accounts:
         parts.append(_nodes(view.accounts, view.records))
     if view.warnings:

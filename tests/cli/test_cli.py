@@ -284,7 +284,7 @@ def test_run_prints_the_curve_and_records_it(main: Main, tmp_path: Path, monkeyp
     cell = json.loads(index)
     assert cell.pop("settings")["attack"]["name"] == "gaussian-noise"
     assert cell == {
-        "format": 1,
+        "format": 2,
         "cell": scenario.key,
         "scenario": scenario.model_dump(),
         "problem": {"metric": "error", "better": "lower", "dimension": 12},

@@ -1,4 +1,4 @@
-"""The five questions of an operator, asked of a deployment's record and of a simulation's."""
+"""The questions of an operator, asked of a deployment's record and of a simulation's."""
 
 from __future__ import annotations
 
@@ -48,6 +48,7 @@ def test_a_deployment_answers(tmp_path: Path) -> None:
         "360 kB: 10 times less than dense (4 kB up, 36 kB down).",
         "11 (in 2 of 4 rounds)",
         "41.2 s: replies 41.0 s, aggregation 250 ms. The slowest node is 11: late in 2 of 2 rounds.",
+        "Nobody.",
     ]
 
 

@@ -22,6 +22,7 @@ from flwr_robustcomp.simulations.report.details import details
 from flwr_robustcomp.simulations.report.differences import Pair
 from flwr_robustcomp.simulations.report.estimate import quantity
 from flwr_robustcomp.simulations.report.filtering import detection, nodes, norms, unlikeness, weights
+from flwr_robustcomp.simulations.report.findings import findings_table
 from flwr_robustcomp.simulations.report.heatmap import HeatMap, heat_map
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
@@ -190,7 +191,12 @@ class Chapter:
     def tables(self) -> list[Table]:
         """All tables in the report on this comparison, for export to CSV or LaTeX."""
         block_tables = [block.table for blocks in self.blocks.values() for block in blocks]
-        return list(filter(None, [self.heat.table, self.worst, *block_tables, self.cost]))
+        return list(filter(None, [self.heat.table, self.worst, self.findings, *block_tables, self.cost]))
+
+    @property
+    def findings(self) -> Table | None:
+        """The nodes that looked broken or unusual to the server, if any did."""
+        return findings_table(self.section)
 
     @property
     def worst(self) -> Table | None:

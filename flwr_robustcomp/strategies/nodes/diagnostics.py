@@ -1,19 +1,24 @@
-"""Diagnostics across rounds: persistently filtered nodes, abnormal steps, and failures common to all nodes."""
+"""Diagnostics across rounds: findings, alarms, warnings about the settings, and failures common to all nodes."""
 
 from __future__ import annotations
 
 import math
 import re
 import statistics
-from collections import Counter, deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from pydantic import BaseModel, Field, ValidationError
 
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.roster import Roster, quoted
+from flwr_robustcomp.roster import Roster
+from flwr_robustcomp.strategies.finding import ranked, table
+from flwr_robustcomp.strategies.nodes.advice import USE_DEFAULTS, Remedies
+from flwr_robustcomp.strategies.nodes.findings import Findings, times
+from flwr_robustcomp.strategies.nodes.steps import StepWatch
+from flwr_robustcomp.strategies.nodes.symptoms import FAR_OUT, Evidence
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, RoundReport, listed
 
 __all__ = ["Drops", "NodeWatch", "StepWatch", "common_fault", "standing_out", "uncovered_warning", "unlisted_warning"]
@@ -23,39 +28,28 @@ Drops = tuple[frozenset[int], frozenset[int]]
 
 _ROUNDS, _WITH_DROPS, _LEVEL = 10, 8, 0.05
 
-_STREAK = 3
-"""Warn about a node once its update has been dropped or heavily clipped this many times in a row."""
+_SIZE_ROUNDS = 3
+"""Advice on sizes waits so many rounds, in which a large node's bug can show."""
 
 _MISPLACED = 0.2
 """Warn when a group of nodes' share of the data exceeds its share of the aggregation weight by at least this much."""
 
-_NEGLIGIBLE = 0.02
-"""Filtered nodes cause no warning if together they hold less than this share of the data, and less than half a mean node's."""
-
-_MOST_ENTRIES = 20
-"""A warning that advises trusting some nodes spells out the ``roster`` setting only if it lists at most this many others."""
-
-_DOUBTED = (
-    "these nodes were dropped or clipped hard {} times in a row: {}. They are Byzantine or broken, or have a kind of data that "
-    "the root's examples lack. If they are honest, add such data to the examples"
-)
+_MOST_LINES = 8
+"""The most findings that one round logs."""
 
 
 class NodeWatch(BaseModel):
-    """Warns once per run if the Byzantine defence keeps some nodes' data out of the model, and suggests a setting.
+    """Turns the rounds' evidence into `Findings` and alarms. It changes no weights.
 
-    It warns if a node is suppressed three times in a row: filters and clipping keep under half as much of its update as of the
-    median node's, or an array that it trains stays unchanged. It also warns if nodes get much less weight than their reported
-    share of the data; it changes no weights. If filters drop all nodes about equally often, a separate warning says that they
-    seem to trim honest minorities.
+    Two warnings concern the settings instead of a node, and come once per run: that large nodes get much less weight than their
+    reported share of the data, and that filters drop all nodes about equally often.
     """
 
     rounds: int = 0
     told: set[str] = set()
-    streaks: dict[int, int] = {}
     drops: list[Drops] = []
-    sizes: dict[int, float] = Field(default={}, exclude=True)  # as last reported
-    silenced: Mapping[str, Sequence[int]] = Field(default={}, exclude=True)  # unchanged arrays, and who trained them
+    findings: Findings = Field(default_factory=Findings)
+    collapse: tuple[int, int] | None = None  # the last good round, and the latest alarm after it
 
     @classmethod
     def restored(cls, state: object) -> NodeWatch:
@@ -66,68 +60,95 @@ class NodeWatch(BaseModel):
             why = printable(one_line(error))
             raise ConfigurationError(f"the last drops must be as a checkpoint keeps them, got others: {why}") from error
 
-    def judge(self, report: RoundReport, roster: Roster | None, *, believed: bool = False, learns: bool = False) -> RoundReport:
-        """Record a round; return its report with any warnings about nodes that the defence filters out or underweights.
+    def judge(
+        self,
+        report: RoundReport,
+        roster: Roster | None,
+        evidence: Evidence | None = None,
+        *,
+        believed: bool = False,
+        learns: bool = False,
+        takes_root: bool = False,
+    ) -> RoundReport:
+        """Record a round; return its report with the findings, warnings and alarm.
 
-        ``roster`` is the operator's list of nodes; without one, only evenly spread drops are reported. ``believed`` says that
-        nodes are weighted by their reported example counts, and ``learns`` that clean examples revise the weights.
+        ``roster`` is None for a strategy that takes none. ``believed`` says that nodes are weighted by their reported example
+        counts, ``learns`` that clean examples revise the weights, and ``takes_root`` that they could.
         """
-        held = rotating = None
-        if roster is not None and not report.skipped and "roster" not in self.told:
-            held = self._held_back(report, roster, believed, learns)
+        evidence = evidence or Evidence()
+        # Trust, sizes and a root would each void a privacy guarantee.
+        remedies = Remedies() if evidence.private else Remedies(roster, learns, takes_root)
+        changes = self.findings.update(
+            report.round_,
+            evidence,
+            trusted=lambda node: roster is not None and roster[node].trusted,
+            advice=lambda finding: remedies.for_node(finding, self.findings.trustable),
+        )
+        lines = [f"node {_label(finding.node, roster)} {finding}" for finding in changes if not finding.cleared]
+        if len(lines) > _MOST_LINES:
+            lines[_MOST_LINES:] = [f"and {len(lines) - _MOST_LINES} more nodes, in RoundReport.findings"]
+        self.rounds += not report.skipped
+        sizes = rotating = None
+        if remedies.roster is not None and not (changes or report.skipped or believed or learns or "roster" in self.told):
+            sizes = self._underweighted(report, remedies.roster, evidence, remedies)
         if report.spread is not None and "minority" not in self.told and not learns:
             rotating = self._rotating(report)
-        self.told |= {topic for topic, warning in (("roster", held), ("minority", rotating)) if warning}
-        return replace(report, roster_warning=held, minority_warning=rotating)
+        self.told |= {topic for topic, warning in (("roster", sizes), ("minority", rotating)) if warning}
+        standing = [self.findings.latest[node] for node in self.findings.calm]
+        findings = tuple(ranked([*standing, *(finding for finding in changes if finding.cleared)]))
+        warning, alarm = "\n".join(lines) or sizes, self._alarm(report, roster, evidence)
+        return replace(report, findings=findings, roster_warning=warning, minority_warning=rotating, alarm=alarm)
 
-    def _held_back(self, report: RoundReport, roster: Roster, believed: bool, learns: bool) -> str | None:
-        survived = report.survived or dict.fromkeys(report.kept, 1.0) | dict.fromkeys(report.trimmed, 0.0)
-        usual, alone = statistics.median_high(survived.values() or [0]), set().union(*self.silenced.values())
-        usual = usual or float(learns)  # clean examples can exclude a majority
-        held = {node: self.streaks.get(node, 0) + 1 for node in survived if 2 * survived[node] < usual or node in alone}
-        self.streaks = {node: streak for node, streak in self.streaks.items() if node not in survived} | held
-        self.sizes |= {node: roster[node].examples or report.examples.get(node) or 1 for node in survived}
-        self.rounds += 1
-        if self.rounds < _STREAK:
+    def _alarm(self, report: RoundReport, roster: Roster | None, evidence: Evidence) -> str | None:
+        """Return an alarm if the model's step or statistics jumped, or if a huge update got through."""
+        symptoms, seen = evidence.symptoms, report.alarm if report.step else None
+        passed = [node for node, symptom in symptoms.items() if symptom.kind == "huge" and report.survived.get(node, 0) > 0.5]
+        if (collapse := evidence.collapse) is not None:
+            seen = f"the model's running statistic {printable(collapse.array)!r} grew {times(collapse.ratio)} times"
+            passed = [node for node, symptom in symptoms.items() if symptom.kind in FAR_OUT]
+        elif passed and report.step and not seen:
+            seen = f"an update of {times(max(symptoms[node].ratio for node in passed))} times the usual norm entered the model"
+        return report.alarm if seen is None else self.alarm(seen, report, roster, passed)
+
+    def alarm(self, seen: str, report: RoundReport, roster: Roster | None, suspects: Collection[int] = ()) -> str:
+        """Add the nodes and the last good round to what was ``seen``. Alarms within ten rounds are of one collapse."""
+        good, latest = self.collapse or (0, -_ROUNDS)
+        good = good if 0 <= report.round_ - latest <= _ROUNDS else report.round_ - 1
+        self.collapse = good, report.round_
+        suspects = suspects or [*filter(self.findings.doubts, report.kept)]
+        who = "These nodes stand out" if suspects else "No node stands out among those kept"
+        model = f"The last good round is {good}" if good else "The last good model is the initial one"
+        return f"{seen}. {who}: {_with_shares(suspects or report.kept, {}, roster)}. {model}"
+
+    def summary(self, roster: Roster | None) -> list[str]:
+        """Return the lines of the table of findings at the end of a run."""
+        return table(self.findings.latest.values(), lambda node: _label(node, roster))
+
+    def _underweighted(self, report: RoundReport, roster: Roster, evidence: Evidence, remedies: Remedies) -> str | None:
+        """Return advice if large nodes lack weight. It would hand them the model, so none of them may be in any doubt."""
+        nodes = [*report.kept, *report.trimmed]
+        if self.rounds < _SIZE_ROUNDS or not nodes:
             return None
-        data = _shares({node: self.sizes[node] for node in survived})
-        weights = report.weights or _shares(dict.fromkeys(survived, 1))
-        unsized = [node for node in survived if not believed and roster[node].examples is None]
-        capped = {node: lack for node in unsized if (lack := data[node] - weights.get(node, 0)) > data[node] / 10}
-        lasting = [node for node, streak in sorted(held.items()) if streak >= _STREAK]
-        if learns:  # trust, or belief in the sizes, would overrule the clean examples
-            return _DOUBTED.format(_STREAK, _with_shares(lasting, {}, roster)) if lasting else None
-        # A node that is only clipped, and lacks most of its weight, probably has a long update because it has much data.
-        large = [node for node in lasting if 2 * capped.get(node, 0) > data[node] and survived[node] and node not in alone]
-        suspects = [node for node in lasting if node not in large]
-        lost, misplaced = sum(data[node] for node in suspects), sum(capped.values())
-        if (large or misplaced >= _MISPLACED) and misplaced > lost:
-            shares, weight = _shares(self.sizes), sum(weights.get(node, 0) for node in capped)
-            return (
-                f"these nodes report {sum(data[node] for node in capped):.0%} of the round's data, but get {weight:.0%} of "
-                f"its weight, because a node can report any size: {_with_shares(capped, shares, roster)}. Check that they "
-                f"have {sum(self.sizes[node] for node in capped):,.0f} examples, since a false size could stop training. "
-                'If no node lies about its size, put this in the run config: robustcomp.strategy.weighting = "examples"'
-            )
-        if suspects and lost >= min(_NEGLIGIBLE, 0.5 / len(data)):
-            return self._advise_trust(suspects, roster, with_sizes=bool(capped.keys() & suspects))
-        return None
-
-    def _advise_trust(self, suspects: Collection[int], roster: Roster, *, with_sizes: bool) -> str:
-        sized = self.sizes if with_sizes else {}  # all, since a node without a size weighs as the smallest
-        sites = {roster.key(node): replace(roster[node], examples=math.ceil(size)) for node, size in sized.items()}
-        sites |= {(key := roster.key(node)): replace(sites.get(key, roster[node]), trusted=True) for node in suspects}
-        fix = "give them trusted = true in the roster" + ", and declare all sizes" * with_sizes
-        if not roster.in_file and len(sites := {**roster.sites, **sites}) <= _MOST_ENTRIES + len(suspects):
-            fix = f"put this in the run config: robustcomp.strategy.roster = {quoted(Roster(sites).inline())}"
-        arrays = [repr(name) for name, nodes in self.silenced.items() if set(nodes) & set(suspects)]
-        unchanged = f" Arrays that only they train stay unchanged: {listed(arrays)}." if arrays else ""
-        shares, sure = _shares(self.sizes), " and these sizes are true" * with_sizes
+        sizes = {node: roster[node].examples or report.examples.get(node) or 1 for node in nodes}
+        data, weights = _shares(sizes), report.weights or dict.fromkeys(nodes, 1 / len(nodes))
+        capped = [node for node in nodes if weights.get(node, 0) < 0.9 * data[node] and roster[node].examples is None]
+        share, weight = (sum(shares.get(node, 0) for node in capped) for shares in (data, weights))
+        clipped = any(2 * weights.get(node, 0) < data[node] and report.survived.get(node, 1) < 0.5 for node in capped)
+        if share - weight < _MISPLACED and not clipped:
+            return None
+        if self.findings.calm.keys() - nodes or not all(self._looks_sound(node, report, evidence) for node in capped):
+            return None  # a doubtful node outside the sample may be large, too
         return (
-            f"these nodes report {sum(shares[node] for node in suspects):.0%} of the data, and were dropped or clipped hard "
-            f"{_STREAK} times in a row: {_with_shares(suspects, shares, roster)}.{unchanged} They are Byzantine, or have data "
-            f"unlike the others'. If you know that they are honest{sure}, {fix}"
+            f"these nodes report {share:.0%} of the round's data, but get {weight:.0%} of "
+            f"its weight, because a node can report any size: {_with_shares(capped, data, roster)}. "
+            + remedies.for_sizes(sum(sizes[node] for node in capped))
         )
+
+    def _looks_sound(self, node: int, report: RoundReport, evidence: Evidence) -> bool:
+        """Whether a large node has never had a finding, and its update has no symptom, is not short, and agrees."""
+        norm, agreement = (statistics.median(values.values() or [0]) for values in (report.norms, evidence.agreement))
+        useful = 2 * report.norms.get(node, 0) >= norm and 2 * evidence.agreement.get(node, 1) >= agreement
+        return useful and not self.findings.doubts(node) and node not in self.findings.latest
 
     def _rotating(self, report: RoundReport) -> str | None:
         """Return a warning of false positives if filters drop nodes in most rounds, but no node more often than by chance."""
@@ -137,8 +158,7 @@ class NodeWatch(BaseModel):
             return None
         return (
             f"the filters dropped nodes in {count} of the last {_ROUNDS} rounds, and no node more often than chance would have "
-            "it: they seem to trim honest minorities. Fewer are dropped with a smaller trim or a larger slack, and, if you "
-            "changed them, with the default rule and filters"
+            f"it: they seem to trim honest minorities. {USE_DEFAULTS}"
         )
 
 
@@ -165,8 +185,8 @@ def uncovered_warning(weights: Mapping[int, float], roster: Roster, budget: floa
         return None
     return (
         f"the guarantee covers Byzantine nodes with up to {budget:.0%} of the weight, and each of these holds more: "
-        f"{_with_shares(heavy, shares, roster)}. Such a node can steer the model. Declare fewer examples for it in the "
-        "roster, or accept it with trusted = true"
+        f"{_with_shares(heavy, shares, roster)}. Such a node can steer the model, by an attack or by a bug "
+        "(docs/aggregation.md#roster)"
     )
 
 
@@ -175,11 +195,15 @@ def _shares(sizes: Mapping[int, float]) -> dict[int, float]:
     return {node: size / total for node, size in sizes.items() if size}
 
 
-def _with_shares(nodes: Collection[int], shares: Mapping[int, float], roster: Roster) -> str:
-    labels = {node: printable(str(roster[node].name or roster.key(node))) for node in nodes}
-    labels = {node: label if label == str(node) else f"{label} [{node}]" for node, label in labels.items()}
-    ranked = sorted(nodes, key=lambda node: (-shares.get(node, 0), node))
-    return listed([labels[node] + (f" ({shares[node]:.0%})" if node in shares else "") for node in ranked])
+def _label(node: int, roster: Roster | None) -> str:
+    """Return a node's name or key in the roster, with its id."""
+    name = printable(str(node if roster is None else roster[node].name or roster.key(node)))
+    return name if name == str(node) else f"{name} [{node}]"
+
+
+def _with_shares(nodes: Collection[int], shares: Mapping[int, float], roster: Roster | None) -> str:
+    ordered = sorted(nodes, key=lambda node: (-shares.get(node, 0), node))
+    return listed([_label(node, roster) + (f" ({shares[node]:.0%})" if node in shares else "") for node in ordered])
 
 
 def standing_out(rounds: Collection[Drops]) -> set[int]:
@@ -214,34 +238,6 @@ def _tested(rounds: Collection[Drops]) -> tuple[set[int], bool]:
 def _at_least(successes: int, trials: int, chance: float) -> float:
     """Return P(Binomial(trials, chance) >= successes)."""
     return sum(math.comb(trials, k) * chance**k * (1 - chance) ** (trials - k) for k in range(successes, trials + 1))
-
-
-_REMEMBERED = 10
-_TIMES = 1000.0
-
-
-class StepWatch:
-    """Detects abnormal model steps: zero, or at least 1,000 times the median norm of the last ten non-zero steps.
-
-    A huge update that passes the filters can freeze an adaptive optimiser or derail the model; no rejection count shows that.
-
-    Examples
-    --------
-    >>> watch = StepWatch()
-    >>> [watch.judge(norm) for norm in (1.0, 0.9, 5000.0, 0.0)]
-    [None, None, 'the step is 5e+03 long, the last ones 0.95 (median)', 'the step is zero: the model stays as it is']
-    """
-
-    def __init__(self, norms: Iterable[float] = ()) -> None:
-        self.norms = deque(norms, maxlen=_REMEMBERED)
-
-    def judge(self, norm: float) -> str | None:
-        """Record a step's norm; return a warning if it is abnormal, else None."""
-        if norm == 0:
-            return "the step is zero: the model stays as it is"
-        usual = statistics.median(self.norms) if self.norms else math.inf
-        self.norms.append(norm)
-        return f"the step is {norm:.3g} long, the last ones {usual:.3g} (median)" if norm >= _TIMES * usual else None
 
 
 _MANY = 10

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from flwr.app import ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
@@ -18,15 +18,19 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch, StepWatch, common_fault
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.nodes.releases import Releases
 from flwr_robustcomp.strategies.nodes.sampling import Need, SamplingView, ask_enough, sample_size
+from flwr_robustcomp.strategies.nodes.steps import StepWatch
+from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.observer import MetricNames, Observer, Source, harmless
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch
 
 __all__ = ["LEDGER_RECORD", "RunHistory"]
 
@@ -44,6 +48,9 @@ class RunHistory:
     sampled: bool | None = None  # whether the latest round left out available nodes; None before the first
 
     learns = False  # whether clean examples set the weights
+    takes_root = False  # whether they would, if the user gave some
+    _accuracy = 0.0  # of the server's last evaluation
+    _summarised = 0  # the number of reports at the last table of findings
 
     def __init__(
         self, on_round: Callable[[RoundReport], None] | None, policy: Policy | None, arrivals: Arrivals | None = None
@@ -60,13 +67,20 @@ class RunHistory:
         self.roster: Roster | None = None  # by node id; None for a strategy that takes none
         self.releases = Releases()
         self.believed = False  # whether the strategy weights by reported sizes
-        self.node_watch = NodeWatch()
+        self.evidence = Evidence()
         self._without_quorum = 0
         self._watch = StepWatch()
         self._proven = False  # whether a reply was ever accepted: the configuration then works for somebody
         self._connected = 0
         self._fault: str | None = None
         self._ended_at: float | None = None  # when the last aggregation or evaluation ended
+
+    @functools.cached_property
+    def node_watch(self) -> NodeWatch:
+        """The findings and warnings so far. It is made when a round first gives it something to follow."""
+        from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch  # noqa: PLC0415 - not for a quiet run
+
+        return NodeWatch()
 
     @property
     def longest_step(self) -> float | None:
@@ -169,7 +183,7 @@ class RunHistory:
             names = self.ledger.names = self.roster.names
             nodes = sorted({*screened.asked, *report.late, *report.overdue})
             report = replace(report, names={node: names[node] for node in nodes if node in names})
-        report = self.node_watch.judge(report, self.roster, believed=self.believed, learns=self.learns)
+        report = self._diagnosed(report, screened)
         if report.quorum or screened.asked or screened.late or not self._connected:
             report.log(self.reports[-1] if self.reports else None)
             self._without_quorum = 0 if report.quorum else self._without_quorum + 1
@@ -181,9 +195,12 @@ class RunHistory:
         if report.rejected:
             LOG.warning("\t> rejected so far: %s", self.ledger.total())
         self._proven = self._proven or bool(accepted)
-        if not self._proven and (fault := common_fault(report.rejected, screened.asked, self._connected)) is not None:
-            LOG.error("\t> round %d: %s", report.round_, fault)
-            self._fault = None if self.policy.patience is None else fault  # without patience, a run never gives up
+        if not self._proven:
+            from flwr_robustcomp.strategies.nodes.diagnostics import common_fault  # noqa: PLC0415 - not for a quiet run
+
+            if (fault := common_fault(report.rejected, screened.asked, self._connected)) is not None:
+                LOG.error("\t> round %d: %s", report.round_, fault)
+                self._fault = None if self.policy.patience is None else fault  # without patience, a run never gives up
         self.reports.append(report)
         if self.on_round is not None:
             with harmless(self.on_round) if isinstance(self.on_round, Observer) else nullcontext():
@@ -193,24 +210,59 @@ class RunHistory:
         metrics.update(self.ledger.metrics())
         return metrics
 
+    def _diagnosed(self, report: RoundReport, screened: Screened) -> RoundReport:
+        """Return the report with its findings, warnings and alarm, and begin the next round's evidence."""
+        (evidence := self.evidence).examine(report, screened, learns=self.learns)
+        self.evidence, sizes = Evidence(evidence.peak), report.examples.values() or [0]
+        notable = evidence.symptoms or evidence.collapse or report.alarm or report.trimmed or max(sizes) > 1.1 * min(sizes)
+        if not notable and "node_watch" not in vars(self):
+            return report
+        return self.node_watch.judge(
+            report, self.roster, evidence, believed=self.believed, learns=self.learns, takes_root=self.takes_root
+        )
+
+    def log_findings(self) -> None:
+        """Log the table of findings, as ``start`` does when it ends. Nothing is logged twice for one round."""
+        if "node_watch" in vars(self) and self._summarised != len(self.reports):
+            self._summarised = len(self.reports)
+            for line in self.node_watch.summary(self.roster):
+                LOG.info("%s", line)
+
+    def check_accuracy(self, server_round: int, metrics: Mapping[str, Any]) -> None:
+        """Add an alarm to the round's report if the server's "accuracy" has more than halved, and lost 30 points."""
+        if not isinstance(now := metrics.get("accuracy"), float) or not now >= 0:
+            return
+        before, self._accuracy = self._accuracy, now
+        report = self.reports[-1] if self.reports and self.reports[-1].round_ == server_round else None
+        if report and not report.alarm and now < min(before / 2, before - (30 if before > 1 else 0.3)):
+            alarm = self.node_watch.alarm(f"accuracy fell from {before:.3g} to {now:.3g}", report, self.roster)
+            self.reports[-1] = replace(report, alarm=alarm)
+            LOG.warning("\t> ALARM in round %d: %s", server_round, alarm)
+
     def evaluated(self, server_round: int, metrics: Mapping[str, Any] | None, source: Source = "server") -> None:
         """Pass an evaluation's metrics to the `Observer`, if any, without the plugin's ``robustcomp.*`` metrics."""
+        if source == "server" and metrics:  # the nodes' accuracy varies with the sample
+            self.check_accuracy(server_round, metrics)
         if metrics is None or not isinstance(self.on_round, Observer):
             return
         app_metrics = {name: value for name, value in metrics.items() if not name.startswith("robustcomp.")}
         seconds = None if self._ended_at is None or server_round == 0 else time.monotonic() - self._ended_at
+        labelled = self.metric_names.label(app_metrics, source)
+        labelled.alarm = next((report.alarm for report in self.reports[-1:] if report.round_ == server_round), None)
         with harmless(self.on_round):
-            self.on_round.evaluated(server_round, self.metric_names.label(app_metrics, source), seconds)
+            self.on_round.evaluated(server_round, labelled, seconds)
         self._ended_at = time.monotonic()
 
     def state(self) -> ConfigRecord:
-        """Return the nodes' rejection counts, the recent step norms and the filters' recent drops, for a checkpoint.
+        """Return the nodes' rejection counts, the findings, and the recent step norms and drops, for a checkpoint.
 
         The count of consecutive rounds without a quorum is not saved.
         """
         state = self.ledger.state()
         state["steps"] = list(self._watch.norms)
-        state["held-back"] = self.node_watch.model_dump_json()
+        state["peak"], state["accuracy"] = self.evidence.peak, self._accuracy
+        if "node_watch" in vars(self):
+            state["held-back"] = self.node_watch.model_dump_json()
         state["judged"] = self._proven or bool(self.reports)
         return state
 
@@ -221,8 +273,22 @@ class RunHistory:
         steps = state.get("steps", [])  # checkpoints of 0.1.0 have none
         if not isinstance(steps, list) or not all(isinstance(norm, float) and norm >= 0 for norm in steps):
             raise ConfigurationError(f"{LEDGER_RECORD}.steps must be a list of lengths, got {type(steps).__name__}")
-        node_watch = NodeWatch.restored(state.get("held-back"))
+        from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch  # noqa: PLC0415 - not for a quiet run
+
+        node_watch, peak, accuracy = (
+            NodeWatch.restored(state.get("held-back")),
+            _level(state, "peak"),
+            _level(state, "accuracy"),
+        )
         self.ledger.restore(state)
-        self.node_watch = node_watch
+        self.node_watch, self.evidence, self._accuracy = node_watch, Evidence(peak), accuracy
+        if "held-back" not in state:
+            del self.node_watch
         self._watch = StepWatch(float(str(norm)) for norm in steps)
         self._proven = bool(state.get("judged", True))  # a run that has had rounds was judged in its first one
+
+
+def _level(state: ConfigRecord, name: str) -> float:
+    value = state.get(name, 0.0)
+    require(isinstance(value, float) and value >= 0, f"{LEDGER_RECORD}.{name}", value, "a number from 0")
+    return cast("float", value)

@@ -43,10 +43,16 @@
     );
     find("#warnings").hidden = !state.warnings.length;
     find("#warnings ul").replaceChildren(...state.warnings.map((text) => make("li", text)));
-    find("#nodes").hidden = !state.nodes.length;
-    find("#nodes tbody").replaceChildren(
-      ...state.nodes.map((cells) => {
-        const row = make("tr", "", cells[1].replace(" ", "-"));
+    fill("#findings", state.findings);
+    fill("#nodes", state.nodes);
+  }
+
+  // A row's class is the first word of its status.
+  function fill(section, rows) {
+    find(section).hidden = !rows.length;
+    find(`${section} tbody`).replaceChildren(
+      ...rows.map((cells) => {
+        const row = make("tr", "", cells[1].split(" ")[0]);
         row.append(...cells.map((value) => make("td", value || "")));
         return row;
       }),

@@ -121,7 +121,7 @@ def test_a_node_too_heavy_for_the_guarantee_is_named_before_it_trains(trusted, c
 
 
 @pytest.mark.parametrize(
-    ("claims", "factor", "named", "key"), [(SIZES, 1, "(74%)", "weighting"), ([9] * 7, -1, "(14%)", "roster")]
+    ("claims", "factor", "named", "key"), [(SIZES, 1, "(74%)", "weighting"), ([9] * 7, 4, "has looked unusual", "roster")]
 )
 def test_a_loss_is_warned_of_once_even_across_checkpoints(claims, factor, named, key):
     rows, state, warned = similar(7), strategy_of().state(), {}

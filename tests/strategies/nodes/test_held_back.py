@@ -1,6 +1,5 @@
-"""One warning names the nodes that the defence holds back, and the line that it prints brings their data in."""
+"""Findings name the nodes that the defence holds back, and their advice brings the data of honest ones in."""
 
-import math
 import re
 import tomllib
 
@@ -16,7 +15,7 @@ from flwr_robustcomp.component import flatten
 from flwr_robustcomp.roster import load_roster
 from tests.strategies.core.test_weighting import FIRST, SIZES, mean_of, replies_of, similar, step_of, strategy_of, warnings_in
 from tests.support.effort import effort
-from tests.support.federation import Federation, noise
+from tests.support.federation import Federation, noise, record, values
 
 
 def pasted(caplog):
@@ -45,6 +44,7 @@ def new_site():
         net,
         5,
         lambda node: epoch(turned if node == 4 else images, torch.arange(node, 1400, 5)),
+        lambda: epoch(torch.where(torch.arange(len(labels))[:, None] % 5 == 4, turned, images), torch.randperm(280)),
         lambda: (net(turned[1400:]).argmax(1) != labels[1400:]).float().mean().item(),
     )
 
@@ -59,19 +59,20 @@ def unequal_loads():
     def loss(rows):
         return mse_loss(net(rows[..., :48]), rows[..., 48:])
 
-    def train(node):
+    def epoch(rows):
         optimiser = torch.optim.SGD(net.parameters(), 0.02, 0.9)
         for batch in torch.randperm(400).split(32):
             optimiser.zero_grad()
-            loss(windows[node, batch]).backward()
+            loss(rows[batch]).backward()
             optimiser.step()
 
-    return net, 8, train, lambda: loss(windows[:, 400:]).item() ** 0.5
+    mixed = windows[torch.arange(400) % 8, torch.arange(400)]
+    return net, 8, lambda node: epoch(windows[node]), lambda: epoch(mixed), lambda: loss(windows[:, 400:]).item() ** 0.5
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("problem", [new_site, unequal_loads])
-def test_the_printed_line_gives_fedavgs_error(problem, caplog):
+def test_the_advised_root_gives_fedavgs_error_and_so_does_trust(problem, caplog):
     def load(model):
         net.load_state_dict({name: torch.tensor(array) for name, array in model.items()})
 
@@ -84,18 +85,25 @@ def test_the_printed_line_gives_fedavgs_error(problem, caplog):
         train(node)
         return weights()
 
-    def error_after(rounds, **options):
-        load(Federation(fit, nodes=nodes, **options).run(first, rounds))
+    def root(round_, arrays):
+        load(values(arrays))
+        train_on_all_kinds()
+        return record(weights())
+
+    def error_after(rounds, given=None, **options):
+        load(Federation(fit, nodes=nodes, **options).run(first, rounds, **(given or {})))
         return error()
 
     with torch.random.fork_rng():
         torch.manual_seed(0)
-        net, nodes, train, error = problem()
+        net, nodes, train, train_on_all_kinds, error = problem()
         first = weights()
         error_after(5)
-        table = pasted(caplog)
-        assert f"partition-{nodes - 1} = " in table["strategy"]["roster"]
-        assert error_after(15, **table) < 1.25 * error_after(15, mod=None)
+        long = re.findall(r"node (partition-\d) .* unusual .*\(long\).*root=", caplog.text)
+        assert f"partition-{nodes - 1}" in long
+        roster = "{" + ", ".join(f"{key}.trusted = true" for key in long) + "}"
+        limit = 1.25 * error_after(15, mod=None)
+        assert error_after(15, {"root": root}) < limit and error_after(15, strategy={"roster": roster}) < limit
 
 
 @pytest.mark.parametrize("seed", range(effort(6, 60)))
@@ -114,7 +122,7 @@ def test_equal_iid_nodes_get_no_warning(seed):
 
 @pytest.mark.parametrize(
     ("claims", "factor", "key"),
-    [([9] * 7, -1, "roster"), ([9] * 7, 4, "roster"), (SIZES, 1, "weighting"), (SIZES, 4, "weighting"), (SIZES, -1, "roster")],
+    [([9] * 7, -1, None), ([9] * 7, 4, "roster"), (SIZES, 1, "weighting"), (SIZES, 4, "weighting"), (SIZES, -1, None)],
     ids=["dropped", "clipped", "large", "large-and-long", "large-and-dropped"],
 )
 def test_the_line_fits_the_cause_and_keeps_the_roster(claims, factor, key, caplog):
@@ -124,8 +132,14 @@ def test_the_line_fits_the_cause_and_keeps_the_roster(claims, factor, key, caplo
     strategy = Settings.from_run_config(flatten({"robustcomp": table})).make_strategy()
     for _ in range(6):
         step_of(strategy, rows, claims)
-    (warning,), line = warnings_in(caplog), pasted(caplog)["strategy"]
-    assert f"partition-0 [{FIRST}] ({claims[0] / sum(claims):.0%})" in warning and list(line) == [key]
+    (warning,) = warnings_in(caplog)
+    assert f"partition-0 [{FIRST}]" in warning
+    if key is None:  # a node that opposes the others may have a bug
+        assert "root=" in warning and "run config" not in warning and "trust" not in warning
+        return
+    line = pasted(caplog)["strategy"]
+    assert list(line) == [key]
+    assert key == "roster" or f"({claims[0] / sum(claims):.0%})" in warning
     strategy = Settings.from_run_config(flatten({"robustcomp": table | {"strategy": table["strategy"] | line}})).make_strategy()
     assert step_of(strategy, rows, claims) == mean_of(rows, claims)
     assert strategy.reports[-1].names == {FIRST + 3: "Saint Mary's"}
@@ -138,7 +152,7 @@ def test_a_roster_in_a_file_is_not_printed_for_the_run_config(name, text, tmp_pa
     (file := tmp_path / name).write_text(text, encoding="utf-8")
     config = {"robustcomp.compressor": "identity", "robustcomp.strategy.roster": str(file)}
     strategy, rows = Settings.from_run_config(config).make_strategy(), similar(7)
-    rows[0] *= -1
+    rows[0] *= 4
     for _ in range(3):
         step_of(strategy, rows)
     (warning,) = warnings_in(caplog)
@@ -155,13 +169,13 @@ def test_a_node_that_is_held_back_now_and_then_is_not_named():
     assert not any(report.roster_warning for report in strategy.reports)
 
 
-@pytest.mark.parametrize("claim", [2**53, 100.5])
-def test_any_size_that_passes_screening_fits_the_line(claim, caplog):
+@pytest.mark.parametrize(("claim", "trusted"), [(2**53, {"partition-1"}), (3.5, {"partition-0", "partition-1"})])
+def test_the_line_trusts_no_node_whose_size_it_would_hand_the_model_to(claim, trusted, caplog):
     strategy, rows = strategy_of(), similar(10)
-    rows[:2] *= -1
+    rows[:2] *= 4.5
     for _ in range(3):
         replies = replies_of(strategy, rows)
-        for reply in replies[:2]:
-            reply.content["metrics"]["num-examples"] = claim
+        replies[0].content["metrics"]["num-examples"] = claim
         strategy.aggregate_train(1, replies)
-    assert load_roster(pasted(caplog)["strategy"]["roster"]).sites["partition-0"].examples == math.ceil(claim)
+    line = re.findall(r"robustcomp\.strategy\.\w+ = .*$", caplog.text, re.MULTILINE)[-1]
+    assert load_roster(tomllib.loads(line)["robustcomp"]["strategy"]["roster"]).sites.keys() == trusted

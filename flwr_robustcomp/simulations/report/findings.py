@@ -1,0 +1,28 @@
+"""The table of the server's findings and alarms."""
+
+from __future__ import annotations
+
+from flwr_robustcomp.errors import printable
+from flwr_robustcomp.records.findings import COLUMNS, finding_rows
+from flwr_robustcomp.simulations.report.section import Section
+from flwr_robustcomp.simulations.report.tables import Table
+
+__all__ = ["findings_table"]
+
+_MOST_ROWS = 100
+
+
+def findings_table(section: Section) -> Table | None:
+    """Return each run's first alarm and each node's latest finding; None if there are none. Runs share the rows evenly."""
+    by_run = []
+    for run in section.runs:
+        alarms = [record for record in run.records if record.get("alarm")][:1]
+        rows = [["", f"ALARM in round {record['round']}", printable(record["alarm"], 1000), "", ""] for record in alarms]
+        if rows := rows + finding_rows(run.records):
+            by_run.append([[run.cell.name, *row] for row in rows])
+    if not by_run:
+        return None
+    shown = [row for rows in by_run[:_MOST_ROWS] for row in rows[: max(1, _MOST_ROWS // len(by_run))]]
+    total, first = sum(map(len, by_run)), int(len(section.runs) == 1)
+    caption = f"Broken and unusual nodes, {section.title}" + f" ({len(shown)} of {total})" * (len(shown) < total)
+    return Table("findings", caption, ["run", *COLUMNS][first:], [row[first:] for row in shown], labels=2 - first)

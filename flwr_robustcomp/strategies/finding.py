@@ -1,0 +1,83 @@
+"""`Finding`: what was seen of a broken or unusual node, since when, the likely causes, and what to check."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Literal
+
+__all__ = ["Finding", "Level", "ranked", "table"]
+
+Level = Literal["broken", "unusual"]
+
+_MOST_ROWS = 20
+
+
+@dataclass(frozen=True)
+class Finding:
+    """A lasting anomaly of one node. It changes no weight, and cannot tell a bug from an attack.
+
+    Attributes
+    ----------
+    node : int
+        The node's id.
+    level : {"broken", "unusual"}
+        "unusual" if data that differ from the others' could explain it as well as a bug.
+    kind : str
+        The symptom's name in docs/troubleshooting.md.
+    seen : str
+        The evidence of the round in which the finding arose.
+    since : int
+        The round of the first reply that it rests on.
+    causes : tuple of str
+        Up to three bugs that have this effect.
+    round_ : int
+        The round in which it arose, or cleared.
+    advice : str
+        What to check, and what to do then.
+    cleared : bool
+        Whether the symptom has gone.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.strategies import Finding
+    >>> Finding(7, "broken", "unchanged", "it returns the weights unchanged", 2, ("no training",), 4).status
+    'broken since round 2'
+    """
+
+    node: int
+    level: Level
+    kind: str
+    seen: str
+    since: int
+    causes: tuple[str, ...]
+    round_: int
+    advice: str = ""
+    cleared: bool = False
+
+    @property
+    def status(self) -> str:
+        """The level and its rounds, in words."""
+        if self.cleared:
+            return f"cleared in round {self.round_}, {self.level} from round {self.since}"
+        return f"{self.level} since round {self.since}"
+
+    def __str__(self) -> str:
+        if self.cleared:
+            return f"no longer looks {self.level} ({self.kind})"
+        return f"has looked {self.status} ({self.kind}): {self.seen}. Likely bugs: {', '.join(self.causes)}. {self.advice}"
+
+
+def ranked(findings: Iterable[Finding]) -> list[Finding]:
+    """Sort findings: open ones first, and among those the broken nodes."""
+    return sorted(findings, key=lambda finding: (finding.cleared, finding.level, finding.node))
+
+
+def table(findings: Iterable[Finding], label: Callable[[int], str]) -> list[str]:
+    """Return the lines of a short table of findings, with each node under its ``label``; none if there are no findings."""
+    rows = [(label(finding.node), finding.status, finding.kind, ", ".join(finding.causes)) for finding in ranked(findings)]
+    shown = [("node", "status", "finding", "likely bugs"), *rows[:_MOST_ROWS]]
+    widths = [max(map(len, column)) for column in zip(*shown, strict=True)]
+    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in shown]
+    more = [f"and {len(rows) - _MOST_ROWS} more"] * (len(rows) > _MOST_ROWS)
+    return ["Findings (docs/troubleshooting.md):", *lines, *more] if rows else []

@@ -1,0 +1,72 @@
+"""The advice on nodes that the log can give. tests/strategies/nodes/test_advice.py follows each line, also at broken sites."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+
+from flwr_robustcomp.roster import Roster, quoted
+from flwr_robustcomp.strategies.finding import Finding
+
+__all__ = ["USE_DEFAULTS", "Remedies"]
+
+USE_DEFAULTS = "The default rule and filters drop fewer, if you changed them"
+
+_CHECKS = {
+    "input scale": "scales its inputs as the others do",
+    "labels": "numbers its classes as the others do",
+    "learning rate": "uses the agreed learning rate and epochs",
+    "model not loaded": "loads the received model before training",
+    "no training": "steps its optimiser and returns the trained weights",
+    "frozen layers": "freezes the same layers as the others",
+    "false size": "reports its number of training examples",
+}
+
+_MOST_ENTRIES = 20
+"""The most entries of a roster that is spelt out as a setting."""
+
+
+@dataclass(frozen=True)
+class Remedies:
+    """The settings that a run may be advised to change: its ``roster`` if not None, and a root that it has or could take."""
+
+    roster: Roster | None = None
+    has_root: bool = False
+    takes_root: bool = False
+
+    def for_node(self, finding: Finding, trustable: Collection[int]) -> str:
+        """Return what to check at a finding's node, and what to do if its data are the cause.
+
+        Wrong labels look just like rare data, so only clean examples can settle that. Trust is offered only for the
+        ``trustable`` nodes, whose updates point the others' way and so cannot turn the step.
+        """
+        *others, last = (_CHECKS[cause] for cause in finding.causes)
+        check = f"Check that it {', '.join([*others, f'and {last}']) if others else last}."
+        if self.roster is not None and self.roster[finding.node].trusted:
+            remedy = " Remove its trust from the roster until it is mended." * (finding.level == "broken")
+            return f"{check} It is trusted, so the defence does not hold it back.{remedy}"
+        if finding.level == "broken" or finding.kind in ("size", "lone array", "short", "pair"):
+            return check
+        check += " Its data may also just differ"
+        if self.has_root:
+            return f"{check}: then add clean examples of that kind to the root's."
+        if self.roster is not None and finding.node in trustable:
+            return f"{check}. If you know that they do, {_trust(trustable, self.roster)}"
+        return check + ": clean examples of every kind of site, passed as root=, would settle that" * self.takes_root + "."
+
+    def for_sizes(self, examples: float) -> str:
+        """Return the advice for large nodes that lack weight. In early rounds, one that never loads the model looks sound."""
+        return (
+            f"Check that they have {examples:,.0f} examples and load the received model before training, since either bug "
+            "could stop training. "
+            + "Clean examples, passed as root=, would settle that. " * self.takes_root
+            + "If the checks pass, and no node lies about its size, "
+            + 'put this in the run config: robustcomp.strategy.weighting = "examples"'
+        )
+
+
+def _trust(nodes: Collection[int], roster: Roster) -> str:
+    if roster.in_file or len(roster.sites) + len(nodes) > _MOST_ENTRIES:  # every node can read the run config
+        return "give it trusted = true in the roster."
+    sites = {**roster.sites, **{roster.key(node): replace(roster[node], trusted=True) for node in sorted(nodes)}}
+    return f"put this in the run config: robustcomp.strategy.roster = {quoted(Roster(sites).inline())}"

@@ -1,0 +1,35 @@
+"""The alarm on abnormal steps of the model."""
+
+import math
+import statistics
+from collections import deque
+from collections.abc import Iterable
+
+__all__ = ["StepWatch"]
+
+_REMEMBERED = 10
+_TIMES = 1000.0
+
+
+class StepWatch:
+    """Detects abnormal model steps: zero, or at least 1,000 times the median norm of the last ten non-zero steps.
+
+    A huge update that passes the filters can freeze an adaptive optimiser or derail the model; no rejection count shows that.
+
+    Examples
+    --------
+    >>> watch = StepWatch()
+    >>> [watch.judge(norm) for norm in (1.0, 0.9, 5000.0, 0.0)]
+    [None, None, 'the step is 5e+03 long, the last ones 0.95 (median)', 'the step is zero: the model stays as it is']
+    """
+
+    def __init__(self, norms: Iterable[float] = ()) -> None:
+        self.norms = deque(norms, maxlen=_REMEMBERED)
+
+    def judge(self, norm: float) -> str | None:
+        """Record a step's norm; return a warning if it is abnormal, else None."""
+        if norm == 0:
+            return "the step is zero: the model stays as it is"
+        usual = statistics.median(self.norms) if self.norms else math.inf
+        self.norms.append(norm)
+        return f"the step is {norm:.3g} long, the last ones {usual:.3g} (median)" if norm >= _TIMES * usual else None

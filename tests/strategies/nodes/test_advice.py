@@ -1,0 +1,141 @@
+"""Every line that the log can suggest is safe to follow, also where a site has a bug."""
+
+import ast
+import logging
+import re
+import tomllib
+from dataclasses import replace
+
+import pytest
+
+from flwr_robustcomp.strategies.core import filtering
+from tests.docs.blocks import ROOT
+from tests.strategies.nodes.sites import BUGS, HONEST, Site, Sites
+from tests.support.effort import effort
+
+NOISE = 0.03
+"""Two runs that differ only in which sound updates they clip can differ by so much accuracy."""
+
+SITES = BUGS | {
+    "no bug": HONEST,
+    "rare images": Site(turned=True),
+    "fourfold rate": Site(rate=4),
+    "tiny rate": Site(rate=0.01),
+    "eightfold inputs": Site(scale=8),
+    "tiny inputs": Site(scale=1 / 255),
+}
+
+
+def setting(sites, match):
+    """Paste the line into the run config."""
+    ((section, values),) = tomllib.loads(match[0])["robustcomp"].items()
+    return replace(sites, table=sites.table | {section: sites.table.get(section, {}) | values})
+
+
+def sizes(sites, match):
+    """Paste the line, unless the site fails the check that it asks for: the server cannot see that bug in time."""
+    return setting(sites, match) if sites.odd[0].loads else None
+
+
+def clean_examples(sites, match):
+    return replace(sites, root=(HONEST, Site(turned=sites.odd[0].turned)))
+
+
+def strategy(**values):
+    return lambda sites, match: replace(sites, table=sites.table | {"strategy": values})
+
+
+ADVICE = {
+    "trust": (r'robustcomp\.strategy\.roster = ".*"', setting),
+    "sizes": (r'robustcomp\.strategy\.weighting = "examples"', sizes),
+    "root": ("root=", clean_examples),
+    "add to the root": ("add clean examples", clean_examples),
+    "remove trust": ("Remove its trust", strategy()),
+    "default filters": ("default rule and filters", strategy()),
+    "more nodes": ("Sample more nodes", lambda sites, match: replace(sites, sampled=0)),
+    "set trim": ("set trim to", strategy(rule="trimmed-mean", filters=[], trim=1)),
+    "wait": (r"robustcomp\.arrivals\.straggler_factor = 0", setting),
+    "asynchronous": (r"robustcomp\.arrivals\.asynchronous = true", setting),
+}
+"""Each line that changes whose updates count: how to find it in the log, and how to follow it."""
+
+SLOW = Sites(seconds=(90, *[8] * 5))
+SITUATIONS = {
+    "trust": (Sites(rate=0.03, sizes=(200,) * 6), "fourfold rate"),
+    "sizes": (Sites(sizes=(800, *[48] * 6)), "no bug"),
+    "root": (Sites(), "rare images"),
+    "add to the root": (Sites(root=(HONEST,)), "rare images"),
+    "remove trust": (Sites(table={"strategy": {"roster": "{partition-0.trusted = true}"}}), "input scale"),
+    "default filters": (Sites(sizes=(96,) * 6, table={"strategy": {"filters": "multi-krum", "trim": 1}}), "no bug"),
+    "more nodes": (Sites(sampled=2), "input scale"),
+    "set trim": (Sites(table={"strategy": {"rule": "trimmed-mean", "filters": [], "trim": 0}}), "labels"),
+    "wait": (SLOW, "labels"),
+    "asynchronous": (SLOW, "input scale"),
+}
+"""For each line, a federation in which it is given, and what site 0 does when it certainly is."""
+
+EARLY = ("trust", "sizes", "remove trust", "more nodes", "set trim", "wait", "asynchronous")
+"""These lines come soon enough for a short run."""
+
+CASES = [
+    pytest.param(line, site, id=f"{line}-{site}{'-given' * (site == trigger)}")
+    for line, (_, trigger) in SITUATIONS.items()
+    for site in SITES
+]
+
+
+@pytest.mark.one_in(100, always="given|sizes-tiny inputs")
+@pytest.mark.parametrize(("line", "site"), CASES)
+def test_following_a_line_makes_the_run_no_worse(line, site, caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    filtering._warn.cache_clear()  # it warns once in a process
+    (sites, trigger), (pattern, follow) = SITUATIONS[line], ADVICE[line]
+    sites = replace(sites, odd={0: SITES[site]}, rounds=sites.rounds - effort(5, 0) * (line in EARLY))
+    _, before = sites.run()
+    match = re.search(pattern, caplog.text)
+    assert match or site != trigger
+    if match and (advised := follow(sites, match)):
+        assert advised.run()[1] > before - NOISE
+
+
+SETUP = {
+    r'reply ?= ?"update"': ("integration/test_unusual_apps", "a_strategy_that_reads_updates_gets_them_or_the_line_to_add"),
+    r'TrustedRoot|"fl-trust"': ("strategies/test_trusted_root", "a_root_may_reply_with_an_update_and_with_an_array_record"),
+    r"robustcomp\.uncompressed": ("packing/test_buffers", "named_arrays_travel_exactly_both_ways"),
+    r"robustcomp\.state_folder": ("clients/mods/test_local_privacy", "the_budget_outlives_restarts_runs_and_settings"),
+    r"strategy\.begin\(grid\)": ("strategies/streaming/test_user_code", "the_deadline_holds"),
+    "models_per_reply": ("strategies/replies/test_further_records", "further_records_are_bounded_with_the_reply"),
+    "quorum = 1": ("releases/test_beside_releases", "a_private_run_outlasts_a_failing_node_unless_the_quorum_needs_it"),
+    "report_norm=": ("strategies/test_end_to_end", "an_honest_norm_is_believed"),
+    "set trim = |set min_train_nodes = ": (
+        "strategies/nodes/test_enough_nodes",
+        "where_enough_nodes_are_connected_more_of_them_are_to_be_sampled",
+    ),
+}
+"""The lines that mend a run's set-up, which no site's training can trigger alone, and a test of each setting."""
+
+
+def messages(path):
+    """Yield the texts in a module that are neither docstrings nor errors."""
+    tree = ast.parse(path.read_text("utf-8"))
+    refusals = [node for node in ast.walk(tree) if isinstance(node, ast.Raise) or _is_requirement(node)]
+    skipped = {part for node in refusals for part in ast.walk(node)} | {
+        n.value for n in ast.walk(tree) if isinstance(n, ast.Expr)
+    }
+    constants = (node.value for node in ast.walk(tree) if isinstance(node, ast.Constant) and node not in skipped)
+    yield from (text for text in constants if isinstance(text, str))
+
+
+def _is_requirement(node):
+    return isinstance(node, ast.Call) and getattr(node.func, "id", "").startswith("require")
+
+
+def test_every_setting_that_the_log_suggests_is_listed_here():
+    suggests = re.compile(r"\b([Ss]et|put|pass(ed)?|[Gg]ive|[Ww]rap|list)\b.*(\w ?= ?|\b(robustcomp|strategy)\.\w)")
+    known = "|".join([*(pattern for pattern, _ in ADVICE.values()), *SETUP, r"strategy\.roster = $", "trusted = true"])
+    paths = [path for folder in ("strategies", "settings") for path in (ROOT / "flwr_robustcomp" / folder).rglob("*.py")]
+    logging_paths = [path for path in paths if "LOG." in path.read_text("utf-8") or path.stem in ("advice", "diagnostics")]
+    lines = [text for path in logging_paths for text in messages(path) if suggests.search(text)]
+    assert len(lines) > len(SETUP) and [line for line in lines if not re.search(known, line)] == []
+    for file, name in SETUP.values():
+        assert f"def test_{name}(" in (ROOT / "tests" / f"{file}.py").read_text("utf-8")
