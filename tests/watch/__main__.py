@@ -42,7 +42,7 @@ def photograph_run(folder: Path, picture: Path) -> None:
     """Save the whole page once all of its charts are drawn."""
     with serving(folder) as server, chromium() as page:
         show(page, server.url, width=WIDTH)
-        assert until(lambda: page.evaluate("document.querySelectorAll('figure svg').length") == 5)
+        assert until(lambda: page.evaluate("document.querySelectorAll('figure svg').length") == 6)
         photograph(page, picture)
 
 

@@ -84,18 +84,19 @@ CASES = [
 ]
 
 
-@pytest.mark.one_in(100, always="given|sizes-tiny inputs")
+@pytest.mark.one_in(100, always="given|sizes-tiny inputs|^root-input scale")
 @pytest.mark.parametrize(("line", "site"), CASES)
 def test_following_a_line_makes_the_run_no_worse(line, site, caplog):
     caplog.set_level(logging.INFO, "flwr")
     filtering._warn.cache_clear()  # it warns once in a process
-    (sites, trigger), (pattern, follow) = SITUATIONS[line], ADVICE[line]
+    sites, trigger = SITUATIONS[line]
     sites = replace(sites, odd={0: SITES[site]}, rounds=sites.rounds - effort(5, 0) * (line in EARLY))
     _, before = sites.run()
-    match = re.search(pattern, caplog.text)
-    assert match or site != trigger
-    if match and (advised := follow(sites, match)):
-        assert advised.run()[1] > before - NOISE
+    matches = {name: re.search(ADVICE[name][0], caplog.text) for name in (line, "trust")}  # no situation may mislead into trust
+    assert matches[line] or site != trigger
+    for name, match in matches.items():
+        if match and (advised := ADVICE[name][1](sites, match)):
+            assert advised.run()[1] > before - NOISE
 
 
 SETUP = {
