@@ -28,6 +28,7 @@ class QuickProblem(Classification):
     def __init__(self, nodes: int, seed: int, flaw: str = "", **options: Any) -> None:
         super().__init__(nodes, seed, **options)
         self._flaw = flaw
+        self._clean: tuple[Tensor, Tensor] | None = None
         self.models: list[dict[str, Tensor]] = []
         self.with_torch: Collection[int] = () if options.get("model", "mlp") == "mlp" else range(nodes)
         self.is_mlp = not self.with_torch
@@ -69,8 +70,19 @@ class QuickProblem(Classification):
         """Return the weights after one epoch."""
         if not self.is_mlp or partition in self.with_torch:
             return super().train(partition, model, relabel, round_)
-        images, labels = self._own(partition, relabel)
-        order = generator(self._seed, "minibatches", round_=round_, partition=partition).permutation(len(labels))
+        rng = generator(self._seed, "minibatches", round_=round_, partition=partition)
+        return self._epoch(model, *self._own(partition, relabel), rng)
+
+    def train_root(self, samples: int, model: dict[str, Tensor], round_: int, epochs: int = 1) -> dict[str, Tensor]:
+        """Return the weights after the server's training."""
+        if not self.is_mlp or epochs > 1:
+            return super().train_root(samples, model, round_, epochs)
+        if self._clean is None:
+            self._clean = self._pixels((root := self._root(samples)).pixels), root.labels
+        return self._epoch(model, *self._clean, generator(self._seed, "root minibatches", round_=round_))
+
+    def _epoch(self, model: dict[str, Tensor], images: Tensor, labels: Tensor, rng: np.random.Generator) -> dict[str, Tensor]:
+        order = rng.permutation(len(labels))
         inputs, classes, size = images.flatten(1).numpy()[order], labels.numpy()[order], self._sgd.batch_size
         trained = {name: array.clone() for name, array in model.items()}
         first, first_bias, second, second_bias = (array.numpy() for array in trained.values())

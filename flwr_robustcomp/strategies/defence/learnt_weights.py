@@ -32,18 +32,23 @@ from flwr_robustcomp.strategies.trusted_root import TrustedRoot
 
 __all__ = ["Learnt", "LearntWeights"]
 
-_ORDINARY_NORM, _ORDINARY_SIZE = 3.0, 2.0
-"""The largest norm and size of a node that has earned no more, as multiples of the usual ones."""
+_ORDINARY = 3.0
+"""The largest norm and size of a curbed node, as multiples of the usual ones."""
 
 _MARGIN = 1.5
 """Such a node's update is also clipped to this multiple of the (t + 1)-th largest norm, as in `LengthClipping`."""
 
 _GROWTH = 1.2
-"""From one round to the next, the root's norm and a norm that a node has earned may grow by this factor."""
+"""From one round to the next, the root's norm counts as growing by at most this factor."""
 
+_PROBE = 0.75
+"""The share of the step at which the root trains.
 
-_BRAKING = (0.2, 1.2)
-"""The step shrinks to a tenth as its updates' mean cosine falls through so many standard deviations below zero."""
+Near its start, the root cannot see what an update breaks. At its end, attackers who overshoot make honest updates look harmful.
+"""
+
+_BRAKING, _SHORTEST = (0.2, 1.2), 0.3
+"""The step shrinks to the last value as its updates' mean cosine falls through so many standard deviations below zero."""
 
 _FALLBACK = f"{RECORD}.without-root"
 
@@ -59,7 +64,7 @@ class _Grant(NamedTuple):
 
     factor: float  # on its weight
     length: float  # on its norm
-    earned: bool  # whether ``length`` overrides `LengthClipping`
+    curbed: bool  # whether `LengthClipping` applies too
 
 
 @dataclass(frozen=True)
@@ -78,9 +83,9 @@ class Learnt:
 
     def coefficients(self, survivors: Survivors) -> Matrix:
         """Return the coefficient of each remaining update in the step, shape (m,)."""
-        _, lengths, earned = np.array([self.grants[node] for node in survivors.round_.nodes]).T
+        _, lengths, curbed = np.array([self.grants[node] for node in survivors.round_.nodes]).T
         if survivors.lengths is not None:
-            lengths = np.where(earned, lengths, np.minimum(lengths, survivors.lengths.counted))
+            lengths = np.where(curbed, np.minimum(lengths, survivors.lengths.counted), lengths)
         sizes = self.sizes(survivors)
         return np.asarray(self.brake * sizes / (sizes.sum() or 1.0) * np.minimum(lengths, survivors.shares))
 
@@ -89,14 +94,14 @@ class Learnt:
 class LearntWeights(Stage):
     """Learn each node's weight from the clean examples of a `TrustedRoot`, whose own update never enters the model.
 
-    The root trains once, from the candidate model that the present weights lead to. An update that points the root's way there
+    The root trains once, from a candidate model on the way of the present weights' step. An update that points the root's way
     should count more, and one that points against it less (`Reputation`). FedLAW (Li et al. 2023) and MeritFed (Tupitsa et al.
     2024) also learn aggregation weights from clean data, by several steps of descent in each round.
 
-    The examples also lift the limits that cost honest nodes accuracy. A node whose long update helped may send as long a one
-    in the next round, and count with more of its size, up to ``most`` times the usual ones. That is tried in the candidate
-    first, and withdrawn if the root then points the other way. A node whose direction has lately been better than most is
-    spared by the later stages. These stay for all others, because clean examples cannot see a backdoor.
+    The examples also lift the limits that cost honest nodes accuracy. The candidate has a large node's long update and reported
+    size, up to ``most`` times the usual ones. If that update does not help there, the node is *curbed* to ordinary limits, in
+    this round and the next. A node whose direction has lately been better than most is spared by the later stages. These stay
+    for all others, because clean examples cannot see a backdoor.
 
     The usual norm is the root's last one, within the nodes' middle third. The strategy sets ``root``, the ``step_size``
     with which the candidate follows the mean, and whether it ``reads_sizes`` that the nodes report.
@@ -120,14 +125,13 @@ class LearntWeights(Stage):
             update, trained = self._tried(self._granted(survivors, before, usual))
             evidence = _evidence(survivors, update)
         except ConfigurationError as error:
-            survivors = self._granted(survivors, before._replace(merit=0 * before.merit, earned=0 * before.earned), usual)
+            survivors = self._granted(survivors, before._replace(lead=0 * before.lead, curbed=1 + before.curbed), usual)
             survivors, agreement = self._judged_by_each_other(survivors, state.agreement)
             warning = f"{error}. While the root fails, excluded nodes stay out, and the others are judged by each other"
             return _amended(survivors, warnings={warning: warning}), state._replace(agreement=agreement)
 
         reputation = state.reputation.after(round_.nodes, evidence, round_.layout.dim)
-        now, confirmed = reputation.of(round_.nodes), evidence.cosines > 0
-        standing = now._replace(merit=now.merit * confirmed, earned=before.earned * confirmed)  # only this length was tried
+        standing = reputation.of(round_.nodes).tried(before)
         kept = self._granted(survivors.scaled(array_factors(round_, update, trim), self.name), standing, usual)
         kept = _amended(
             kept,
@@ -146,12 +150,12 @@ class LearntWeights(Stage):
         return FilterChain(self.trim, [Opposition(self.trim)])(screened, agreement)
 
     def _tried(self, survivors: Survivors) -> tuple[Tensor, Mapping[str, Tensor]]:
-        """Let the root train from the model that these updates lead to; return its update and its model."""
+        """Let the root train from a model on the way of these updates' step; return its update and its model."""
         round_, root = survivors.round_, cast("TrustedRoot", self.root)
         step = round_.packed_sum(survivors.weights.tolist())
         buffers = {slot.name: round_.model[slot.name] for slot in round_.layout.uncompressed}
         finish = Finish(round_, round_.model, survivors.expected(self.trim))
-        candidate = finish(stepped(round_.model, round_.layout, round_.spans, step, self.step_size), buffers)
+        candidate = finish(stepped(round_.model, round_.layout, round_.spans, step, _PROBE * self.step_size), buffers)
         if candidate is None:
             raise ConfigurationError("the model for the root overflows")
         model = wire.shared_tensors(candidate.arrays)
@@ -163,29 +167,31 @@ class LearntWeights(Stage):
         updates, nodes, norms = survivors.updates, survivors.round_.nodes, _full_norms(survivors)
         trusted = np.zeros(len(nodes), np.bool_) if updates.weights is None else updates.weights.trusted
         vouched = _MARGIN * np.sort(norms)[-1 - survivors.expected(self.trim)]
-        ordinary = min(_ORDINARY_NORM * usual, vouched or usual)
-        limits = np.maximum(np.minimum(_GROWTH * standing.earned, self.most * usual), ordinary)
+        factors, curbed = np.where(trusted, 1.0, standing.factors), standing.curbed >= 0.5
+        ordinary = min(_ORDINARY * usual, vouched or usual)
+        credit = factors**2  # a node in doubt must not make up for its weight by its norm or its size
+        limits = np.where(curbed, np.interp(credit, (0, 1), (min(ordinary, usual), ordinary)), self.most * usual)
         lengths = np.where(trusted, 1.0, shortening(updates.lengths, limits))
-        factors = np.where(trusted, 1.0, standing.factors)
-        grants = dict(zip(nodes, map(_Grant, factors, lengths, standing.earned > 0), strict=True))
-        sizes = self._sizes(survivors, np.minimum(standing.earned, norms) / (usual or 1.0))
+        grants = dict(zip(nodes, map(_Grant, factors, lengths, curbed), strict=True))
+        sizes = self._sizes(survivors, np.where(curbed, 0.0, norms / (usual or 1.0)), credit)
         spared = survivors.spared | standing.spared
         weights = Weights(np.maximum(sizes / sizes.sum(), np.finfo(float).tiny), spared, np.inf)
         lowered = {node: Cause(self.name) for node, grant in grants.items() if grant.factor * grant.length < REPORTED}
-        return replace(
+        kept = replace(
             survivors,
             updates=replace(updates, sizes=sizes, weights=weights),
             causes=lowered | dict(survivors.causes),
             learnt=Learnt(grants),
         ).without({node for node, grant in grants.items() if not grant.factor}, self.name)
+        return replace(kept, budget=survivors.budget)  # the excluded may be honest, and a backdoor among the rest
 
-    def _sizes(self, survivors: Survivors, earned: Matrix) -> Matrix:
-        """Limit the reported sizes, which a majority can vouch for. ``earned`` are the earned norms over the usual one."""
+    def _sizes(self, survivors: Survivors, norms: Matrix, credit: Matrix) -> Matrix:
+        """Limit the reported sizes, which a majority can vouch for. ``norms``, as multiples of the usual one, justify more."""
         updates = survivors.updates
         usual = middle_third(updates.sizes)[0]
         claims = [update.weight for update in survivors.round_.updates] if self.reads_sizes else updates.sizes
-        ordinary = np.minimum(updates.sizes, _ORDINARY_SIZE * usual)
-        larger = np.minimum(claims, np.minimum(earned**2, self.most) * usual)  # noisy steps add up like a random walk
+        ordinary = np.minimum(updates.sizes, np.interp(credit, (0, 1), (1, _ORDINARY)) * usual)
+        larger = np.minimum(claims, np.minimum(norms**2, self.most) * usual)  # noisy steps add up like a random walk
         return np.where(updates.believed, updates.sizes, np.maximum(ordinary, larger))
 
     def save(self, state: _State) -> RecordDict:

@@ -13,20 +13,26 @@ from flwr_robustcomp.filters import Matrix
 
 __all__ = ["Evidence", "Reputation", "Standing", "middle_third"]
 
-_SLACK = 0.7
+_CHANCE = 1.4
 """A cosine adds to a node's doubt only if it lies this many standard deviations below the typical one.
 
-That allows for chance, which cancels between nodes. What an update shares with the others does not, and gets no allowance.
+The allowance shrinks with the node's weight, so that a node must do about as well as the others to win its weight back.
+"""
+
+_BIAS = (0.4, 2.0)
+"""The least and the largest allowance, in standard deviations, for the bias of the examples. Every node keeps this one.
+
+Examples that favour some nodes for good slight others, however honest these are. So the allowance follows the best node's lead.
 """
 
 _FREE, _WIDTH, _EXCLUDED, _MOST_DOUBT = 1.0, 3.0, 5.5, 20.0
 """Doubt is free up to the first value. The weight then falls as a Gaussian of this width, and is zero from the third on."""
 
-_FADING, _RETURN = 0.98, 0.5
-"""The share of its doubt that a node keeps from reply to reply, and how much good replies count while it is excluded."""
+_FADING, _STEPS = 0.98, (-1.0, 8.0)
+"""The share of its doubt that a node keeps from reply to reply, and the most that one reply can take away or add."""
 
-_MERIT_FADING, _SPARED = 0.7, 0.25
-"""The decay of a node's mean lead over the median cosine, and the lead, in standard deviations, from which it is spared."""
+_LEAD_ROUNDS, _SPARED = 5, 0.75
+"""About how many replies a node's lead is averaged over, and how far above the median lead it is spared."""
 
 _MOST_NOISE = 0.25
 """The largest standard deviation of a cosine. Without a limit, erratic attackers could make all evidence look weak."""
@@ -61,8 +67,8 @@ class Standing(NamedTuple):
     """The record of m nodes. Each field has shape (m,), and is zero for a new node."""
 
     doubt: Matrix  # the cumulative sum of the shortfalls of its cosine, in standard deviations
-    merit: Matrix  # the moving average of its lead over the median cosine, in standard deviations
-    earned: Matrix  # the norm of its last update, if that did more for the clean examples than the median update
+    lead: Matrix  # the moving average of its cosine less the upper tercile, in standard deviations
+    curbed: Matrix  # 1 if its last update did too little for the clean examples to count with an unusual norm or size
     last: Matrix  # its last cosine, less that round's mean
 
     @property
@@ -75,7 +81,11 @@ class Standing(NamedTuple):
     def spared(self) -> npt.NDArray[np.bool_]:
         """A mask of the nodes that the others may not judge: they differ in a way that helps, or most others are in doubt."""
         doubted = np.average(self.doubt > _FREE, weights=self.factors > 0)
-        return np.asarray(((self.merit > _SPARED) | (doubted > 0.5)) & (self.doubt <= _FREE))
+        return np.asarray(((self.lead > np.median(self.lead) + _SPARED) | (doubted > 0.5)) & (self.doubt <= _FREE))
+
+    def tried(self, before: Standing) -> Standing:
+        """Return this standing without its gains over ``before``, since the root has not tried a step that has them."""
+        return self._replace(doubt=np.maximum(self.doubt, before.doubt), curbed=np.maximum(self.curbed, before.curbed))
 
 
 @dataclass(frozen=True)
@@ -100,36 +110,34 @@ class Reputation:
     def after(self, nodes: Sequence[int], evidence: Evidence, dimension: int) -> Reputation:
         """Return a copy with a round's evidence added. ``dimension`` is the model's."""
         cosines, norms, alignment, fresh, root_norm = evidence
-        before, short = self.of(nodes), np.clip(root_norm / 2, *middle_third(norms))
-        progress = cosines * norms
-        lengths = np.maximum(norms, max(short, np.finfo(float).tiny))  # a very short update neither helps nor harms
-        cosines = progress / lengths
-        mean = float(np.average(cosines, weights=before.factors))
+        before, short = self.of(nodes), max(np.clip(root_norm / 2, *middle_third(norms)), np.finfo(float).tiny)
+        cosines = cosines * np.minimum(norms / short, 1)  # a very short update neither helps nor harms
+        centred = cosines - np.average(cosines, weights=before.factors)
         rounds = min(self.rounds + 1, _NOISE_ROUNDS)
-        noise = self.noise + (self._noise_of(cosines, cosines - mean - before.last, before.factors) - self.noise) / rounds
-        deviation = max(noise, dimension**-0.5)  # that of unrelated directions
+        noise = self.noise + (self._noise_of(cosines, centred - before.last, before.factors) - self.noise) / rounds
+        noise = max(noise, dimension**-0.5)  # that of unrelated directions
 
         # Attackers can move the mean, but a minority cannot raise the upper tercile, nor two thirds lower it.
         upper = middle_third(cosines)[1]
-        bulk = np.average(np.minimum(cosines, upper + deviation), weights=before.factors)
-        typical = max(0.0, np.clip(bulk, upper - _TERCILE * deviation, upper))
-        helpful = progress - max(0.0, np.median(progress)) > _SPARED * deviation * lengths
-        overlong = np.where(helpful, 0, np.log(np.maximum(1, lengths / 3 / short))) if short else 0.0
-        independence = 1 - alignment**2
-        shortfall = (typical - cosines) / deviation - _SLACK * independence + overlong
-        stake = np.clip(lengths / np.median(lengths), 1, 2)  # a longer update does more harm
-        shortfall *= np.where(shortfall > 0, stake, independence * np.where(before.factors > 0, 1.0, _RETURN))
-        doubt = np.minimum(_relative(np.maximum(_FADING * before.doubt + np.clip(shortfall, -3, 8), 0)), _MOST_DOUBT)
-        lead = np.clip((cosines - max(0.0, np.median(cosines))) / deviation, -3, 3)
-        merit = _MERIT_FADING * before.merit + (1 - _MERIT_FADING) * lead
-        now = Standing(doubt, merit, norms * (helpful & (doubt <= _FREE)), cosines - mean)
+        typical = max(0.0, upper - _TERCILE * noise)
+        lead = before.lead + ((cosines - upper) / noise - before.lead) / min(rounds, _LEAD_ROUNDS)
+        allowance = np.maximum(_CHANCE * before.factors, np.clip(lead.max() - _TERCILE, *_BIAS))
+        independence = 1 - alignment**2  # chance and bias cancel between nodes, unlike what an update shares with the others
+        shortfall = (typical - cosines) / noise - allowance * independence
+        shortfall *= np.where(shortfall > 0, np.clip(norms / short, 1, 2), independence)  # a longer update does more harm
+        doubt = np.minimum(_relative(np.maximum(_FADING * before.doubt + np.clip(shortfall, *_STEPS), 0)), _MOST_DOUBT)
+        now = Standing(doubt, lead, 1.0 * ((cosines <= max(typical / 2, typical - noise)) | (doubt > _FREE)), centred)
         rows = fresh * np.array(now) + (1 - fresh) * np.array(before)
-        return Reputation({**self.nodes, **dict(zip(nodes, rows.T.tolist(), strict=True))}, deviation, rounds)
+        return Reputation({**self.nodes, **dict(zip(nodes, rows.T.tolist(), strict=True))}, noise, rounds)
 
     def _noise_of(self, cosines: Matrix, changes: Matrix, weights: Matrix) -> float:
-        """Estimate a cosine's standard deviation from the nodes' changes, within limits that the cosines' size sets."""
-        size, change = middle_third(abs(cosines))[1], np.average(abs(changes), weights=weights) if self.rounds else 0.0
-        return min(float(np.clip(change, 0.3 * size, 1.5 * size)), _MOST_NOISE)
+        """Estimate a cosine's standard deviation from the nodes' changes, within limits that the cosines' size sets.
+
+        One-sided examples give steady cosines, of which one is very large. That is no strong evidence against the others.
+        """
+        size, lopsided = middle_third(abs(cosines))[1], (cosines.max() - max(0.0, middle_third(cosines)[1])) / 4
+        change = np.average(abs(changes), weights=weights) if self.rounds else 0.3 * size
+        return min(float(np.clip(max(change, lopsided), 0.15 * size, 1.5 * size)), _MOST_NOISE)
 
 
 def _relative(doubt: Matrix) -> Matrix:

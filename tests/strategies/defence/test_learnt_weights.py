@@ -139,9 +139,10 @@ def test_a_trusted_node_keeps_its_weight():
     assert weights(run(2, claim=100, roster={"partition-0": {"trusted": True}})[1])[:2] == pytest.approx([0.25, 0])
 
 
-def test_a_large_site_earns_its_pace():
-    slow = {"attackers": 4, "attack": lambda model, *seed: fit(model, *seed, rate=0.03), "claim": 5, "rounds": 6}
-    assert error(run(**slow)[0]) < 0.4 < 0.7 < error(run(**slow, root=None)[0])
+@pytest.mark.parametrize("rounds", [1, 6])
+def test_a_large_site_sets_the_pace_from_the_first_round(rounds):
+    slow = {"attackers": 4, "attack": lambda model, *seed: fit(model, *seed, rate=0.03), "claim": 5, "rounds": rounds}
+    assert error(run(**slow)[0]) < 0.8**rounds < 0.9**rounds < error(run(**slow, root=None)[0])
 
 
 @pytest.mark.parametrize("attackers", [1, 3])
@@ -187,19 +188,18 @@ def test_the_step_is_bounded_against_a_minority_and_against_a_majority(seed):
     strategy = steady(root_norm * direction)
     for round_ in range(1, 6):
         rows = (direction + 0.1 * rng.normal(size=(m, 100))) * rng.uniform(0.5, 1, (m, 1))
-        rows[:attackers] = direction * rng.choice([0, 1e-9, -1e3, 10, 1e6, 1e6, 1e6, 1e30])  # the root's way earns the most
-        rows[0] *= 4  # only an update that beats the median earns its length
+        rows[:attackers] = direction * rng.choice([0, 1e-9, -1e3, 10, 1e6, 1e6, 1e6, 1e30])  # the root's way counts the most
         report = play(strategy, rows, [rng.choice([1, 10**9, 10**9])] * attackers + [100] * (m - attackers), round_)
         reference = max(np.linalg.norm(rows[attackers:], axis=1).max(), root_norm * majority)
-        assert report.step <= (3 if round_ == 1 else strategy.norm_bound(m)) * reference * (1 + 1e-5)
+        assert report.step <= strategy.norm_bound(m) * reference * (1 + 1e-5)
 
 
-def test_an_earned_length_is_withdrawn_in_the_round_of_the_strike():
+def test_a_long_update_is_curbed_in_the_round_of_the_strike_and_in_the_next():
     strategy, steps = steady(np.eye(100)[0]), []
-    for round_, cosine in enumerate([0.1, 0.1, -0.01], 1):  # too mild a strike to cost the node its weight
+    for round_, cosine in enumerate([0.1, -0.01, 0.1, 0.1], 1):  # too mild a strike to cost the node its weight
         rows = np.eye(100)[1:6] + np.outer([cosine, 0.05, 0.05, 0.05, 0.05], np.eye(100)[0])
         steps.append(play(strategy, rows * np.c_[[9, 1, 1, 1, 1]], [10**6, 1, 1, 1, 1], round_).step)
-    assert steps[0] < 1 and steps[1] > 3 and steps[2] < 1
+    assert max(steps[1:3]) < 1 and min(steps[::3]) > 3
 
 
 @pytest.mark.parametrize("seen_by_root", [False, True])
@@ -213,16 +213,41 @@ def test_an_unusual_node_is_spared_only_if_the_root_has_its_kind_of_data(seen_by
     assert report.survived[min(report.survived)] == pytest.approx(float(seen_by_root))
 
 
-@pytest.mark.parametrize("scale", [0.01, 0.2])
-def test_evidence_counts_by_its_noise_and_one_brilliant_node_discredits_nobody(scale):
-    rng, reputation, nodes, factors = np.random.default_rng(0), Reputation(), [*range(10)], []
+def test_an_excluded_node_leaves_the_trim_to_the_stages_that_stop_a_backdoor():
+    rng, strategy = np.random.default_rng(0), steady(np.ones(20_000))
+    rows = 1 + 0.5 * rng.normal(size=(6, 20_000))
+    rows[0, :200] += 12
+    rows[5] *= -1
+    filtered = [play(strategy, rows, [1] * 6, round_) for round_ in (1, 2, 3)][-1].filtered
+    assert (filtered[min(filtered)].filter, filtered[max(filtered)].filter) == ("excess", "learnt-weights")
+
+
+def mean_factors(means, noise, alignment=0.0):
+    """Return the nodes' mean weight factors in a run whose cosines with the root scatter around ``means``."""
+    rng, reputation, nodes, factors = np.random.default_rng(0), Reputation(), [*range(len(means))], []
     for _ in range(60):
-        cosines = scale * (0.5 + rng.normal(size=10))
-        cosines[:2] = 1, -2 * scale
-        reputation = reputation.after(nodes, Evidence(cosines, np.ones(10), np.zeros(10), np.ones(10), 1.0), 10**6)
+        cosines, ones = np.clip(rng.normal(means, noise), -1, 1), np.ones(len(means))
+        reputation = reputation.after(nodes, Evidence(cosines, ones, alignment * ones, ones, 1.0), 10**6)
         factors.append(reputation.of(nodes).factors)
-    means = np.mean(factors[5:], axis=0)
-    assert means[1] == 0 and means[2:].mean() > 0.8
+    return np.mean(factors[5:], axis=0)
+
+
+@pytest.mark.parametrize("scale", [0.01, 0.2])
+def test_evidence_counts_by_its_noise(scale):
+    factors = mean_factors(scale * np.array([-2] + [0.5] * 9), scale)
+    assert factors[0] < 0.05 and factors[1:].mean() > 0.8
+
+
+@pytest.mark.parametrize("scale", [0.01, 0.1])
+def test_one_brilliant_node_discredits_nobody_and_shields_no_clear_attack(scale):
+    factors = mean_factors(np.array([1, -7 * scale] + [0.5 * scale] * 8), scale)
+    assert factors[1] < 0.05 and factors[2:].mean() > 0.8
+
+
+@pytest.mark.parametrize("colluding", [False, True])
+def test_one_sided_examples_leave_the_other_nodes_their_weights_unless_these_act_as_one(colluding):
+    factors = mean_factors([0.75, 0.1, 0, 0] + [-0.2] * 6, 0.05, 0.9 * colluding * (np.arange(10) > 3))
+    assert factors[4:].mean() == pytest.approx(float(not colluding), abs=0.1)
 
 
 def _raises(server_round, arrays):
