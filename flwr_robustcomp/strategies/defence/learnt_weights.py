@@ -147,7 +147,8 @@ class LearntWeights(Stage):
         screened = replace(screened, limit=min(screened.limit, survivors.limit))
         if not np.allclose(screened.shares, 1):
             return screened, agreement
-        return FilterChain(self.trim, [Opposition(self.trim)])(screened, agreement)
+        trim = screened.expected(self.trim)  # fewer, if the root has excluded most nodes
+        return FilterChain(trim, [Opposition(trim)])(screened, agreement)
 
     def _tried(self, survivors: Survivors) -> tuple[Tensor, Mapping[str, Tensor]]:
         """Let the root train from a model on the way of these updates' step; return its update and its model."""

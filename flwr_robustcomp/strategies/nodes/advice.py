@@ -49,7 +49,7 @@ class Remedies:
             return check
         check += " Its data may also just differ"
         if self.has_root:
-            return f"{check}: then add clean examples of that kind to the root's."
+            return f"{check}: then add clean examples of that kind to the root's. A mended node regains its weight slowly."
         if self.roster is not None and finding.node in trustable:
             return f"{check}. If you know that they do, {_trust(trustable, self.roster)}"
         return check + ": clean examples of every kind of site, passed as root=, would settle that" * self.takes_root + "."

@@ -259,9 +259,10 @@ def _raises(server_round, arrays):
     [_raises, lambda _, arrays: values(arrays) | {"w": np.full(SHAPE, np.nan)}, lambda _, arrays: arrays, lambda *_: None],
     ids=["raises", "NaN", "unchanged", "None"],
 )
-def test_a_root_that_breaks_gets_one_line_and_the_weights_last(broken, caplog):
+@pytest.mark.parametrize("attackers", [1, 3])
+def test_a_root_that_breaks_gets_one_line_and_the_weights_last(broken, attackers, caplog):
     model, strategy = run(
-        1, rounds=15, root=lambda server_round, arrays: (root if server_round < 4 else broken)(server_round, arrays)
+        attackers, rounds=15, root=lambda server_round, arrays: (root if server_round < 4 else broken)(server_round, arrays)
     )
     assert len(warnings_of(caplog, "root fails")) == 1 and not any(report.skipped for report in strategy.reports)
     assert error(model) < 0.1 and weights(strategy)[0] == 0
@@ -271,6 +272,14 @@ def test_a_root_that_breaks_gets_one_line_and_the_weights_last(broken, caplog):
 def test_a_root_that_never_works_leaves_the_defence_without_one(rate):
     models = [run(1, lambda *given: fit(*given, rate=rate), rounds=4, root=given)[0] for given in (_raises, None)]
     assert models[0]["w"] == pytest.approx(models[1]["w"])
+
+
+def test_a_mended_node_wins_its_weight_back():
+    def mended(model, server_round, node):
+        return (uphill if server_round < 4 else fit)(model, server_round, node)
+
+    shares = [report.weights[min(report.weights)] for report in run(1, mended, rounds=40, claim=100)[1].reports]
+    assert shares[3] == 0 and max(shares[4:]) > 0.15
 
 
 def test_a_root_may_return_a_list():
