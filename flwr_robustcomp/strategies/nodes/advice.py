@@ -1,4 +1,4 @@
-"""The advice on nodes that the log can give. tests/strategies/nodes/test_advice.py follows each line, also at broken sites."""
+"""The advice on nodes that the log can give. tests/strategies/nodes/test_safe_advice.py follows each line at broken sites."""
 
 from __future__ import annotations
 

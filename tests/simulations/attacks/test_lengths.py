@@ -99,7 +99,8 @@ def test_it_is_sent_and_never_replaced_by_an_honest_vector(
     refused: list[Any] = []
     monkeypatch.setattr(LOG, "warning", lambda *words: refused.append(words))
     records = run_scenario(make(attack=attack.name, compressor=compressor, error_feedback=True))
-    assert not refused
+    findings = [record["roster_warning"].replace("\n", "\n\t> ") for record in records if "node_findings" in record]
+    assert not [words for words in refused if words[-1] not in findings]  # the server may name the attackers
     assert [record["rejected"] for record in records[1:]] == [{}] * 3
 
 
