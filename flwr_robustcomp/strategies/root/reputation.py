@@ -22,7 +22,7 @@ The allowance shrinks with the node's weight, so that a node must do about as we
 _BIAS = (0.4, 2.0)
 """The least and the largest allowance, in standard deviations, for the bias of the examples. Every node keeps this one.
 
-Examples that favour some nodes for good slight others, however honest these are. So the allowance follows the best node's lead.
+A one-sided sample keeps favouring some nodes over other honest ones. So the allowance grows with the best node's lead.
 """
 
 _FREE, _WIDTH, _EXCLUDED, _MOST_DOUBT = 1.0, 3.0, 5.5, 20.0
