@@ -1,0 +1,167 @@
+"""The functions behind `pickles.UPGRADES`. Each gives an unpickled object the attributes that an earlier release lacked."""
+
+from __future__ import annotations
+
+import dataclasses
+import pkgutil
+from collections import defaultdict
+from types import SimpleNamespace
+from typing import Any
+
+from flwr_robustcomp._compat.pickles import Account
+
+
+def _ours(path: str) -> Any:
+    return pkgutil.resolve_name(f"flwr_robustcomp.{path}")
+
+
+def _add(target: Any, **values: object) -> None:
+    for name, value in values.items():
+        vars(target).setdefault(name, value)
+
+
+def default_fields(value: Any) -> None:
+    """Set the fields that an unpickled slotted dataclass lacks to their defaults.
+
+    Such a dataclass is pickled as a list of values, so new fields must be declared last.
+    """
+    for field in dataclasses.fields(value):
+        if not hasattr(value, field.name):
+            default = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+            object.__setattr__(value, field.name, default)
+
+
+def default_settings(model: Any) -> None:
+    stored, fields = vars(model), type(model).model_fields
+    if fields.keys() - stored.keys():
+        defaults = {name: field.get_default(call_default_factory=True) for name, field in fields.items()}
+        object.__setattr__(model, "__dict__", defaults | stored)
+
+
+def settings(settings: Any) -> None:
+    _add(settings, downlink=_ours("component:Component")(name="dense"))
+    default_settings(settings)
+
+
+def random_k(compressor: Any) -> None:
+    _add(compressor, legacy_draws="shared" not in vars(compressor))
+
+
+def spectral(spectral: Any) -> None:
+    if "calm" in (state := vars(spectral)):
+        state["resume_slack"] = state.pop("calm")
+
+
+def replica(replica: Any) -> None:
+    if "values" not in (state := vars(replica)):
+        state.update(vars(type(replica).of(state["version"], state.pop("arrays"))))
+
+
+def _packing_of(state: dict[str, Any]) -> Any:
+    return _ours("packing:Packing").of(state.pop("compressor"), state.pop("granularity"), state["uncompressed"])
+
+
+def compression_mod(mod: Any) -> None:
+    if "packing" not in vars(mod):
+        mod.packing = _packing_of(vars(mod))
+    _add(mod, partial=False, _checked_run=None, _server_may_choose=False)
+
+
+def nodes(nodes: Any) -> None:
+    if (versions := vars(nodes).get("_versions")) is not None:
+        node = _ours("strategies.downlink.nodes:Node")
+        _add(nodes, by_id=defaultdict(node, {id_: node(version) for id_, version in versions.items()}))
+
+
+def node_watch(watch: Any) -> None:
+    default_settings(watch)
+    for name in vars(watch).keys() - type(watch).model_fields.keys():
+        del vars(watch)[name]
+
+
+def history(history: Any) -> None:
+    if "releases" not in vars(history):
+        _add(history, resting=0, roster=None, releases=_ours("strategies.nodes.releases:Releases")())
+        _add(history, metric_names=_ours("strategies.observer:MetricNames")())
+    _add(history, believed=False, evidence=_ours("strategies.nodes.symptoms:Evidence")())
+
+
+def _transport(state: dict[str, Any]) -> Any:
+    """Build a strategy's `Transport`, its messaging component, by moving attributes out of an old pickle's ``state``."""
+    if isinstance(state.get("account"), Account):
+        account, former = vars(state.pop("account")), vars(state.pop("receiver"))
+        sampling = state["strategy"] if "strategy" in state else SimpleNamespace(**state)
+        keys = {"weight_key": sampling.weighted_by_key, "arrays_key": sampling.arrayrecord_key}
+        keys |= {name: former[name] for name in ("norm_order", "weight_required")}
+        receiver = _ours("strategies.replies.receiver:UpdateReceiver")(_packing_of(former), **keys)
+        options = {"on_round": account["on_round"], "policy": account["policy"], "downlink": None, "arrivals": None}
+        transport = _ours("strategies.transport:Transport")(receiver, **options)
+        transport.evaluation.weight_required = True
+        vars(transport.history).update({name: account[name] for name in ("ledger", "reports", "_without_quorum")})
+    else:
+        transport = object.__new__(_ours("strategies.transport:Transport"))
+        history, arrivals = state["history"], state.pop("arrivals", None) or _ours("strategies:Arrivals")()
+        outgoing = state.pop("outgoing", None) or _ours("strategies.downlink.outgoing:Outgoing")(None, "arrays", history)
+        vars(transport).update(
+            {name: state.pop(name) for name in ("packing", "receiver", "history", "_configured") if name in state}
+        )
+        _add(
+            transport,
+            arrivals=arrivals,
+            outgoing=outgoing,
+            evaluation=state["_evaluation"],
+            policy=state.get("policy", history.policy),
+        )
+    for name in ("policy", "_evaluation", "_overdue", "_asking", "_stream", "_listed", "_host"):
+        state.pop(name, None)
+    return transport
+
+
+def packed_strategy(strategy: Any) -> None:
+    if "_server" not in vars(strategy):
+        strategy._serve(_transport(vars(strategy)))
+
+
+def robust_compressed(strategy: Any) -> None:
+    if "step_state" in (state := vars(strategy)) and "rule" not in state:
+        _add(strategy, carried=state.pop("step_state"), rule=_ours("rules:Mean")(), root=None, length_screen=None)
+    if "roster" not in state:
+        strategy.roster = strategy.history.roster = _ours("roster:load_roster")(None)
+    _add(strategy, weighting="equal", _warned=set(), _connected=[], _auto_screen=False)
+    if "_default_weighting" not in state:
+        _add(strategy, _former_stages=True)
+    if "_agreement" in state:
+        strategy._states = {"filters": state.pop("_agreement")}
+
+
+def decompressed(wrapper: Any) -> None:
+    if "_host" not in (state := vars(wrapper)):
+        host = _ours("strategies.hosting:Host")(state.pop("strategy"), wrapper.ledger, wrapper="Decompressed")
+        wrapper._host_in(wrapper._server.transport, host, wrapper.step_size, state.pop("_reply", "weights"))
+
+
+def decompressed_fit(wrapper: Any) -> None:
+    if "_decompressed" not in (state := vars(wrapper)):
+        wrapper._host_in(_transport(state), wrapper.strategy, state.pop("step_size"), state.pop("_reply", "weights"))
+    _add(wrapper, _host=state["_decompressed"]._host)
+
+
+def protected(protected: Any) -> None:
+    if isinstance(host := (state := vars(protected))["_host"], Account):
+        strategy, defence = state["strategy"], state["defence"]
+        state.clear()
+        type(protected).__init__(protected, strategy, defence, differences=vars(host)["_differences"])
+
+
+def checkpointed(wrapper: Any) -> None:
+    if "_settings" not in vars(wrapper):
+        _add(wrapper, _settings=_ours("checkpoints.settings:settings_of")(wrapper.strategy) | {"app": {}})
+        _add(wrapper, _sampler=None, _notes=[], _entered=0, _unsaved=[], _mark=_ours("checkpoints.history:Mark")())
+
+
+def ledger(ledger: Any) -> None:
+    _add(ledger, names={})
+
+
+def evaluation_receiver(receiver: Any) -> None:
+    _add(receiver, _limits={})
