@@ -7,7 +7,7 @@ import argparse
 from rich.console import Console
 
 from benchmarks.harness.machine import describe
-from benchmarks.speed import arriving, downlink, figure4, recipe, regression, rounds, search, signs, superlink
+from benchmarks.speed import arriving, downlink, figure4, nodes, recipe, regression, rounds, search, signs, superlink
 
 _RECIPE = {
     "server": recipe.server,
@@ -18,6 +18,7 @@ _RECIPE = {
 }
 _SUBJECTS = {
     **_RECIPE,
+    "nodes": nodes.measure,
     "deployed-gpt2": superlink.gpt2,
     "deployed-sklearn": superlink.sklearn,
     "arriving": arriving.measure,

@@ -11,6 +11,7 @@ import logging
 import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import torch
@@ -31,7 +32,7 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.runs.run import quiet_flower
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 
-__all__ = ["both_ways", "client", "costly", "prepare_round", "prepare_server", "scaling", "server"]
+__all__ = ["both_ways", "client", "compared", "costly", "prepare_round", "prepare_server", "scaling", "server", "server_step"]
 
 Weights = dict[str, Tensor]
 
@@ -55,7 +56,7 @@ _STRATEGIES = {
 _FEDERATIONS = {"mlp-1000": 200, "resnet18": 20, "minilm": 20}
 _QUICK = {"mlp-100": 20}
 _COSTLY = {"exact arrays": Arraywise(), "drive": Drive(), "non-zeros of drive": NonZeros(Drive())}
-_REPETITIONS = 5
+REPETITIONS = 5
 
 
 def server(quick: bool) -> Section:
@@ -103,21 +104,24 @@ def _rounds(quick: bool, timed: str) -> list[Table]:
 
 
 def _section(title: str, tables: Sequence[Table]) -> Section:
-    method = f"Images: {trained.image_source()}. Medians of {_REPETITIONS} repetitions by turns, a process for each case."
+    method = f"Images: {trained.image_source()}. Medians of {REPETITIONS} repetitions by turns, a process for each case."
     return Section(title, method, tables)
 
 
 def _compared(title: str, side: str, cases: Mapping[str, Mapping[str, Any]], **shared: Any) -> Table:
+    for arguments in ({**shared, **case} for case in cases.values()):
+        trained.train(arguments["model"], arguments.get("nodes", 5))
+    return compared(title, f"{__name__}:prepare_{side}", cases, **shared)
+
+
+def compared(title: str, prepare: str, cases: Mapping[str, Mapping[str, Any]], **shared: Any) -> Table:
+    """Time the cases by turns, each in a process that has called the function ``prepare`` with its arguments."""
     measured: dict[str, list[Measurement]] = {name: [] for name in cases}
     with ExitStack() as stack:
-        workers = {}
-        for name, case in cases.items():
-            arguments = {**shared, **case}
-            trained.train(arguments["model"], arguments.get("nodes", 5))
-            workers[name] = stack.enter_context(Worker(f"benchmarks.speed.recipe:prepare_{side}", **arguments))
+        workers = {name: stack.enter_context(Worker(prepare, **{**shared, **case})) for name, case in cases.items()}
         for worker in workers.values():
             worker.measure()  # warm up
-        for _ in range(_REPETITIONS):
+        for _ in range(REPETITIONS):
             for name, worker in workers.items():
                 measured[name].append(worker.measure())
     seconds = [statistics.median(run.processor_seconds for run in runs) for runs in measured.values()]
@@ -131,24 +135,31 @@ def _compared(title: str, side: str, cases: Mapping[str, Mapping[str, Any]], **s
     return Table(title, columns, rows)
 
 
-def _rooted(model: str, nodes: int) -> Any:
+def _rooted(start: Weights, models: Iterable[Weights]) -> Any:
     """Return the default with a root that takes no time. It answers with the sum of the updates, so that all are kept."""
-    start, update = trained.weights(model), {}
-    for node in range(nodes):
-        update = {name: update.get(name, 0) + (start[name] - w) for name, w in trained.weights(model, node).items()}
+    update = {}
+    for model in models:
+        update = {name: update.get(name, 0) + (start[name] - w) for name, w in model.items()}
     return configured_strategy(FedAvg(), {}, root=TrustedRoot(lambda *_: update, reply="update"))
 
 
-def prepare_server(model: str, nodes: int, strategy: str = "default", threads: int = 1, odd: int = 0, kind: str = "") -> Step:
+def prepare_server(model: str, nodes: int, strategy: str = "default", **options: Any) -> Step:
+    """Prepare a server's round on the updates that `trained.train` has left."""
+    return server_step(trained.weights(model), partial(trained.weights, model), nodes, strategy, **options)
+
+
+def server_step(
+    start: Weights, of_node: Callable[[int], Weights], nodes: int, strategy: str, threads: int = 1, odd: int = 0, kind: str = ""
+) -> Step:
     """Collect the replies of a round, ``odd`` of them of a costly ``kind``; the step is `aggregate_train`."""
     torch.set_num_threads(1)
-    start, server_ = trained.weights(model), _rooted(model, nodes) if strategy == "root" else _STRATEGIES[strategy]()
+    server_ = _rooted(start, map(of_node, range(nodes))) if strategy == "root" else _STRATEGIES[strategy]()
     layout, arrays, grid = Layout.of(start), ArrayRecord(start), InProcessGrid(ClientApp(), nodes)
     with quiet_flower():
         requests = list(server_.configure_train(2, arrays, ConfigRecord(), grid))
     replies = []
     for node, request in enumerate(requests):
-        local = trained.weights(model, node)
+        local = of_node(node)
         if strategy.startswith("Fed"):
             replies.append(_reply(request, local))
             continue

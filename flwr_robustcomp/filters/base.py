@@ -12,9 +12,10 @@ import numpy.typing as npt
 
 from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp.errors import require
+from flwr_robustcomp.filters.selection import selection
 from flwr_robustcomp.filters.vectors import Matrix, Vectors
 
-__all__ = ["Filter", "all_but", "check_trim", "kept_rows", "shortening", "trim_of"]
+__all__ = ["Filter", "all_but", "check_trim", "kept_rows", "least_suspect", "shortening", "trim_of"]
 
 
 @renamed_method("reach", "norm_bound")
@@ -107,6 +108,10 @@ class Filter(ABC):
         that.
         """
 
+    def _lean_combine(self, vectors: Vectors, trim: int) -> Matrix:
+        """Return the result of `combine`, or a `Selection` that equals it."""
+        return self.combine(vectors, trim)
+
     @property
     def most_relief(self) -> float:
         """The largest factor by which this filter's clipping is undone after all filters have run; 1 if it is not undone."""
@@ -135,9 +140,7 @@ def trim_of(trim: int | float, m: int) -> int:
 
 def kept_rows(kept: npt.NDArray[np.intp], m: int) -> Matrix:
     """Return the selection matrix that keeps the vectors at the indices ``kept``, shape (len(kept), m)."""
-    rows = np.zeros((kept.size, m))
-    rows[np.arange(kept.size), kept] = 1.0
-    return rows
+    return np.asarray(selection(kept, m))
 
 
 def all_but(vectors: Vectors, suspicion: Matrix | None, trim: int) -> Matrix:
@@ -146,11 +149,14 @@ def all_but(vectors: Vectors, suspicion: Matrix | None, trim: int) -> Matrix:
     Only vectors with a positive score are dropped, and none if ``suspicion`` is None. A vector also stays if it is known to be
     honest, or if the dropped vectors' total aggregation weight would exceed the share assumed Byzantine (`Weights`).
     """
-    dropped: list[int] = []
-    for index in [] if suspicion is None else np.argsort(-suspicion, kind="stable")[: (suspicion > 0).sum()].tolist():
-        if len(dropped) < trim and (vectors.weights is None or vectors.weights.may_drop([*dropped, index])):
-            dropped.append(index)
-    return kept_rows(np.delete(np.arange(len(vectors)), dropped), len(vectors))
+    return kept_rows(least_suspect(vectors, suspicion, trim), len(vectors))
+
+
+def least_suspect(vectors: Vectors, suspicion: Matrix | None, trim: int) -> npt.NDArray[np.intp]:
+    """Return the indices of the vectors that `all_but` keeps."""
+    suspects = [] if suspicion is None else np.argsort(-suspicion, kind="stable")[: (suspicion > 0).sum()].tolist()
+    droppable = suspects if vectors.weights is None else vectors.weights.droppable(suspects)
+    return np.delete(np.arange(len(vectors)), droppable[: max(0, trim)])
 
 
 def shortening(lengths: Matrix, radius: float | Matrix) -> Matrix:

@@ -12,6 +12,7 @@ import numpy as np
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters.base import Filter, trim_of
+from flwr_robustcomp.filters.selection import selection
 from flwr_robustcomp.filters.vectors import Matrix, Vectors, scaled_vectors
 from flwr_robustcomp.filters.weights import counted_shares
 
@@ -83,10 +84,11 @@ class Walk:
     needs: dict[int, str] = field(default_factory=dict)
 
 
-def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) -> Walk:
+def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool], *, lean: bool = False) -> Walk:
     """Apply filters in sequence; return the output coefficients, and which filter dropped or down-weighted each vector.
 
-    A filter given too few vectors raises, unless its flag in ``yielding`` is set: then it assumes fewer Byzantine ones.
+    A filter given too few vectors raises, unless its flag in ``yielding`` is set: then it assumes fewer Byzantine ones. With
+    ``lean``, the coefficients may be a `Selection`.
     """
     m = len(vectors)
     total: Matrix | None = None
@@ -105,7 +107,7 @@ def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) 
             trim = next((t for t in range(trim, 0, -1) if stage.least(t) <= left), 0)
             stage = replace(stage, trim=trim and trim + taken)
         applied.append(stage)
-        step = stage.combine(vectors, trim) if stage.least(trim) <= left else np.eye(left)
+        step = (stage._lean_combine if lean else stage.combine)(vectors, trim) if stage.least(trim) <= left else np.eye(left)
         if np.ndim(step) != 2 or np.shape(step)[1] != left:
             raise ConfigurationError(
                 f"filter {stage.name!r} must return coefficients of shape (k, {left}), got {np.shape(step)}"
@@ -124,7 +126,7 @@ def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) 
         if len(applied) < len(filters):
             vectors = vectors.combined(step) if picked is None else vectors.subset(picked)
     if total is None:
-        return Walk(np.eye(m), applied, reduced_by)
+        return Walk(selection(np.arange(m), m) if lean else np.eye(m), applied, reduced_by)
     return Walk(total if relief is None else total * relief[:, None], applied, reduced_by, needs)
 
 

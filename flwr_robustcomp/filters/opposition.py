@@ -9,7 +9,8 @@ from typing import ClassVar
 import numpy as np
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.filters.base import Filter, all_but
+from flwr_robustcomp.filters.base import Filter, least_suspect
+from flwr_robustcomp.filters.selection import selection
 from flwr_robustcomp.filters.vectors import Matrix, Vectors
 
 __all__ = ["Opposition"]
@@ -66,11 +67,17 @@ class Opposition(Filter):
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
         """Drop up to ``trim`` vectors whose nodes have lately opposed the majority (unusually negative cosine), worst first."""
+        return np.asarray(self._unopposed(vectors, trim))
+
+    def _lean_combine(self, vectors: Vectors, trim: int) -> Matrix:
+        return (self._unopposed if type(self).combine is Opposition.combine else self.combine)(vectors, trim)
+
+    def _unopposed(self, vectors: Vectors, trim: int) -> Matrix:
         trusted = False if vectors.weights is None else vectors.weights.trusted
         judged, suspicion = np.flatnonzero(np.where(trusted, 0, vectors.norms)), np.zeros(len(vectors))
         if trim := max(0, min(trim, (judged.size - 1) // 2)):
             suspicion[judged] = self.excess(vectors.agreement[judged], trim, vectors.dimension)
-        return all_but(vectors, suspicion, trim)
+        return selection(least_suspect(vectors, suspicion, trim), len(vectors))
 
     def excess(self, agreement: Matrix, trim: int, dimension: float) -> Matrix:
         """Return how far each node's ``agreement``, its mean cosine with the majority, lies below the threshold for dropping.

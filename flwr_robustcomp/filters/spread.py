@@ -86,10 +86,12 @@ def spread_seen(filters: Sequence[Filter], vectors: Vectors, trim: int) -> Vecto
     """Return heterogeneity statistics (eigenvalue ratios, cosine quantiles) of the vectors partway through a filter chain.
 
     The chain's clipping and mixing filters are applied, up to the first filter that can drop or merge vectors. Returns None if
-    the Gram matrix has not been computed yet.
+    nothing has used the inner products. A large round without a Gram matrix is judged by a sample (`Vectors.sample`).
     """
-    if not vectors.has_gram:
+    if not vectors.has_products:
         return None
+    sample = vectors.sample()
+    vectors, trim = sample, trim * len(sample) // max(1, len(vectors))
     for stage in filters:
         m = len(vectors)
         if stage.left(m, trim) < m or m < stage.least(trim) or stage.looks_at:

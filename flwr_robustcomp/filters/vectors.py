@@ -6,17 +6,19 @@ import functools
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.filters.selection import Selection
 from flwr_robustcomp.filters.weights import Weights
 
 __all__ = [
     "ROUNDINGS",
     "Beside",
+    "Implicit",
     "Matrix",
     "Root",
     "Vectors",
@@ -31,6 +33,19 @@ __all__ = [
 Matrix = npt.NDArray[np.float64]
 
 _T = TypeVar("_T")
+
+_SAMPLE = 48
+"""How many of a large round's vectors stand for all in the statistics of pairs."""
+
+_SHORTEST = 1e-150
+"""A shorter vector has no direction, because its square underflows."""
+
+
+class Implicit(NamedTuple):
+    """The parts of a Gram matrix G that can be computed in time linear in the number of vectors."""
+
+    cross: Callable[[Matrix], Matrix]  # from weights w to (G - diag G) w
+    block: Callable[[list[int]], Matrix]  # from a few indices to their rows and columns of G
 
 
 @dataclass(frozen=True)
@@ -111,6 +126,8 @@ class Vectors:
         Returns the inner products, shape (m, m), float64, symmetric; called once, and only if a filter asks.
     beside : Beside, optional
         Side information on the vectors.
+    implicit : Implicit, optional
+        Lets `cross_products` and `sample` work without the Gram matrix.
 
     Examples
     --------
@@ -122,9 +139,11 @@ class Vectors:
     (array([5., 1.]), np.float64(18.0))
     """
 
-    def __init__(self, norms: Matrix, gram: Callable[[], Matrix], beside: Beside | None = None) -> None:
+    def __init__(
+        self, norms: Matrix, gram: Callable[[], Matrix], beside: Beside | None = None, implicit: Implicit | None = None
+    ) -> None:
         self.norms = norms
-        self._gram = gram
+        self._gram, self._implicit = gram, implicit
         self._beside = beside or Beside()
         self.dimension = self._beside.dimension
 
@@ -149,7 +168,7 @@ class Vectors:
         products = rows @ rows.T if gram is None else gram
         beside = Beside(signs=lambda: signs_of(rows), history=lambda: products)
         plain = cls.of_gram(products)
-        beside = replace(beside, array_norms=lambda: plain.norms[:, None], agreement=lambda: agreement_of(plain.cosines, 0))
+        beside = replace(beside, array_norms=lambda: plain.norms[:, None], agreement=lambda: agreement_of(plain, 0))
         if root is not None:
             root_view = Root(float(np.linalg.norm(root)), rows @ root)
             losses = functools.partial(_distance_losses, rows, root)
@@ -168,6 +187,33 @@ class Vectors:
     def has_gram(self) -> bool:
         """Whether the inner products have been computed."""
         return "gram" in vars(self)
+
+    @property
+    def has_products(self) -> bool:
+        """Whether `cross_products` and `sample` need no new Gram matrix of all vectors."""
+        return self.has_gram or self._implicit is not None
+
+    @property
+    def squares(self) -> Matrix:
+        """The diagonal of the Gram matrix, shape (m,). With a sketch, it only estimates the squared norms."""
+        return np.square(self.norms) if self._implicit else self.gram.diagonal()
+
+    def cross_products(self, weights: Matrix) -> Matrix:
+        """Return each vector's inner product with the weighted sum of the others, shape (m,); in linear time if m is large."""
+        if self._implicit:
+            return self._implicit.cross(weights)
+        return np.asarray(((self.gram - np.diag(self.squares)) * weights).sum(axis=1))
+
+    def cross_cosines(self, weights: Matrix | float = 1.0) -> Matrix:
+        """Return the weighted sum of each vector's cosines with the others, shape (m,)."""
+        lengths = np.where(self.norms > _SHORTEST, self.norms, np.inf)
+        return np.asarray(self.cross_products(weights / lengths) / lengths)
+
+    def sample(self) -> Vectors:
+        """Return the first few vectors of a large round, which is in the order of a hash, and all those of a small one."""
+        if self._implicit is None or self.has_gram:
+            return self
+        return Vectors.of_gram(self._implicit.block([*range(min(len(self), _SAMPLE))]))
 
     @functools.cached_property
     def cosines(self) -> Matrix:
@@ -234,12 +280,19 @@ class Vectors:
 
     def scaled(self, factors: Matrix) -> Vectors:
         """Return the vectors multiplied by positive ``factors``, shape (m,), without computing the Gram matrix."""
-        beside = self._picked(np.arange(len(self)), factors)
-        return Vectors(self.norms * factors, lambda: self.gram * np.outer(factors, factors), beside)
+        return self._taken(np.arange(len(self)), factors)
 
     def subset(self, kept: npt.NDArray[np.intp]) -> Vectors:
         """Return the vectors at the indices ``kept``, without computing the Gram matrix."""
-        return Vectors(self.norms[kept], lambda: self.gram[np.ix_(kept, kept)], self._picked(kept, np.ones(kept.size)))
+        return self._taken(kept, np.ones(kept.size))
+
+    def _taken(self, picked: npt.NDArray[np.intp], scales: Matrix) -> Vectors:
+        implicit = (whole := self._implicit) and Implicit(
+            lambda weights: whole.cross(np.bincount(picked, weights * scales, len(self)))[picked] * scales,
+            lambda few: whole.block(picked[few].tolist()) * np.outer(scales[few], scales[few]),
+        )
+        beside, norms = self._picked(picked, scales), self.norms[picked] * scales
+        return Vectors(norms, lambda: self.gram[np.ix_(picked, picked)] * np.outer(scales, scales), beside, implicit)
 
     def combined(self, coefficients: Matrix) -> Vectors:
         """Return k linear combinations of the vectors, coefficients of shape (k, m): their Gram matrix is C G C^T."""
@@ -257,12 +310,12 @@ class Vectors:
 
         The scales affect only the per-layer norms, the losses, and the inner products with the server's own update.
         """
-        side, chosen = self._beside, np.eye(len(self))[picked] * scales[:, None]  # (k, m)
+        side = self._beside
         return Beside(
             signs=side.signs and (lambda: self.signs[picked]),
             history=side.history and (lambda: self.history[np.ix_(picked, picked)]),
             root=side.root and (lambda: replace(self.root, products=self.root.products[picked] * scales)),
-            losses=_composed(side.losses, chosen),
+            losses=side.losses and _composed(side.losses, np.eye(len(self))[picked] * scales[:, None]),
             weights=side.weights and side.weights.subset(picked),
             dimension=self.dimension,
             array_norms=side.array_norms and (lambda: self.array_norms[picked] * scales[:, None]),
@@ -285,17 +338,20 @@ class Vectors:
 
 def scaled_vectors(coefficients: Matrix) -> tuple[npt.NDArray[np.intp], Matrix] | None:
     """Return (column indices, values) if each row of ``coefficients`` just scales one vector by a factor >= 0; else None."""
+    if isinstance(coefficients, Selection):
+        return coefficients.kept, np.ones(len(coefficients))
     if bool((np.count_nonzero(coefficients, axis=1) > 1).any()) or bool((coefficients < 0).any()):
         return None
     picked = np.asarray(coefficients.argmax(axis=1))
     return picked, coefficients[np.arange(picked.size), picked]
 
 
-def agreement_of(cosines: Matrix, trim: int) -> Matrix:
+def agreement_of(cosines: Matrix | Vectors, trim: int) -> Matrix:
     """Return each vector's mean cosine with the majority, defined as the m - trim vectors most aligned with all others."""
-    others = cosines - np.diag(np.diag(cosines))
-    majority = np.isin(np.arange(len(others)), np.argsort(others.sum(axis=1), kind="stable")[trim:])
-    return np.asarray(others[:, majority].sum(axis=1) / np.maximum(1, majority.sum() - majority))
+    vectors = cosines if isinstance(cosines, Vectors) else Vectors(np.ones(len(cosines)), lambda: cosines)
+    majority = np.ones(len(vectors))
+    majority[np.argsort(vectors.cross_cosines(), kind="stable")[:trim]] = 0
+    return np.asarray(vectors.cross_cosines(majority) / np.maximum(1, majority.sum() - majority))
 
 
 def signs_of(rows: Matrix) -> Matrix:
@@ -360,9 +416,8 @@ def specimen(m: int) -> Vectors:
     array([0.25, 0.25, 0.25, 0.25])
     """
     places = np.arange(m) / max(m, 1) * _COSINE**0.5
-    gram = np.outer(places, places)
-    np.fill_diagonal(gram, 1.0)
+    gram = functools.cache(lambda: np.maximum(np.outer(places, places), np.eye(m)))
     root = Root(1.0, np.full(m, m**-0.5))
     signs = np.tile([0.0, 1 - 1 / m, 1 / m], (m, 1))
-    beside = Beside(lambda: signs, lambda: gram, lambda: root, lambda mixing: -mixing.sum(axis=1))
-    return Vectors.of_gram(gram, replace(beside, array_norms=lambda: np.ones((m, 1)), agreement=lambda: np.zeros(m)))
+    beside = Beside(lambda: signs, gram, lambda: root, lambda mixing: -mixing.sum(axis=1))
+    return Vectors(np.ones(m), gram, replace(beside, array_norms=lambda: np.ones((m, 1)), agreement=lambda: np.zeros(m)))

@@ -63,6 +63,20 @@ class Weights:
         """Whether these vectors may all be dropped: none is trusted, and they weigh no more than filters may still drop."""
         return not self.trusted[indices].any() and bool(self.shares[indices].sum() <= self.budget * (1 + _ROUNDING))
 
+    def droppable(self, suspects: list[int]) -> list[int]:
+        """Go through the suspects in order, and return those that may be dropped together with the earlier ones."""
+        dropped, room = [], self.budget * (1 + _ROUNDING)
+        for index in suspects:
+            if not self.trusted[index] and self.shares[index] <= room:
+                dropped.append(index)
+                room -= self.shares[index]
+        return dropped
+
+    @property
+    def spared(self) -> npt.NDArray[np.bool_]:
+        """A mask of the vectors that may not be dropped even alone."""
+        return self.trusted | (self.shares > self.budget * (1 + _ROUNDING))
+
     def longest_suspects(self, norms: _Floats) -> int:
         """Return the largest n such that the n longest vectors together fit in ``budget``, the weight that may be Byzantine.
 

@@ -7,6 +7,7 @@ Each kernel has a NumPy fallback with the same summation order, and so the same 
 from __future__ import annotations
 
 import ctypes
+import functools
 import os
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +27,7 @@ __all__ = [
     "NUMPY",
     "VARIABLE",
     "Kernel",
+    "Pinned",
     "address",
     "addresses",
     "available",
@@ -56,6 +58,7 @@ _ARGUMENTS = {
     "count_codes": "ppnn",
     "count_levels": "ppnp",
     "dot_signs": "pnnpnpp",
+    "dot_signs_short": "ppnppn",
     "large_entries": "pnpp",
     "largest": "ppnn",
     "magnitudes": "pppnn",
@@ -163,9 +166,18 @@ def address(array: npt.NDArray[Any]) -> int:
     return int(array.__array_interface__["data"][0])
 
 
+class Pinned(tuple[bytes, ...]):
+    """Byte strings that many kernel calls read, so that their `addresses` are worth keeping."""
+
+    @functools.cached_property
+    def pointers(self) -> ctypes.Array[ctypes.c_char_p]:
+        """The C array of their addresses."""
+        return addresses([*self])
+
+
 def addresses(bodies: Sequence[bytes]) -> ctypes.Array[ctypes.c_char_p]:
     """Return a C array of pointers to the byte strings, without copying; the caller must keep them alive."""
-    return (ctypes.c_char_p * len(bodies))(*[_pointer(body) for body in bodies])
+    return bodies.pointers if isinstance(bodies, Pinned) else (ctypes.c_char_p * len(bodies))(*map(_pointer, bodies))
 
 
 def _pointer(body: bytes) -> ctypes.c_char_p:

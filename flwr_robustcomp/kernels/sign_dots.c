@@ -38,3 +38,31 @@ RC_EXPORT void RC(dot_signs)(double *out, size_t from, size_t to, const uint8_t 
       }
     }
 }
+
+enum { LANES = 256 }; /* 16-bit words of the largest block */
+
+/* out[i][b] = <s_i, x> over block b, exactly, for m vectors, n blocks of 64 to 4096 coordinates, and integers |x_j| < 2048.
+ * Bit k of a word w is (w >> k) - 2 (w >> (k + 1)). So the sum of x over the set bits is that of (w >> k) (x_k - 2 x_(k-1)). It fits
+ * into 16 bits, and its terms may wrap around. */
+RC_EXPORT void RC(dot_signs_short)(int32_t *out, const uint8_t *const *bitmaps, size_t m, const int16_t *x, const int64_t *sizes,
+                                   size_t n) {
+  for (size_t b = 0, start = 0; b < n; start += (size_t)sizes[b++]) {
+    const size_t size = (size_t)sizes[b];
+    _Alignas(64) uint16_t factors[16][LANES], words[LANES];
+    int32_t total = 0;
+    for (size_t j = 0; j < size; j++) total += x[start + j];
+    for (size_t w = 0; w < size / 16; w++)
+      for (size_t k = 0, j = start + 16 * w; k < 16; k++, j++) factors[k][w] = (uint16_t)(x[j] - (k ? 2 * x[j - 1] : 0));
+    for (size_t i = 0; i < m; i++) {
+      for (size_t line = 0; i + 2 < m && line < size / 8; line += 64) __builtin_prefetch(bitmaps[i + 2] + start / 8 + line);
+      memcpy(words, bitmaps[i] + start / 8, size / 8);
+      int32_t set = 0;
+      for (size_t w = 0; w < size / 16; w++) {
+        uint16_t sum = 0, word = words[w];
+        _Pragma("GCC unroll 16") for (int k = 0; k < 16; k++, word >>= 1) sum += (uint16_t)((unsigned)word * factors[k][w]);
+        set += (int16_t)sum;
+      }
+      out[i * n + b] = 2 * set - total;
+    }
+  }
+}

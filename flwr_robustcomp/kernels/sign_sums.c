@@ -18,6 +18,8 @@ enum { BLOCK = 2048 }; /* coordinates at a time: their bytes and sums stay in th
         size_t k = m - first < GROUP ? m - first : GROUP, skipped = j % 8;                                               \
         real sums[3][8];                                                                                                 \
         uint8_t codes[BLOCK];                                                                                            \
+        for (size_t i = first + GROUP; i < m && i < first + 2 * GROUP; i++) /* too many streams for the processor */     \
+          for (size_t at = j / 8; at < next / 8; at += 64) __builtin_prefetch(bitmaps[i] + at);                          \
         make_sums(sums, own + first, k, 1);                                                                              \
         gather(codes, bitmaps + first, k, j / 8, (skipped + next - j + 7) / 8);                                          \
         add_sums(out + j, codes + skipped, next - j, sums);                                                              \

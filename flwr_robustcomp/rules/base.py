@@ -14,6 +14,7 @@ from torch import Tensor
 from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.filters import Bounds, Matrix
+from flwr_robustcomp.filters.selection import Selection
 
 __all__ = ["Mass", "Mean", "Rule", "surviving_shares"]
 
@@ -73,6 +74,8 @@ def surviving_shares(coefficients: Matrix, uncut: Matrix) -> Matrix:
     >>> surviving_shares(np.array([[0.5, 0.25, 0.25, 0.0]]), np.ones(1)).tolist()  # a single mean
     [1.5, 0.75, 0.75, 0.0]
     """
+    if isinstance(coefficients, Selection):
+        return np.bincount(coefficients.kept, uncut, coefficients.shape[1]).astype(float)
     sums = np.asarray((coefficients * uncut[:, None]).sum(axis=0))
     if (np.count_nonzero(coefficients, axis=1) <= 1).all():
         return sums

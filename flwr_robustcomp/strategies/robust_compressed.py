@@ -24,9 +24,9 @@ from flwr_robustcomp.compressors.by_array import has_ranges
 from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
-from flwr_robustcomp.filters import FILTERS, Bounds, Matrix, Opposition, Vectors, bounds_of, chain_rows, fitted, spread_seen
+from flwr_robustcomp.filters import FILTERS, Bounds, Matrix, Opposition, Vectors, bounds_of, fitted, spread_seen
 from flwr_robustcomp.filters.base import check_trim, trim_of
-from flwr_robustcomp.filters.chains import own_budgets
+from flwr_robustcomp.filters.chains import own_budgets, walk
 from flwr_robustcomp.filters.vectors import specimen
 from flwr_robustcomp.filters.weights import weight_budget
 from flwr_robustcomp.flower import LOG
@@ -343,11 +343,17 @@ class RobustCompressed(CompressedStrategy):
     def check_nodes(self, nodes: int) -> None:
         """Raise `ConfigurationError` if the filters or the rule cannot work with this number of nodes."""
         super().check_nodes(nodes)
-        require(nodes <= _MOST_NODES, "nodes", nodes, f"at most {_MOST_NODES:,} in a round, for the Gram matrix: sample fewer")
+        linear = self._length_clipping and self.sketch is None and [*map(type, self.filters)] in ([], [Opposition])
+        require(
+            bool(linear) or nodes <= _MOST_NODES,
+            "nodes",
+            nodes,
+            f"at most {_MOST_NODES:,} in a round, for the Gram matrix: sample fewer",
+        )
         fit = fitted(self.filters, nodes)
         # A fraction that was fitted down to zero defends nothing, so check the configured filter instead.
         defending = [fitting if fitting.trim else stage for fitting, stage in zip(fit, self.filters, strict=True)]
-        rows = chain_rows(fit if nodes < FEWEST_DEFENDED else defending, specimen(nodes))
+        rows = walk(fit if nodes < FEWEST_DEFENDED else defending, specimen(nodes), [False] * len(fit), lean=True).rows
         check_leaves(self.rule, trim_of(self.trim, nodes), nodes)
         idle = self.rule.by_coordinate and len(rows) == 1 < nodes
         require(not idle, "rule", self.rule.name, "mean behind filters that leave a single vector")
@@ -509,7 +515,7 @@ class RobustCompressed(CompressedStrategy):
         total: Tensor | None = None
         terms = None
         uncut, unclipped, causes = np.ones(len(rows)), survivors.length_shares, survivors.causes
-        shortened = {left.nodes[i]: Cause(LengthClipping.name) for i in np.flatnonzero(unclipped < REPORTED)}
+        shortened = {left.updates[i].node_id: Cause(LengthClipping.name) for i in np.flatnonzero(unclipped < REPORTED)}
         causes = {**shortened, **causes} if survivors.learnt else {**causes, **shortened}
         if survivors.is_clipped:
             clipped = clipped_sum(survivors)
@@ -529,7 +535,7 @@ class RobustCompressed(CompressedStrategy):
         filtered = survivors.shares if averaged else surviving_shares(rows, uncut)
         nothing, survived = dict.fromkeys(lengths, 0.0), survivors.by_node(filtered * unclipped)
         stages = {node: cause.stage for node, cause in causes.items()}
-        judged = verdicts(stages, lengths, survived, survivors.by_node(distances(vectors, filtered)))
+        judged = verdicts(stages, lengths, survived, survivors.by_node(distances(vectors, filtered) if causes else None))
         if any(stage.trim and "agreement" in stage.looks_at for stage in self.filters):
             self.history.evidence.agreement = survivors.by_node(vectors.agreement)
         undefended = self._trims and survivors.asked < FEWEST_DEFENDED and self.root is None

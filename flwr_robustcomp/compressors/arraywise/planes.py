@@ -92,7 +92,7 @@ def bitmaps_of(vectors: Sequence[tuple[Planes, Doubles]]) -> tuple[list[bytes], 
 
     Each vector is (b bitmaps, block scales). Returns all m b bitmaps and their weights per block, shape (m b, blocks).
     """
-    bitmaps = [cast("bytes", memoryview(plane)) for planes, _ in vectors for plane in planes.view(np.uint8)]
+    bitmaps = [cast("bytes", plane) for planes, _ in vectors for plane in planes.view(np.uint8)]
     powers = 2.0 ** np.arange(len(bitmaps) // len(vectors))
     return bitmaps, (np.array([scales for _, scales in vectors])[:, None] * powers[:, None]).reshape(len(bitmaps), -1)
 

@@ -17,7 +17,7 @@ from flwr_robustcomp.filters import Filter, Matrix, Vectors
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.chains import Walk, walk
 from flwr_robustcomp.filters.length import overlong
-from flwr_robustcomp.filters.vectors import centred, specimen
+from flwr_robustcomp.filters.vectors import specimen
 from flwr_robustcomp.filters.weights import Weights
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing import Packing
@@ -156,7 +156,7 @@ def run_filters(filters: Sequence[Filter], vectors: Vectors, budget: Budget, ask
     """
     full, charged = ([replace(stage, trim=budget.left(stage.trim, scarce=s)) for stage in filters] for s in (False, True))
     wanted = full if full == charged or _are_enough(len(vectors), full) else charged
-    result = walk(wanted, vectors, [True] * len(filters))
+    result = walk(wanted, vectors, [True] * len(filters), lean=True)
     if not result.needs:
         return result, None
     enough, pairs = _are_enough(len(vectors), wanted), list(zip(result.filters, wanted, strict=True))
@@ -170,14 +170,16 @@ def run_filters(filters: Sequence[Filter], vectors: Vectors, budget: Budget, ask
 
 def _are_enough(m: int, filters: Sequence[Filter]) -> bool:
     """Whether m well-behaved updates are enough for every filter to tolerate its configured number of attackers."""
-    return not walk(filters, specimen(m), [True] * len(filters)).needs
+    return not walk(filters, specimen(m), [True] * len(filters), lean=True).needs
 
 
 def distances(vectors: Vectors, survived: Matrix) -> Matrix | None:
     """Return each update's distance from the mean of those that ``survived``, over the median distance; None if undefined."""
-    if not vectors.has_gram or not survived.any():
+    if not vectors.has_products or not survived.any():
         return None
-    apart = np.sqrt(np.maximum(np.diag(centred(vectors.gram, survived / np.count_nonzero(survived))), 0.0))
+    shares = survived / np.count_nonzero(survived)
+    with_mean = vectors.cross_products(shares) + shares * vectors.squares
+    apart = np.sqrt(np.maximum(vectors.squares - 2 * with_mean + shares @ with_mean, 0.0))
     median = float(np.median(apart))
     return apart / median if median else None
 

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from flwr_robustcomp._compat.renamed import renamed_field
 from flwr_robustcomp.compressors.by_array import array_norms
+from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix, VectorSpread
 from flwr_robustcomp.packing import Packing
@@ -112,7 +113,11 @@ class Round:
 
     def without(self, nodes: Container[int]) -> Round:
         """Return the same round without the updates of some nodes."""
-        return replace(self, updates=[update for update in self.updates if update.node_id not in nodes])
+        kept = [i for i, update in enumerate(self.updates) if update.node_id not in nodes]
+        rest = replace(self, updates=[self.updates[i] for i in kept])
+        if "_array_norms" in vars(self):
+            vars(rest)["_array_norms"] = self._array_norms[kept]
+        return rest
 
     @property
     def budget(self) -> Budget:
@@ -157,6 +162,10 @@ class Round:
         whole = self.spans[0].name is None
         return [slice(None)] if whole else [slice(i, i + 1) for i in range(len(self.spans))]
 
+    def by_span(self) -> list[tuple[Span, list[Payload]]]:
+        """Return each span with the m updates' payloads for it."""
+        return [(span, [update.payloads[i] for update in self.updates]) for i, span in enumerate(self.spans)]
+
     def array_norms(self) -> Matrix:
         """Return the l2 norm of each array of each update, shape (m, arrays), float64; not to be written to."""
         return self._array_norms
@@ -182,10 +191,7 @@ class Round:
         the sampled blocks, or None to use all.
         """
         chosen = [None] * len(self.spans) if runs is None else runs
-        parts = [
-            span.compressor.inner_products([update.payloads[i] for update in self.updates], runs_of_span)
-            for i, (span, runs_of_span) in enumerate(zip(self.spans, chosen, strict=True))
-        ]
+        parts = [span.compressor.inner_products(payloads, chosen[i]) for i, (span, payloads) in enumerate(self.by_span())]
         return np.asarray(np.sum(parts, axis=0))
 
     def signs(self) -> Matrix:
@@ -198,10 +204,7 @@ class Round:
 
     def dot(self, x: Tensor) -> Matrix:
         """Return the inner product of each compressed update with ``x``, shape (d,); the result is shape (m,), float64."""
-        parts = [
-            span.compressor.dot([update.payloads[i] for update in self.updates], x[span.start : span.stop])
-            for i, span in enumerate(self.spans)
-        ]
+        parts = [span.compressor.dot(payloads, x[span.start : span.stop]) for span, payloads in self.by_span()]
         return np.asarray(np.sum(parts, axis=0))
 
     def sum(self, weights: Sequence[float]) -> Tensor:
@@ -224,10 +227,7 @@ class Round:
         (d,), and the fraction of each sum's l1 norm that the rule kept, shape (k,).
         """
         total = torch.zeros(self.layout.dim, dtype=self.layout.working_dtype)
-        parts = [
-            rule.combine(total[s.start : s.stop], s.compressor, [u.payloads[i] for u in self.updates], coefficients, trim)
-            for i, s in enumerate(self.spans)
-        ]
+        parts = [rule.combine(total[s.start : s.stop], s.compressor, sent, coefficients, trim) for s, sent in self.by_span()]
         return total, functools.reduce(operator.add, parts).shares
 
     def rows(self, dtype: torch.dtype = torch.float32) -> Tensor:

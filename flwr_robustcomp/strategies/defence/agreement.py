@@ -55,7 +55,7 @@ class Agreement(BaseModel, frozen=True):
         """
         past = self.nodes if round_ > self.last_round else {}
         faded = {node: (mean, _KEEP * weight, agreed) for node, (mean, weight, agreed) in past.items() if weight > _NEGLIGIBLE}
-        cosines = np.clip(agreement_of(vectors.cosines, trim), -1, 1)
+        cosines = np.clip(agreement_of(vectors, trim), -1, 1)
         opposing = Opposition(deviations=SUDDEN).excess(cosines, trim, dimension) > 0
         typical = statistics.median([faded[node][0] for node in nodes if node in faded] or [0.0])
         for node, cosine, opposes in zip(nodes, cosines.tolist(), opposing, strict=True):

@@ -13,7 +13,7 @@ from flwr.app import RecordDict
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, unmasked_norms
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.filters import Matrix, Vectors
-from flwr_robustcomp.filters.base import all_but, shortening
+from flwr_robustcomp.filters.base import least_suspect, shortening
 from flwr_robustcomp.filters.vectors import agreement_of
 from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.strategies.core.terms import Ranges, Terms
@@ -97,8 +97,8 @@ class CoordinateClipping(Stage):
         kept = np.flatnonzero(survivors.weights)
         if not (trim := survivors.attackers(self.trim, kept.size)) or _is_small(survivors):
             return survivors, state
-        cosines = cast("Vectors", survivors.vectors).cosines[np.ix_(kept, kept)]
-        clipping = Clipping(trim, min(self.widest, 1 + _widening(cosines, trim)))
+        vectors = cast("Vectors", survivors.vectors)
+        clipping = Clipping(trim, min(self.widest, 1 + _widening(vectors.subset(kept), trim)))
         return replace(survivors, coordinate_clipping=clipping, shortest=self.shortest), state
 
 
@@ -124,8 +124,8 @@ class Excess(Stage):
             return survivors, state
         cuts = clipped_sum(survivors).cuts[kept]
         lost = cuts.sum(axis=1)
-        rows = all_but(cast("Vectors", survivors.vectors).subset(kept), lost - np.sort(lost)[-1 - trim] - self.share, left)
-        if not (dropped := np.flatnonzero(~rows.any(axis=0))).size:
+        vectors, suspicion = cast("Vectors", survivors.vectors).subset(kept), lost - np.sort(lost)[-1 - trim] - self.share
+        if not (dropped := np.delete(np.arange(kept.size), least_suspect(vectors, suspicion, left))).size:
             return survivors, state
         nodes, names = survivors.round_.nodes, survivors.array_names
         causes = {nodes[kept[i]]: Cause(self.name, names[cuts[i].argmax()]) for i in dropped}
@@ -137,15 +137,16 @@ def _is_small(survivors: Survivors) -> bool:
     return is_small_model(survivors.round_.layout.shapes)
 
 
-def _widening(cosines: Matrix, trim: int) -> float:
+def _widening(vectors: Vectors, trim: int) -> float:
     """Return w such that the clipping range widens by the factor 1 + w: 0 for IID nodes, 3 or more for very non-IID ones.
 
     It grows with the spread of the pairwise cosines (0.3 for non-IID, 0.01 for IID). It also grows as the updates cancel, as
     they do when nodes hold disjoint classes; the ``trim`` least aligned ones are ignored for that.
     """
+    cosines = vectors.sample().cosines
     pairs = cosines[np.triu_indices(len(cosines), 1)]
     deviation = 1.48 * float(np.median(abs(pairs - np.median(pairs))))  # as a standard deviation
-    cancelled = -(len(cosines) - 1) * float(np.sort(agreement_of(cosines, trim))[trim:].mean())
+    cancelled = -(len(vectors) - 1) * float(np.sort(agreement_of(vectors, trim))[trim:].mean())
     return 40 * deviation**2 + 3 * max(0.0, cancelled)
 
 
@@ -209,7 +210,7 @@ def _summed(survivors: Survivors, *, with_terms: bool) -> Clipped:
     for i in kept[left[kept].min(axis=1) < REPORTED].tolist():
         worst = int(left[i].argmin())
         stage = min(by_stage, key=lambda name: by_stage[name][i, worst])
-        causes[round_.nodes[i]] = Cause(stage, round_.layout.compressed[worst].name)
+        causes[round_.updates[i].node_id] = Cause(stage, round_.layout.compressed[worst].name)
     before, after = np.hypot.reduce(norms, axis=1), np.hypot.reduce(norms * left, axis=1)
     cuts = np.square((1 - by_array * (1 - cut)) * norms / np.where(before > 0, before, 1)[:, None])
     shares = np.divide(after, before, out=np.ones_like(before), where=before > 0)
@@ -235,11 +236,10 @@ def _shortening(survivors: Survivors, length: float, trim: int) -> float:
     product with the rest, and the ``trim`` lowest of these are raised to the next lowest.
     """
     kept = np.flatnonzero(survivors.weights)
-    weights, gram = (survivors.weights * survivors.updates.scales)[kept], cast("Vectors", survivors.vectors).gram
-    products = gram[np.ix_(kept, kept)] * weights
-    agreements = products.sum(axis=1) - products.diagonal()
+    weights, vectors = (survivors.weights * survivors.updates.scales)[kept], cast("Vectors", survivors.vectors).subset(kept)
+    agreements = vectors.cross_products(weights)
     lifts = np.maximum(np.sort(agreements)[trim] - agreements, 0)
-    plain = math.sqrt(max(0.0, float(weights @ (products.sum(axis=1) + 2 * lifts))))
+    plain = math.sqrt(max(0.0, float(weights @ (agreements + weights * vectors.squares + 2 * lifts))))
     return max(plain / length, survivors.shortest) if plain < length else 1.0
 
 
@@ -248,6 +248,6 @@ def silenced_arrays(survivors: Survivors) -> dict[str, list[int]]:
     round_, factors = survivors.round_, survivors.array_factors.get(ArrayClipping.name)
     silenced = np.zeros((0, 0), np.bool_) if factors is None else factors == 0
     return {
-        round_.layout.compressed[array].name: [round_.nodes[i] for i in np.flatnonzero(silenced[:, array])]
+        round_.layout.compressed[array].name: [round_.updates[i].node_id for i in np.flatnonzero(silenced[:, array])]
         for array in np.flatnonzero(silenced.any(axis=0))
     }

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import vector_norm
+from flwr_robustcomp.compressors.implicit_gram import rough_dots
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix, Opposition, Vectors
 from flwr_robustcomp.filters.base import shortening
@@ -47,7 +48,7 @@ _PROBE = 0.75
 Near its start, the root cannot see what an update breaks. At its end, attackers who overshoot make honest updates look harmful.
 """
 
-_BRAKING, _SHORTEST = (0.2, 1.2), 0.3
+_BRAKING, _SHORTEST = (0.2, 1.2), 0.1
 """The step shrinks to the last value as its updates' mean cosine falls through so many standard deviations below zero."""
 
 _FALLBACK = f"{RECORD}.without-root"
@@ -235,15 +236,16 @@ def _evidence(survivors: Survivors, update: Tensor) -> Evidence:
     """Compare the packed updates with the root's ``update``, which is scaled to unit length in place."""
     updates, norms, norm = survivors.updates, _full_norms(survivors), vector_norm(update, 2)
     require(0 < norm <= LONGEST, "norm of the root's update", norm, "above 0 and finite")
-    cosines = np.clip(survivors.round_.dot(update.div_(norm)) / np.where(updates.norms > 0, updates.norms, 1), -1, 1)
+    update.div_(norm)
+    products = sum(rough_dots(s.compressor, payloads, update[s.start : s.stop]) for s, payloads in survivors.round_.by_span())
+    cosines = np.clip(products / np.where(updates.norms > 0, updates.norms, 1), -1, 1)
     return Evidence(cosines, norms, _alignment(survivors), updates.lengths / np.where(norms > 0, norms, 1), norm)
 
 
 def _alignment(survivors: Survivors) -> Matrix:
     """Return each update's cosine with the sum of the others' directions, or 0 if that is negative; shape (m,)."""
-    cosines = cast("Vectors", survivors.vectors).cosines
-    products = cosines.sum(axis=1) - cosines.diagonal()
-    squares = cosines.sum() - 2 * products - cosines.diagonal()
+    products, moving = cast("Vectors", survivors.vectors).cross_cosines(), survivors.updates.norms > 0
+    squares = products.sum() + moving.sum() - 2 * products - moving
     return np.asarray(np.clip(products / np.sqrt(np.maximum(squares, 1e-12)), 0, 1))
 
 
@@ -254,7 +256,7 @@ def _brake(survivors: Survivors, evidence: Mapping[int, float]) -> float:
     """
     pulls = survivors.weights * survivors.updates.norms
     mean = pulls @ [evidence[node] for node in survivors.round_.nodes] / (pulls.sum() or 1.0)
-    return float(np.interp(-mean, _BRAKING, (1.0, 0.1)))
+    return float(np.interp(-mean, _BRAKING, (1.0, _SHORTEST)))
 
 
 def _warnings(excluded: int, nodes: int, trim: int) -> dict[str, str]:

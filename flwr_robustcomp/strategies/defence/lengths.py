@@ -107,7 +107,7 @@ class LengthClipping(Stage):
         coherence, stretch = float(state["coherence"]) / self.fading, 1.0
         if trim and np.count_nonzero(terms := lengths * judged * (survivors.shares > 0)) > 2 * trim:
             terms /= terms.max()
-            coherence = max(self.cancelling[0], min(coherence, float(terms @ vectors.cosines @ terms / (terms @ terms))))
+            coherence = max(self.cancelling[0], min(coherence, _coherence(vectors, terms)))
             belief = float(np.interp(coherence, self.cancelling, (0.0, 1.0)))
             survivors = replace(survivors, updates=survivors.updates.evened(belief))
             counted = np.where(counted < 1, counted * (belief + (1 - belief) / self.margin), 1.0)
@@ -119,6 +119,12 @@ class LengthClipping(Stage):
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
         state = super().load(records) or {"radii": np.zeros(2), "coherence": np.array(np.inf)}
         return self.checked(state, radii=(2,), coherence=())
+
+
+def _coherence(vectors: Vectors, lengths: Matrix) -> float:
+    """Return ||sum x_i||^2 / sum ||x_i||^2 for the vectors scaled to these lengths."""
+    norms = np.where(vectors.norms > 0, vectors.norms, 1)
+    return float(lengths @ (vectors.cross_cosines(lengths) + lengths * (vectors.squares / norms / norms)) / (lengths @ lengths))
 
 
 def _claims(survivors: Survivors) -> Matrix:

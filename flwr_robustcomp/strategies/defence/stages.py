@@ -9,9 +9,10 @@ from typing import Any, ClassVar
 import numpy as np
 from flwr.app import RecordDict
 
+from flwr_robustcomp.compressors.arraywise import Arraywise
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.filters import Beside, Filter, Matrix, Profile, Vectors
-from flwr_robustcomp.filters.profile import excess
+from flwr_robustcomp.filters import Beside, Filter, Matrix, Vectors
+from flwr_robustcomp.filters.vectors import Implicit
 from flwr_robustcomp.strategies.core.filtering import LONGEST, run_filters
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.sketch import choose_runs, misleading, shown
@@ -21,6 +22,9 @@ from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
 from flwr_robustcomp.strategies.trusted_root import TrustedRoot
 
 __all__ = ["FilterChain", "Sketch"]
+
+_FEW, _FEW_DECODED = 128, 512
+"""Up to so many replies, a Gram matrix costs less than a round's products with it; the second is for other compressors."""
 
 
 @dataclass(frozen=True)
@@ -70,7 +74,8 @@ class FilterChain(Stage):
         round_, updates, runs = survivors.round_, survivors.updates, survivors.runs
         require(len(round_) > 0, "updates left by the length screen", 0, "at least 1")
         root = None if self.root is None else self.root.asked(round_, self.filters, LONGEST)
-        plain = Vectors(updates.norms, lambda: round_.gram(runs))
+        nodes, implicit = round_.nodes, _implicit(round_, updates.norms) if runs is None else None
+        plain = Vectors(updates.norms, lambda: round_.gram(runs), implicit=implicit)
         if trims := [stage.trim for stage in self.filters if stage.trim and "agreement" in stage.looks_at]:
             state = state.after(round_.number, round_.nodes, plain, survivors.attackers(trims[0]), round_.layout.dim)
         beside = Beside(
@@ -81,14 +86,17 @@ class FilterChain(Stage):
             array_norms=round_.array_norms,
             agreement=lambda: state.of(round_.nodes),
         )
-        vectors = updates.rescaled(Vectors(updates.norms, lambda: plain.gram, beside if root is None else root.beside(beside)))
+        beside = beside if root is None else root.beside(beside)
+        vectors = updates.rescaled(Vectors(updates.norms, lambda: plain.gram, beside, implicit))
         if plain.has_gram:  # already computed for the agreement; the report's spread and distances reuse it
             _ = vectors.gram
         result, weakened = run_filters(self.filters, vectors, survivors.budget, survivors.asked)
-        causes = {round_.nodes[i]: Cause(name) for i, name in result.reduced_by.items()}
-        if profiled := [i for i, name in result.reduced_by.items() if name == Profile.name]:
+        causes = {nodes[i]: Cause(name) for i, name in result.reduced_by.items()}
+        if profiled := [i for i, name in result.reduced_by.items() if name == "profile"]:
+            from flwr_robustcomp.filters.profile import excess  # noqa: PLC0415 - the default lacks that filter
+
             worst = np.argmax(excess(vectors.array_norms, len(profiled)), axis=1)
-            causes |= {round_.nodes[i]: Cause(Profile.name, round_.layout.compressed[worst[i]].name) for i in profiled}
+            causes |= {nodes[i]: Cause("profile", round_.layout.compressed[worst[i]].name) for i in profiled}
         survivors = replace(survivors, root=root, vectors=vectors, rows=result.rows, weakened=weakened)
         shares = survivors.by_node(survivors.shares)  # a filter may restore an update that it hid from later filters
         causes = {node: cause for node, cause in causes.items() if shares[node] < 1 - 1e-9}
@@ -101,3 +109,14 @@ class FilterChain(Stage):
     def load(self, records: RecordDict) -> Agreement:
         """Load the nodes' average cosines with the majority from a checkpoint; they start empty if it has none."""
         return self.history.restored(records)
+
+
+def _implicit(round_: Round, norms: Matrix) -> Implicit | None:
+    """Return the means to do without the Gram matrix, if the round is large and ``norms`` are those of its payloads."""
+    few = _FEW if all(isinstance(span.compressor, Arraywise) for span in round_.spans) else _FEW_DECODED
+    if len(round_) <= few or any(update.reported_norm is not None for update in round_.updates):
+        return None
+    from flwr_robustcomp.compressors.implicit_gram import ImplicitGram  # noqa: PLC0415 - most federations are smaller
+
+    gram = ImplicitGram([(span.compressor, payloads) for span, payloads in round_.by_span()], norms)
+    return Implicit(gram.cross, gram.block)

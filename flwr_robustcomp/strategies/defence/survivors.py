@@ -15,6 +15,7 @@ from flwr_robustcomp.compressors.by_array import Clipping
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix, Vectors
+from flwr_robustcomp.filters.selection import Selection, selection
 from flwr_robustcomp.filters.weights import capped
 from flwr_robustcomp.rules.base import surviving_shares
 from flwr_robustcomp.strategies.core.budget import Budget
@@ -148,8 +149,8 @@ class Survivors:
         """Drop the updates of ``nodes``, with ``stage`` as the cause. Later stages expect that many fewer attackers."""
         unknown = [*set(nodes).difference(self.round_.nodes)]
         require(not unknown, f"nodes that {stage!r} drops", unknown[:1], "ids from survivors.round_.nodes")
+        nodes, lengths = dict.fromkeys(nodes), self.lengths
         kept = np.flatnonzero([node not in nodes for node in self.round_.nodes])
-        rows, lengths = None if self.rows is None else self.rows[:, kept], self.lengths
         return replace(
             self,
             round_=self.round_.without(nodes),
@@ -157,7 +158,7 @@ class Survivors:
             budget=self.budget.charged(len(self.round_) - kept.size),
             causes={**self.causes, **dict.fromkeys(nodes, Cause(stage))},
             vectors=self.vectors and self.vectors.subset(kept),
-            rows=None if rows is None else rows[rows.any(axis=1)],
+            rows=None if self.rows is None else _columns(self.rows, kept),
             lengths=lengths and replace(lengths, counted=lengths.counted[kept], judged=lengths.judged[kept]),
             array_factors={name: factors[kept] for name, factors in self.array_factors.items()},
         )
@@ -182,7 +183,7 @@ class Survivors:
     def spared(self) -> npt.NDArray[np.bool_]:
         """A mask, shape (m,), of the updates exempt from clipping: trusted, or weighing more than all attackers could."""
         weights = self.updates.weights
-        return np.array([weights is not None and not weights.may_drop([i]) for i in range(len(self.round_))])
+        return np.zeros(len(self.round_), np.bool_) if weights is None else weights.spared
 
     @functools.cached_property
     def combinations(self) -> Matrix:
@@ -193,7 +194,7 @@ class Survivors:
         if self.learnt is not None:
             return self.learnt.coefficients(self)[None, :]
         if self.lengths is None:
-            return self._filtered
+            return np.asarray(self._filtered)
         weights = self._filtered.mean(axis=0) * self.lengths.counted
         kept = np.flatnonzero(weights * self.updates.norms)
         pulls = (weights * self.updates.norms)[kept]
@@ -221,7 +222,7 @@ class Survivors:
 
     @property
     def _rows(self) -> Matrix:
-        return np.eye(len(self.round_)) if self.rows is None else self.rows
+        return selection(np.arange(len(self.round_)), len(self.round_)) if self.rows is None else self.rows
 
     @functools.cached_property
     def weights(self) -> Matrix:
@@ -231,3 +232,10 @@ class Survivors:
     def by_node(self, values: Matrix | None) -> dict[int, float]:
         """Map each update's node id to its entry in ``values``, shape (m,); empty for None."""
         return {} if values is None else dict(zip(self.round_.nodes, values.tolist(), strict=True))
+
+
+def _columns(rows: Matrix, kept: npt.NDArray[np.intp]) -> Matrix:
+    """Return these columns of the filters' coefficients, without the rows that become zero."""
+    if isinstance(rows, Selection):
+        return selection(np.flatnonzero(np.isin(kept, rows.kept)), kept.size)
+    return np.asarray(rows[:, kept][rows[:, kept].any(axis=1)])

@@ -194,6 +194,23 @@ def test_the_step_is_bounded_against_a_minority_and_against_a_majority(seed):
         assert report.step <= strategy.norm_bound(m) * reference * (1 + 1e-5)
 
 
+@pytest.mark.parametrize("seed", range(effort(8, 500)))
+def test_updates_that_do_not_help_move_the_model_by_at_most_three_usual_norms(seed):
+    rng, majority = np.random.default_rng(seed), seed % 2
+    m, direction = int(rng.integers(4, 13)), np.eye(100)[0]
+    attackers, root_norm = 2 * m // 3 if majority else (m - 1) // 3, 10 ** rng.uniform(-1, 1)
+    strategy = steady(root_norm * direction)
+    for round_ in range(1, 4):
+        rows = np.eye(100)[1 : m + 1] * rng.uniform(0.5, 1, (m, 1))  # nothing speaks against the attackers either
+        rows[:attackers] = np.eye(100)[-1] * rng.choice([10, 1e6])
+        report = play(strategy, rows, [10**9] * attackers + [100] * (m - attackers), round_)
+        assert report.step <= 3 * max(1.0, root_norm * majority) * (1 + 1e-5)
+
+
+def test_a_step_against_the_root_shrinks_to_a_tenth():
+    assert play(steady(-np.eye(100)[0]), np.eye(100)[[0] * 5], [1] * 5, 1).step == pytest.approx(0.1)
+
+
 def test_a_long_update_is_curbed_in_the_round_of_the_strike_and_in_the_next():
     strategy, steps = steady(np.eye(100)[0]), []
     for round_, cosine in enumerate([0.1, -0.01, 0.1, 0.1], 1):  # too mild a strike to cost the node its weight

@@ -1,0 +1,37 @@
+"""The server's cost against the number of nodes, beside dense FedAvg. The updates are synthetic, of about 100,000 weights."""
+
+from __future__ import annotations
+
+import torch
+
+from benchmarks.harness.report import Section
+from benchmarks.harness.worker import Step
+from benchmarks.speed.recipe import REPETITIONS, Weights, compared, server_step
+
+__all__ = ["measure", "prepare"]
+
+_SHAPES = {"0.weight": (126, 784), "0.bias": (126,), "2.weight": (10, 126), "2.bias": (10,)}
+
+
+def measure(quick: bool) -> Section:
+    """Measure `aggregate_train` with up to 10,000 replies."""
+    cases = {name: {"strategy": name} for name in ("FedAvg", "default", "root")} | {"a fifth attack": {"attacked": True}}
+    counts = (20,) if quick else (100, 200, 1000, 2000, 10_000)
+    tables = [compared(f"{nodes} replies", f"{__name__}:prepare", cases, nodes=nodes) for nodes in counts]
+    return Section("The server's round by nodes, on one thread", f"Medians of {REPETITIONS} repetitions by turns.", tables)
+
+
+def prepare(nodes: int, strategy: str = "default", attacked: bool = False) -> Step:
+    """Collect replies whose updates share a fifth of their energy. Attackers reverse theirs."""
+
+    def normal(seed: int) -> Weights:
+        rng = torch.Generator().manual_seed(seed)
+        return {name: torch.randn(shape, generator=rng) for name, shape in _SHAPES.items()}
+
+    start, shared = normal(nodes), normal(nodes + 1)
+
+    def trained(node: int) -> Weights:
+        rate = -0.01 if attacked and node < nodes // 5 else 0.01
+        return {name: start[name] + rate * (shared[name] + 2 * noise) for name, noise in normal(node).items()}
+
+    return server_step(start, trained, nodes, strategy)

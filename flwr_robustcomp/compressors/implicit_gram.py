@@ -1,0 +1,151 @@
+"""Inner products of m compressed vectors with one dense vector, or with a weighted sum of themselves, in O(m d).
+
+They are for decisions, not for the model: the dense side is rounded to 12 bits (`rounded_dots`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+
+from flwr_robustcomp.compressors.arraywise import Arraywise
+from flwr_robustcomp.compressors.arraywise.blocks import Piece
+from flwr_robustcomp.compressors.arraywise.form import Coded, Form
+from flwr_robustcomp.compressors.arraywise.planes import Doubles, bitmaps_of
+from flwr_robustcomp.compressors.base import Compressor
+from flwr_robustcomp.compressors.coding.masks import Floats, Integers
+from flwr_robustcomp.compressors.coding.values import as_numpy
+from flwr_robustcomp.compressors.ops.hadamard import unrotate
+from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots
+from flwr_robustcomp.compressors.payload import Payload
+from flwr_robustcomp.kernels.library import Pinned, address, kernel
+
+__all__ = ["ImplicitGram", "rough_dots", "rounded_dots"]
+
+_LARGEST_WEIGHT = 1e30
+"""A vector that needs a larger weight is left out of the sum, since its entries may be multiplied in float32."""
+
+
+class ImplicitGram:
+    """The inner products of m updates of the given ``norms``. ``parts`` has a compressor and m payloads for each span."""
+
+    def __init__(self, parts: Sequence[tuple[Compressor, Sequence[Payload]]], norms: Doubles) -> None:
+        self._parts, self._norms = parts, norms
+        self._stacks = [_Stack(*part) for part in parts]
+        self._known: list[tuple[Doubles, Doubles]] = []
+
+    def cross(self, weights: Doubles) -> Doubles:
+        """Return each update's inner product with the weighted sum of the others. Answers are kept for later stages."""
+        for asked, products in self._known:
+            if np.allclose(asked, weights, rtol=1e-12, atol=0):
+                return products
+        scale = float(abs(weights * self._norms).max()) or 1.0
+        scaled = np.where(abs(weights) <= _LARGEST_WEIGHT * scale, weights, 0.0) / scale
+        products = scale * (sum(stack.products(scaled) for stack in self._stacks) - scaled * self._norms * self._norms)
+        self._known.append((weights, products))
+        return np.asarray(products)
+
+    def block(self, indices: Sequence[int]) -> Doubles:
+        """Return the Gram matrix of some of the updates."""
+        return np.asarray(sum(q.inner_products([payloads[i] for i in indices], None) for q, payloads in self._parts))
+
+
+def rough_dots(q: Compressor, payloads: Sequence[Payload], x: torch.Tensor) -> Doubles:
+    """Return ``q.dot(payloads, x)`` up to rounding, for an x of at most unit length."""
+    return _Stack(q, payloads).dots(x)
+
+
+class _Stack:
+    """The payloads of a span. Those of `Arraywise` are sorted by piece once, and read without row masks, like its norms."""
+
+    def __init__(self, q: Compressor, payloads: Sequence[Payload]) -> None:
+        self._q, self._size = q, payloads[0].size
+        coded = {i: q.coded(p) for i, p in enumerate(payloads) if type(q) is Arraywise and q.is_own(p)}
+        self._others = {i: payload for i, payload in enumerate(payloads) if i not in coded}
+        self._form = q.form(payloads[0]) if coded and isinstance(q, Arraywise) else None
+        self._coded, self._tails = np.array([*coded]), np.array([vector.tails for vector in coded.values()])
+        self._pieces = [_Piece(self._form, piece, coded) for piece in self._form.blocks.pieces] if self._form else []
+
+    def dots(self, x: torch.Tensor) -> Doubles:
+        products, dense = np.zeros(len(self._coded) + len(self._others)), as_numpy(x)
+        if self._form:
+            products[self._coded] = np.einsum("ij,j->i", self._tails, self._form.blocks.tails.gather(dense).astype(float))
+        for piece in self._pieces:
+            piece.add_dots(products, dense)
+        if self._others:
+            products[[*self._others]] = self._q.dot([*self._others.values()], x)
+        return products
+
+    def products(self, weights: Doubles) -> Doubles:
+        total, products = np.zeros(self._size), np.zeros(len(weights))
+        if counted := [i for i in self._others if weights[i]]:
+            self._q.accumulate(torch.from_numpy(total), [self._others[i] for i in counted], weights[counted].tolist())
+        if self._form:
+            tails = self._form.blocks.tails.gather(total) + np.einsum("i,ij->j", weights[self._coded], self._tails)
+            self._form.blocks.tails.scatter(total, tails)
+            products[self._coded] = np.einsum("ij,j->i", self._tails, tails)
+        for piece in self._pieces:
+            piece.add_products(products, total, weights, alone=not self._others)
+        if self._others:
+            products[[*self._others]] = self._q.dot([*self._others.values()], torch.from_numpy(total))
+        return products
+
+
+class _Piece:
+    """A slice of one array, in the vectors that have quantised it and in those that send it exactly."""
+
+    def __init__(self, form: Form, piece: Piece, vectors: dict[int, Coded]) -> None:
+        self._form, self._piece = form, piece
+        self._exact = {i: values for i, vector in vectors.items() if (values := vector.values(piece)) is not None}
+        quantised = {i: planes for i, vector in vectors.items() if (planes := vector.quantised(piece)) is not None}
+        self._owners = np.repeat([*quantised], form.bits)
+        bitmaps, self._scales = bitmaps_of([*quantised.values()]) if quantised else ([], np.zeros(0))
+        self._bitmaps = Pinned(bitmaps)
+
+    def add_dots(self, products: Doubles, x: Floats) -> None:
+        """Add each vector's product with x in this slice."""
+        part = x[self._piece.coordinates]
+        if self._bitmaps:
+            self._add_quantised(products, self._form.rotate(part.astype(np.float32, copy=False), self._piece))
+        self._add_exact(products, part)
+
+    def add_products(self, products: Doubles, total: Doubles, weights: Doubles, *, alone: bool) -> None:
+        """Complete the weighted sum in this slice, and add each vector's product with it.
+
+        ``total`` has the sum of the vectors in other forms, and receives the whole sum unless these vectors are ``alone``.
+        """
+        form, piece, part = self._form, self._piece, total[self._piece.coordinates]
+        for i, values in self._exact.items():
+            part += weights[i] * values
+        if self._bitmaps:
+            mixed = self._exact or not alone
+            rotated = form.rotate(part.astype(np.float32), piece) if mixed else np.zeros(piece.size, np.float32)
+            accumulate_block_signs(rotated, self._bitmaps, self._scales * weights[self._owners, None], piece.sizes)
+            self._add_quantised(products, rotated)
+            if mixed:
+                part[:] = unrotate(rotated, form.seed, form.round_, first=piece.first_sign)
+        self._add_exact(products, part)
+
+    def _add_quantised(self, products: Doubles, rotated: Floats) -> None:
+        dots = rounded_dots(self._bitmaps, rotated, np.array(self._piece.sizes, np.int64))
+        products += np.bincount(self._owners, (self._scales * dots).sum(axis=1), len(products))
+
+    def _add_exact(self, products: Doubles, part: Floats) -> None:
+        for i, values in self._exact.items():
+            products[i] += np.einsum("j,j", values, part, dtype=float)
+
+
+def rounded_dots(bitmaps: Pinned, x: Floats, sizes: Integers) -> Doubles:
+    """Return `sign_dots` for x rounded to 12 bits in each block, which is several times as fast.
+
+    A rotated block has no outliers, so a cosine changes by about 0.001 / sqrt(d): a thousandth of what chance does.
+    """
+    units = np.maximum(np.maximum.reduceat(abs(x), np.cumsum(sizes) - sizes) / 2047, np.finfo(x.dtype).tiny)
+    rounded = np.rint(x / np.repeat(units, sizes)).astype(np.int16)
+    if (dot := kernel("dot_signs_short")) is None:
+        return np.asarray(sign_dots(bitmaps, rounded.astype(float), sizes.tolist()) * units)
+    dots = np.empty((len(bitmaps), sizes.size), np.int32)
+    dot(address(dots), bitmaps.pointers, len(bitmaps), address(rounded), address(sizes), sizes.size)
+    return np.asarray(dots * units.astype(float))
