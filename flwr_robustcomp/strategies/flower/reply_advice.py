@@ -36,6 +36,6 @@ def warn_of_updates(updates: Sequence[Update], expected: RoundRequest, wrapper: 
     if like_updates.all() or (expected.reads_padding and like_updates.mean() > 0.5):
         LOG.warning(
             "The replies look like updates, not weights. If your strategy reads them as updates, "
-            'set robustcomp.reply = "update"%s',
+            'set robustcomp.reply = "update"%s. If not, check that the nodes load the received model before training',
             f' and pass reply="update" to {wrapper}' if wrapper else "",
         )

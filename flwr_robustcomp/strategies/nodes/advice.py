@@ -54,15 +54,15 @@ class Remedies:
             return f"{check}. If you know that they do, {_trust(trustable, self.roster)}"
         return check + ": clean examples of every kind of site, passed as root=, would settle that" * self.takes_root + "."
 
-    def for_sizes(self, examples: float) -> str:
-        """Return the advice for large nodes that lack weight. In early rounds, one that never loads the model looks sound."""
-        return (
-            f"Check that they have {examples:,.0f} examples and load the received model before training, since either bug "
-            "could stop training. "
-            + "Clean examples, passed as root=, would settle that. " * self.takes_root
-            + "If the checks pass, and no node lies about its size, "
-            + 'put this in the run config: robustcomp.strategy.weighting = "examples"'
-        )
+    def for_sizes(self, examples: float, *, proven: bool) -> str:
+        """Return the advice for large nodes that lack weight. Their sizes may be believed only once they are ``proven``."""
+        if proven:
+            return (
+                f"They have kept looking sound. If they do have {examples:,.0f} examples, and no node lies about its size, "
+                'put this in the run config: robustcomp.strategy.weighting = "examples"'
+            )
+        check = f"Check that they have {examples:,.0f} examples and load the received model before training."
+        return check + " Clean examples, passed as root=, would give them the weight that they deserve." * self.takes_root
 
 
 def _trust(nodes: Collection[int], roster: Roster) -> str:

@@ -31,6 +31,12 @@ _ROUNDS, _WITH_DROPS, _LEVEL = 10, 8, 0.05
 _SIZE_ROUNDS = 3
 """Advice on sizes waits so many rounds, in which a large node's bug can show."""
 
+_PROOF = 1.25
+"""Advice to believe sizes waits until the model has moved this many times as far as a large node's update reaches.
+
+A node that never loads the model keeps pointing at one place, and looks sound until the model has passed it.
+"""
+
 _MISPLACED = 0.2
 """Warn when a group of nodes' share of the data exceeds its share of the aggregation weight by at least this much."""
 
@@ -41,8 +47,8 @@ _MOST_LINES = 8
 class NodeWatch(BaseModel):
     """Turns the rounds' evidence into `Findings` and alarms. It changes no weights.
 
-    Two warnings concern the settings instead of a node, and come once per run: that large nodes get much less weight than their
-    reported share of the data, and that filters drop all nodes about equally often.
+    Three warnings concern the settings instead of a node, and come once per run: that large nodes get much less weight than
+    their reported share of the data, later that their sizes could be believed, and that filters drop all nodes about equally.
     """
 
     rounds: int = 0
@@ -50,6 +56,7 @@ class NodeWatch(BaseModel):
     drops: list[Drops] = []
     findings: Findings = Field(default_factory=Findings)
     collapse: tuple[int, int] | None = None  # the last good round, and the latest alarm after it
+    unproven: float | None = None  # after the first warning on sizes, how far the model has yet to move (`_PROOF`)
 
     @classmethod
     def restored(cls, state: object) -> NodeWatch:
@@ -89,11 +96,14 @@ class NodeWatch(BaseModel):
             lines[_MOST_LINES:] = [f"and {len(lines) - _MOST_LINES} more nodes, in RoundReport.findings"]
         self.rounds += not report.skipped
         sizes = rotating = None
+        if self.unproven and report.step:
+            self.unproven = max(0.0, self.unproven - report.step)
         if remedies.roster is not None and not (changes or report.skipped or believed or learns or "roster" in self.told):
             sizes = self._underweighted(report, remedies.roster, evidence, remedies)
         if report.spread is not None and "minority" not in self.told and not learns:
             rotating = self._rotating(report)
-        self.told |= {topic for topic, warning in (("roster", sizes), ("minority", rotating)) if warning}
+        if rotating:
+            self.told.add("minority")
         standing = [self.findings.latest[node] for node in self.findings.calm]
         findings = tuple(ranked([*standing, *(finding for finding in changes if finding.cleared)]))
         warning, alarm = "\n".join(lines) or sizes, self._alarm(report, roster, evidence)
@@ -127,7 +137,7 @@ class NodeWatch(BaseModel):
     def _underweighted(self, report: RoundReport, roster: Roster, evidence: Evidence, remedies: Remedies) -> str | None:
         """Return advice if large nodes lack weight. It would hand them the model, so none of them may be in any doubt."""
         nodes = [*report.kept, *report.trimmed]
-        if self.rounds < _SIZE_ROUNDS or not nodes:
+        if self.rounds < _SIZE_ROUNDS or self.unproven or not nodes:
             return None
         sizes = {node: roster[node].examples or report.examples.get(node) or 1 for node in nodes}
         data, weights = _shares(sizes), report.weights or dict.fromkeys(nodes, 1 / len(nodes))
@@ -138,10 +148,14 @@ class NodeWatch(BaseModel):
             return None
         if self.findings.calm.keys() - nodes or not all(self._looks_sound(node, report, evidence) for node in capped):
             return None  # a doubtful node outside the sample may be large, too
+        if proven := self.unproven is not None:
+            self.told.add("roster")
+        else:
+            self.unproven = _PROOF * max(report.norms.get(node, 0.0) for node in capped)
         return (
             f"these nodes report {share:.0%} of the round's data, but get {weight:.0%} of "
             f"its weight, because a node can report any size: {_with_shares(capped, data, roster)}. "
-            + remedies.for_sizes(sum(sizes[node] for node in capped))
+            + remedies.for_sizes(sum(sizes[node] for node in capped), proven=proven)
         )
 
     def _looks_sound(self, node: int, report: RoundReport, evidence: Evidence) -> bool:

@@ -5,8 +5,9 @@ The thresholds are tuned on benchmarks/accuracy/findings.py.
 
 from __future__ import annotations
 
+import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -16,7 +17,6 @@ from flwr.app import ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
@@ -87,48 +87,46 @@ class Evidence:
             if "NaN" in rejection.detail and rejection.node_id in screened.asked:
                 self.symptoms[rejection.node_id] = Symptom("diverged")
 
-    @np.errstate(all="ignore")
     def _compare_updates(self, report: RoundReport, norm_of: Mapping[int, float], learns: bool) -> dict[int, Symptom]:
         """Return the symptoms in the updates' norms, directions and surviving shares, and move the ``peak``."""
-        nodes = list(report.norms)
-
-        def column(values: Mapping[int, float], default: float) -> Matrix:
-            return np.array([values.get(node, default) for node in nodes], float)
-
-        norms, sizes, shares = column(norm_of, 0), column(report.examples, 0), column(report.survived, 1)
-        if not (moving := norms > 0).any():
+        if not (moving := {node: norm for node in report.norms if (norm := norm_of[node]) > 0}):
             return {}
-        usual, peak = _median(norms[moving]), self.peak
+        m, usual, peak = len(report.norms), _median(moving.values()), self.peak
         self.peak = max(0.99 * peak, min(usual, 2 * peak or usual))
-        outvoted = usual > 100 * peak > 20 * norms[moving].min()  # broken nodes can fill a small sample
-        ratios = norms / (peak if outvoted else usual)
-        sizes = sizes / _median(sizes[sizes > 0]) if sizes.any() else sizes + 1
-        larger = np.maximum(sizes, 1)
-        # An honest norm grows about as the root of the node's size, and at most in proportion. An older update is longer, too.
-        lengths = ratios / np.sqrt(larger)
-        lengths *= (column(report.staleness, 0) == 0) * (len(nodes) > 2 and not outvoted) / _median(lengths[moving])
-        long = (lengths > 2) & (ratios > 1.2 * larger)
-        agreement, typical = column(self.agreement, np.nan), statistics.median(self.agreement.values() or [0])
-        # Wrong labels show in the direction before they show in the norm. Small nodes are noisy, and few give no spread.
-        apart = (agreement < -typical) | (typical - agreement > max(0.25, 8 * _median(abs(agreement - typical))))
-        apart &= (lengths > 0.7) & (sizes > 0.5) & (len(nodes) > 4)
-        # A clipped node that is large lacks weight, which is no fault of its own. Clean examples can exclude a majority.
-        held = (2 * shares < (_median(shares) or learns)) & ((shares == 0) | (sizes < 2))
-        by_norm = column({node: verdict.filter == "norm" for node, verdict in report.filtered.items()}, 0) > 0
-        held &= (ratios > 1.2) | ~by_norm  # that filter drops the longest updates, however ordinary they are
-        tests = {  # the gravest first
-            "huge": (ratios > 20 * larger) & (norms > 5 * peak),  # a node that converges last is not broken
-            "unchanged": ~moving,
-            "opposed": ((lengths > 1.5) | apart) & (agreement < typical / 2) & (typical > 0.05),
-            "aligned": long & held & (ratios < 5) & (agreement > max(0.5, 0.8 * typical)),
-            "long": long,
-            "held back": held,
-            "size": (sizes > 100) & (ratios < 2),
-            "short": ratios < 0.02 * np.minimum(sizes, 1),
-        }
-        kinds, failed = list(tests), np.array([*tests.values()])  # (kinds, m)
-        gravest = {i: kinds[failed[:, i].argmax()] for i in np.flatnonzero(failed.any(axis=0))}
-        return {nodes[i]: Symptom(kind, float(sizes[i] if kind == "size" else ratios[i])) for i, kind in gravest.items()}
+        outvoted = usual > 100 * peak > 20 * min(moving.values())  # broken nodes can fill a small sample
+        usual_size = _median(filter(None, map(report.examples.get, report.norms)))
+        sizes = {node: report.examples.get(node, 0) / usual_size if usual_size else 1.0 for node in moving}
+        # An honest norm grows about as the root of the node's size, and at most in proportion.
+        lengths = {node: norm / math.sqrt(max(sizes[node], 1)) for node, norm in moving.items()}
+        usual_length = _median(lengths.values()) if m > 2 and not outvoted else 0
+        usual_share = _median(report.survived.get(node, 1) for node in report.norms) or learns
+        typical = statistics.median(self.agreement.values() or [0])
+        far = max(0.25, 8 * _median(abs(cosine - typical) for cosine in self.agreement.values()))
+
+        def gravest(node: int, norm: float) -> Symptom | None:
+            ratio, size, share = norm / (peak if outvoted else usual), sizes[node], report.survived.get(node, 1)
+            length = lengths[node] / usual_length if usual_length and not report.staleness.get(node) else 0  # older is longer
+            long, agreement = length > 2 and ratio > 1.2 * max(size, 1), self.agreement.get(node, math.nan)
+            # Wrong labels show in the direction before they show in the norm. Small nodes are noisy, and few give no spread.
+            apart = (agreement < -typical or typical - agreement > far) and length > 0.7 and size > 0.5 and m > 4
+            # A clipped node that is large lacks weight, which is no fault of its own. Clean examples can exclude a majority.
+            held = 2 * share < usual_share and (share == 0 or size < 2)
+            if held and ratio <= 1.2 and node in report.filtered:  # that filter drops the longest updates, however ordinary
+                held = report.filtered[node].filter != "norm"
+            tests = {  # the gravest first
+                "huge": ratio > 20 * max(size, 1) and norm > 5 * peak,  # a node that converges last is not broken
+                "opposed": (length > 1.5 or apart) and agreement < typical / 2 and typical > 0.05,
+                "aligned": long and held and ratio < 5 and agreement > max(0.5, 0.8 * typical),
+                "long": long,
+                "held back": held,
+                "size": size > 100 and ratio < 2,
+                "short": ratio < 0.02 * min(size, 1),
+            }
+            kind = next(filter(tests.get, tests), None)
+            return None if kind is None else Symptom(kind, size if kind == "size" else ratio)
+
+        found = {node: gravest(node, moving[node]) if node in moving else Symptom("unchanged") for node in report.norms}
+        return {node: symptom for node, symptom in found.items() if symptom}
 
 
 def _may_be_variance(name: str, array: Tensor) -> bool:
@@ -137,5 +135,7 @@ def _may_be_variance(name: str, array: Tensor) -> bool:
     return named and array.is_floating_point() and array.numel() > 0
 
 
-def _median(values: Matrix) -> float:
-    return float(np.sort(values)[(len(values) - 1) // 2])
+def _median(values: Iterable[float]) -> float:
+    """Return the lower median, or 0 of no values."""
+    ordered = sorted(values) or [0.0]
+    return ordered[(len(ordered) - 1) // 2]

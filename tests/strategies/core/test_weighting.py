@@ -121,18 +121,20 @@ def test_a_node_too_heavy_for_the_guarantee_is_named_before_it_trains(trusted, c
 
 
 @pytest.mark.parametrize(
-    ("claims", "factor", "named", "key"), [(SIZES, 1, "(74%)", "weighting"), ([9] * 7, 4, "has looked unusual", "roster")]
+    ("claims", "factor", "named", "key", "rounds"),
+    [(SIZES, 1, "(74%)", "weighting", [3, 5]), ([9] * 7, 4, "has looked unusual", "roster", [3])],
 )
-def test_a_loss_is_warned_of_once_even_across_checkpoints(claims, factor, named, key):
+def test_a_loss_is_warned_of_once_even_across_checkpoints(claims, factor, named, key, rounds):
     rows, state, warned = similar(7), strategy_of().state(), {}
     rows[0] *= factor
-    for round_ in range(1, 6):
+    for round_ in range(1, 8):
         (strategy := strategy_of()).restore(state)
         step_of(strategy, rows, claims)
         state = strategy.state()
         if warning := strategy.reports[-1].roster_warning:
             warned[round_] = warning
-    assert list(warned) == [3] and f"partition-0 [{FIRST}] {named}" in warned[3] and f"strategy.{key} = " in warned[3]
+    assert list(warned) == rounds and all(f"partition-0 [{FIRST}] {named}" in warning for warning in warned.values())
+    assert [round_ for round_ in rounds if f"strategy.{key} = " in warned[round_]] == rounds[-1:]
     assert (f"{claims[0]:,} examples" in warned[3]) == (key == "weighting")
 
 

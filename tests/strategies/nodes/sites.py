@@ -9,8 +9,9 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 from sklearn.datasets import load_digits
 
-from flwr_robustcomp import configured_mod, configured_strategy
+from flwr_robustcomp import TrustedRoot, configured_mod, configured_strategy
 from flwr_robustcomp.component import flatten
+from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.simulations import ClockedGrid, InProcessGrid
 from tests.support.federation import noise, record, values
@@ -79,6 +80,23 @@ def accuracy(model, site=HONEST):
     return float(((np.maximum(images @ model["hidden"], 0) @ model["out"]).argmax(axis=1) == labels).mean())
 
 
+class Subtracting(FedAvg):
+    """The strategy of an app whose sites reply with updates."""
+
+    def configure_train(self, server_round, arrays, config, grid):
+        self.model = values(arrays)
+        return super().configure_train(server_round, arrays, config, grid)
+
+    def aggregate_train(self, server_round, replies):
+        mean, metrics = super().aggregate_train(server_round, replies)
+        return record({name: self.model[name] - array for name, array in values(mean).items()}), metrics
+
+
+class OwnGrid(PassingGrid):
+    def send_and_receive(self, messages, *, timeout=None):
+        return self._grid.send_and_receive(messages, timeout=timeout)
+
+
 @dataclass(frozen=True)
 class Sites:
     """A run: the sites that differ by number, all sizes, the plugin's ``table``, and the kinds of site in the root."""
@@ -92,6 +110,15 @@ class Sites:
     rate: float = 1.0
     rounds: int = 10
     seed: int = 0
+    updates: bool = False  # whether the sites and the root reply with old minus new weights
+    root_reply: str = ""  # as told to a `TrustedRoot`
+    own_grid: str = ""  # where an `OwnGrid` is: "around the grid" or "around begin"
+    forgets: bool = False  # whether the sites lose their state after each message
+    frozen: int = 0  # the size of a further array, which makes it pay to send the model's changes
+
+    def sent(self, model, new):
+        new = model | new
+        return record({name: model[name] - new[name] for name in model} if self.updates else new)
 
     def fit(self, model, node, round_):
         """Return a site's trained model and the size that it reports."""
@@ -101,13 +128,17 @@ class Sites:
         return model, int(site.claim * len(rows))
 
     def grid(self):
-        app = ClientApp(mods=[configured_mod])
+        def forget(message, context, call_next):
+            context.state.clear()
+            return call_next(message, context)
+
+        app = ClientApp(mods=[forget] * self.forgets + [configured_mod])
 
         @app.train()
         def train(message, context):
             round_, node = message.content["config"]["server-round"], context.node_config["partition-id"]
-            model, size = self.fit(values(message.content["arrays"]), node, round_)
-            content = {"arrays": record(model), "metrics": MetricRecord({"num-examples": size})}
+            new, size = self.fit(model := values(message.content["arrays"]), node, round_)
+            content = {"arrays": self.sent(model, new), "metrics": MetricRecord({"num-examples": size})}
             return Message(RecordDict(content), reply_to=message)
 
         return InProcessGrid(app, len(self.sizes), run_config=self.config)
@@ -116,14 +147,17 @@ class Sites:
     def config(self):
         return flatten({"robustcomp": self.table}) if self.table else {}
 
-    def strategy(self, kind=FedAvg, wrap=lambda strategy: strategy, **options):
+    def strategy(self, kind=None, wrap=lambda strategy: strategy, **options):
         def root(round_, arrays):
             parts = [examples(CLEAN[i :: len(self.root)], site) for i, site in enumerate(self.root)]
-            return record(trained(values(arrays), *map(np.concatenate, zip(*parts, strict=True)), round_, self.rate))
+            model = values(arrays)
+            return self.sent(model, trained(model, *map(np.concatenate, zip(*parts, strict=True)), round_, self.rate))
 
+        options |= {"root": TrustedRoot(root, reply=self.root_reply) if self.root_reply else root} if self.root else {}
         fraction = (self.sampled + 0.5) / len(self.sizes) if self.sampled else 1.0
+        kind = kind or (Subtracting if self.updates else FedAvg)
         inner = wrap(kind(fraction_train=fraction, fraction_evaluate=0.0))
-        return configured_strategy(inner, self.config, **({"root": root} if self.root else {}), **options)
+        return configured_strategy(inner, self.config, **options)
 
     def run(self, strategy=None, wrap=lambda strategy: strategy):
         """Return the strategy, and its final accuracy on the kinds of images that the sites have."""
@@ -133,7 +167,10 @@ class Sites:
             scores = [accuracy(values(arrays), self.odd.get(node, HONEST)) for node in range(len(self.sizes))]
             return MetricRecord({"accuracy": float(np.mean(scores))})
 
+        start = START | ({"frozen": noise(2, shape=(self.frozen,))} if self.frozen else {})
         with seeded_python(self.seed, "sample"), self.grid() as grid:
             timed = ClockedGrid(grid, lambda node, size: self.seconds[node]) if self.seconds else grid
-            result = wrap(strategy).start(timed, record(START), self.rounds, evaluate_fn=evaluate)
+            if self.own_grid:
+                timed = OwnGrid(strategy.begin(timed) if self.own_grid == "around begin" else timed)
+            result = wrap(strategy).start(timed, record(start), self.rounds, evaluate_fn=evaluate)
         return strategy, result.evaluate_metrics_serverapp[self.rounds]["accuracy"]

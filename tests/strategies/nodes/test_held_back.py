@@ -130,9 +130,10 @@ def test_the_line_fits_the_cause_and_keeps_the_roster(claims, factor, key, caplo
     rows[0] *= factor if claims[0] == claims[1] else np.sign(factor)
     table = {"compressor": "identity", "strategy": {"roster": '{partition-3.name = "Saint Mary\'s"}'}}
     strategy = Settings.from_run_config(flatten({"robustcomp": table})).make_strategy()
-    for _ in range(6):
+    for _ in range(8):
         step_of(strategy, rows, claims)
-    (warning,) = warnings_in(caplog)
+    *earlier, warning = warnings_in(caplog)
+    assert ["root=" in line for line in earlier] == [True] * (key == "weighting")
     assert f"partition-0 [{FIRST}]" in warning
     if key is None:  # a node that opposes the others may have a bug
         assert "root=" in warning and "run config" not in warning and "trust" not in warning

@@ -32,11 +32,6 @@ def setting(sites, match):
     return replace(sites, table=sites.table | {section: sites.table.get(section, {}) | values})
 
 
-def sizes(sites, match):
-    """Paste the line, unless the site fails the check that it asks for: the server cannot see that bug in time."""
-    return setting(sites, match) if sites.odd[0].loads else None
-
-
 def clean_examples(sites, match):
     return replace(sites, root=(HONEST, Site(turned=sites.odd[0].turned)))
 
@@ -47,8 +42,9 @@ def strategy(**values):
 
 ADVICE = {
     "trust": (r'robustcomp\.strategy\.roster = ".*"', setting),
-    "sizes": (r'robustcomp\.strategy\.weighting = "examples"', sizes),
+    "sizes": (r'robustcomp\.strategy\.weighting = "examples"', setting),
     "root": ("root=", clean_examples),
+    "root for sizes": ("root=", clean_examples),
     "add to the root": ("add clean examples", clean_examples),
     "remove trust": ("Remove its trust", strategy()),
     "default filters": ("default rule and filters", strategy()),
@@ -56,14 +52,19 @@ ADVICE = {
     "set trim": ("set trim to", strategy(rule="trimmed-mean", filters=[], trim=1)),
     "wait": (r"robustcomp\.arrivals\.straggler_factor = 0", setting),
     "asynchronous": (r"robustcomp\.arrivals\.asynchronous = true", setting),
+    "reply": (r'robustcomp\.reply = "update"', lambda sites, match: replace(sites, table={"reply": "update"})),
+    "reply of the root": (r"pass TrustedRoot", lambda sites, match: replace(sites, root_reply="update")),
+    "begin": (r"wrap strategy\.begin\(grid\)", lambda sites, match: replace(sites, own_grid="around begin")),
+    "state folder": (r"robustcomp\.state_folder", lambda sites, match: replace(sites, forgets=False)),
 }
-"""Each line that changes whose updates count: how to find it in the log, and how to follow it."""
+"""Each line that a running federation can get: how to find it in the log, and how to follow it."""
 
 SLOW = Sites(seconds=(90, *[8] * 5))
 SITUATIONS = {
     "trust": (Sites(rate=0.03, sizes=(200,) * 6), "fourfold rate"),
-    "sizes": (Sites(sizes=(800, *[48] * 6)), "no bug"),
+    "sizes": (Sites(sizes=(800, *[48] * 6), rounds=24), "no bug"),
     "root": (Sites(), "rare images"),
+    "root for sizes": (Sites(sizes=(800, *[48] * 6)), "no bug"),
     "add to the root": (Sites(root=(HONEST,)), "rare images"),
     "remove trust": (Sites(table={"strategy": {"roster": "{partition-0.trusted = true}"}}), "input scale"),
     "default filters": (Sites(sizes=(96,) * 6, table={"strategy": {"filters": "multi-krum", "trim": 1}}), "no bug"),
@@ -71,10 +72,17 @@ SITUATIONS = {
     "set trim": (Sites(table={"strategy": {"rule": "trimmed-mean", "filters": [], "trim": 0}}), "labels"),
     "wait": (SLOW, "labels"),
     "asynchronous": (SLOW, "input scale"),
+    "reply": (Sites(updates=True), "input scale"),
+    "reply of the root": (Sites(updates=True, table={"reply": "update"}, root=(HONEST,)), "labels"),
+    "begin": (Sites(seconds=SLOW.seconds[::-1], own_grid="around the grid", table={"arrivals": {"surplus": 1}}), "labels"),
+    "state folder": (Sites(forgets=True, frozen=20_000), "labels"),
 }
 """For each line, a federation in which it is given, and what site 0 does when it certainly is."""
 
-EARLY = ("trust", "sizes", "remove trust", "more nodes", "set trim", "wait", "asynchronous")
+SETUP = ("reply", "reply of the root", "begin", "state folder")
+"""These lines mend the run's set-up."""
+
+EARLY = ("trust", "remove trust", "more nodes", "set trim", "wait", "asynchronous", *SETUP)
 """These lines come soon enough for a short run."""
 
 CASES = [
@@ -84,7 +92,7 @@ CASES = [
 ]
 
 
-@pytest.mark.one_in(100, always="given|sizes-tiny inputs|^root-input scale")
+@pytest.mark.one_in(100, always="given|^sizes-(tiny inputs|model not loaded)|^root-input scale")
 @pytest.mark.parametrize(("line", "site"), CASES)
 def test_following_a_line_makes_the_run_no_worse(line, site, caplog):
     caplog.set_level(logging.INFO, "flwr")
@@ -94,17 +102,24 @@ def test_following_a_line_makes_the_run_no_worse(line, site, caplog):
     _, before = sites.run()
     matches = {name: re.search(ADVICE[name][0], caplog.text) for name in (line, "trust")}  # no situation may mislead into trust
     assert matches[line] or site != trigger
+    others = [*OTHERS, *(ADVICE[name][0] for name in SETUP if name != line)]
+    assert not re.search("|".join(others), caplog.text), "a site's bug is blamed on the set-up"
     for name, match in matches.items():
         if match and (advised := ADVICE[name][1](sites, match)):
             assert advised.run()[1] > before - NOISE
 
 
-SETUP = {
-    r'reply ?= ?"update"': ("integration/test_unusual_apps", "a_strategy_that_reads_updates_gets_them_or_the_line_to_add"),
-    r'TrustedRoot|"fl-trust"': ("strategies/test_trusted_root", "a_root_may_reply_with_an_update_and_with_an_array_record"),
-    r"robustcomp\.uncompressed": ("packing/test_buffers", "named_arrays_travel_exactly_both_ways"),
-    r"robustcomp\.state_folder": ("clients/mods/test_local_privacy", "the_budget_outlives_restarts_runs_and_settings"),
-    r"strategy\.begin\(grid\)": ("strategies/streaming/test_user_code", "the_deadline_holds"),
+@pytest.mark.one_in(6)
+@pytest.mark.parametrize("site", SITES)
+def test_an_array_may_be_listed_as_uncompressed(site):
+    """That line is for clients of earlier releases."""
+    sites = Sites({0: SITES[site]})
+    assert replace(sites, table={"uncompressed": "out"}).run()[1] > sites.run()[1] - NOISE
+
+
+OTHERS = {
+    r"robustcomp\.uncompressed": ("strategies/nodes/test_safe_advice", "an_array_may_be_listed_as_uncompressed"),
+    '"fl-trust"': ("strategies/test_trusted_root", "a_root_may_reply_with_an_update_and_with_an_array_record"),
     "models_per_reply": ("strategies/replies/test_further_records", "further_records_are_bounded_with_the_reply"),
     "quorum = 1": ("releases/test_beside_releases", "a_private_run_outlasts_a_failing_node_unless_the_quorum_needs_it"),
     "report_norm=": ("strategies/test_end_to_end", "an_honest_norm_is_believed"),
@@ -113,7 +128,7 @@ SETUP = {
         "where_enough_nodes_are_connected_more_of_them_are_to_be_sampled",
     ),
 }
-"""The lines that mend a run's set-up, which no site's training can trigger alone, and a test of each setting."""
+"""The lines that `Sites` cannot get, and a test of each setting. Most come with an error, and so have no run to worsen."""
 
 
 def messages(path):
@@ -133,10 +148,11 @@ def _is_requirement(node):
 
 def test_every_setting_that_the_log_suggests_is_listed_here():
     suggests = re.compile(r"\b([Ss]et|put|pass(ed)?|[Gg]ive|[Ww]rap|list)\b.*(\w ?= ?|\b(robustcomp|strategy)\.\w)")
-    known = "|".join([*(pattern for pattern, _ in ADVICE.values()), *SETUP, r"strategy\.roster = $", "trusted = true"])
+    fragments = (r"strategy\.roster = $", "trusted = true", r"Give it strategy\.begin", 'reply="update" to $')  # of those lines
+    known = "|".join([*(pattern for pattern, _ in ADVICE.values()), *OTHERS, *fragments])
     paths = [path for folder in ("strategies", "settings") for path in (ROOT / "flwr_robustcomp" / folder).rglob("*.py")]
     logging_paths = [path for path in paths if "LOG." in path.read_text("utf-8") or path.stem in ("advice", "diagnostics")]
     lines = [text for path in logging_paths for text in messages(path) if suggests.search(text)]
-    assert len(lines) > len(SETUP) and [line for line in lines if not re.search(known, line)] == []
-    for file, name in SETUP.values():
+    assert len(lines) > len(OTHERS) and [line for line in lines if not re.search(known, line)] == []
+    for file, name in OTHERS.values():
         assert f"def test_{name}(" in (ROOT / "tests" / f"{file}.py").read_text("utf-8")
