@@ -538,6 +538,8 @@ class RobustCompressed(CompressedStrategy):
         judged = verdicts(stages, lengths, survived, survivors.by_node(distances(vectors, filtered) if causes else None))
         if any(stage.trim and "agreement" in stage.looks_at for stage in self.filters):
             self.history.evidence.agreement = survivors.by_node(vectors.agreement)
+        elif survivors.learnt:
+            self.history.evidence.agreement = survivors.learnt.agreement
         undefended = self._trims and survivors.asked < FEWEST_DEFENDED and self.root is None
         return Outcome(
             step,

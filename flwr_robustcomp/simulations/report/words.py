@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
+from flwr_robustcomp.records.findings import findings_in
 from flwr_robustcomp.simulations.report.estimate import quantity
 from flwr_robustcomp.simulations.report.filtering import most_left_out
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
@@ -56,10 +57,14 @@ def _time(section: Section) -> list[str]:
 
 
 def _roster_warning(section: Section) -> list[str]:
-    """Return the server's first warning, if any, that it keeps filtering out the same nodes. Attacked runs are ignored."""
+    """Return the server's first warning about nodes, if any, and how many it has named. Attacked runs are ignored."""
     clean = section.of(attack=NO_ATTACK)
     warnings = [(run, text) for run in clean for record in run.records if (text := record.get("roster_warning"))]
-    return [f"{'The server' if section.deployed else run.cell.group.strategy} warned: {text}" for run, text in warnings[:1]]
+    if not warnings:
+        return []
+    run, text = warnings[0]
+    who, named = "The server" if section.deployed else run.cell.group.strategy, len(findings_in(run.records))
+    return [f"{who} warned: {text.splitlines()[0]}" + f" It has findings on {named:,} nodes in all." * (named > 1)]
 
 
 def _deployment_in_words(section: Section, run: Run) -> str:
@@ -70,7 +75,8 @@ def _deployment_in_words(section: Section, run: Run) -> str:
     left_out = "Nobody was left out."
     if most := most_left_out(run):
         node, rounds = most[0]
-        left_out = f"Node {node} was left out most often, in {rounds} rounds; `robustcomp watch` says why."
+        who = f"Node {node} was" if [row[1] for row in most].count(rounds) == 1 else f"Node {node} and others were"
+        left_out = f"{who} left out most often, in {rounds} rounds; `robustcomp watch` says why."
     return f"{run.cell.scenario.problem.name}: {reached} after {_count(last['round'], 'round')}. {left_out}"
 
 

@@ -76,6 +76,7 @@ class Learnt:
     buffers: Mapping[str, Tensor] | None = None
     warnings: Mapping[str, str] = field(default_factory=dict)
     brake: float = 1.0  # a factor on the whole step
+    agreement: Mapping[int, float] = field(default_factory=dict)  # for the findings: the mean cosine with the nodes that count
 
     def sizes(self, survivors: Survivors) -> Matrix:
         """Return the weights of the remaining updates before clipping, shape (m,), on the scale of their example counts."""
@@ -139,6 +140,7 @@ class LearntWeights(Stage):
             buffers=bounded_buffers(round_, trained),
             warnings=_warnings(len(round_) - len(kept.round_), len(round_), trim),
             brake=_brake(kept, survivors.by_node(evidence.cosines / reputation.noise)),
+            agreement=survivors.by_node(_agreement(survivors, standing.factors)),
         )
         return kept, _State(reputation, min(evidence.root_norm, _GROWTH * state.root_norm or np.inf))
 
@@ -247,6 +249,11 @@ def _alignment(survivors: Survivors) -> Matrix:
     products, moving = cast("Vectors", survivors.vectors).cross_cosines(), survivors.updates.norms > 0
     squares = products.sum() + moving.sum() - 2 * products - moving
     return np.asarray(np.clip(products / np.sqrt(np.maximum(squares, 1e-12)), 0, 1))
+
+
+def _agreement(survivors: Survivors, factors: Matrix) -> Matrix:
+    """Return each update's mean cosine with the others, weighted by their ``factors``; shape (m,)."""
+    return np.asarray(cast("Vectors", survivors.vectors).cross_cosines(factors) / np.maximum(factors.sum() - factors, 1))
 
 
 def _brake(survivors: Survivors, evidence: Mapping[int, float]) -> float:

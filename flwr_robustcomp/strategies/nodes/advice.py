@@ -62,7 +62,7 @@ class Remedies:
                 'put this in the run config: robustcomp.strategy.weighting = "examples"'
             )
         check = f"Check that they have {examples:,.0f} examples and load the received model before training."
-        return check + " Clean examples, passed as root=, would give them the weight that they deserve." * self.takes_root
+        return check + " Clean examples, passed as root=, can give them more weight." * self.takes_root
 
 
 def _trust(nodes: Collection[int], roster: Roster) -> str:

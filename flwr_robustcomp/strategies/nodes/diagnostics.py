@@ -93,7 +93,7 @@ class NodeWatch(BaseModel):
         )
         lines = [f"node {_label(finding.node, roster)} {finding}" for finding in changes if not finding.cleared]
         if len(lines) > _MOST_LINES:
-            lines[_MOST_LINES:] = [f"and {len(lines) - _MOST_LINES} more nodes, in RoundReport.findings"]
+            lines[_MOST_LINES:] = [f"and {len(lines) - _MOST_LINES} more in RoundReport.findings: a common bug, or an attack"]
         self.rounds += not report.skipped
         sizes = rotating = None
         if self.unproven and report.step:

@@ -43,7 +43,7 @@ class Evidence:
     """A round's measurements beyond its report. The defence and the server fill them in, and `examine` completes them."""
 
     peak: float = 0.0  # the largest median norm so far, slowly fading; 0 before the first
-    agreement: Mapping[int, float] = field(default_factory=dict)  # `Vectors.agreement`, if a filter tracks it
+    agreement: Mapping[int, float] = field(default_factory=dict)  # each node's mean cosine with the majority, if known
     private: bool = False  # whether the run is differentially private
     silenced: Mapping[str, Sequence[int]] = field(default_factory=dict)  # unchanged arrays, and who trained them
     symptoms: dict[int, Symptom] = field(default_factory=dict)  # each node's gravest
@@ -99,7 +99,7 @@ class Evidence:
         # An honest norm grows about as the root of the node's size, and at most in proportion.
         lengths = {node: norm / math.sqrt(max(sizes[node], 1)) for node, norm in moving.items()}
         usual_length = _median(lengths.values()) if m > 2 and not outvoted else 0
-        usual_share = _median(report.survived.get(node, 1) for node in report.norms) or learns
+        usual_share = _median(report.survived.get(node, 1) for node in report.norms) or learns  # a root may exclude most
         typical = statistics.median(self.agreement.values() or [0])
         far = max(0.25, 8 * _median(abs(cosine - typical) for cosine in self.agreement.values()))
 
@@ -109,8 +109,8 @@ class Evidence:
             long, agreement = length > 2 and ratio > 1.2 * max(size, 1), self.agreement.get(node, math.nan)
             # Wrong labels show in the direction before they show in the norm. Small nodes are noisy, and few give no spread.
             apart = (agreement < -typical or typical - agreement > far) and length > 0.7 and size > 0.5 and m > 4
-            # A clipped node that is large lacks weight, which is no fault of its own. Clean examples can exclude a majority.
-            held = 2 * share < usual_share and (share == 0 or size < 2)
+            # Without clean examples, every large node is clipped, which is no fault of its own.
+            held = 2 * share < usual_share and (share == 0 or size < 2 or learns)
             if held and ratio <= 1.2 and node in report.filtered:  # that filter drops the longest updates, however ordinary
                 held = report.filtered[node].filter != "norm"
             tests = {  # the gravest first

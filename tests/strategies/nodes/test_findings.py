@@ -17,6 +17,7 @@ from flwr_robustcomp.strategies.nodes.findings import KINDS
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
 from tests.docs.blocks import ROOT
 from tests.strategies.core.test_weighting import similar, strategy_of
+from tests.strategies.defence.test_learnt_weights import play, steady
 from tests.strategies.nodes.sites import BUGS, FIRST, HONEST, START, Site, Sites
 from tests.strategies.rounds import MODEL, answer, ask
 from tests.support import old_apps
@@ -112,6 +113,19 @@ def test_any_strategy_names_the_site_and_ends_with_one_table(make, caplog):
     caplog.set_level(logging.INFO, "flwr")
     assert named(UNTRAINED.run(make())[0]) == [(2, "unchanged")]
     assert caplog.text.count("Findings (") == 1
+
+
+def test_under_a_root_a_large_site_that_never_loads_the_model_is_named():
+    strategy, _ = Sites({0: BUGS["model not loaded"]}, sizes=(800, *[48] * 6), root=(HONEST,), rounds=12).run()
+    assert any(finding.node == FIRST and "model not loaded" in finding.causes for finding in changes(strategy))
+
+
+def test_under_a_root_a_reversed_update_is_called_opposed():
+    strategy = steady(np.ones(100))
+    for round_ in (1, 2):
+        rows = 1 + np.random.default_rng(round_).normal(size=(6, 100))
+        play(strategy, rows * np.c_[[-1, 1, 1, 1, 1, 1]], [1] * 6, round_)
+    assert named(strategy) == [(0, "opposed")]
 
 
 def test_no_advice_voids_a_privacy_guarantee(caplog):
