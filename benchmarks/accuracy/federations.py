@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from benchmarks.accuracy.quick_problem import FLAWS, QuickProblem
-from benchmarks.harness.defences import MAJORITY, ROOT_EXAMPLES, ROOTED, SEARCHES, VARIANTS, VARIED_SEARCHES
+from benchmarks.harness.defences import MAJORITY, ROOT_EXAMPLES, ROOTED, SEARCHES, VARIANTS, VARIED_SEARCHES, passed_over
 from flwr_robustcomp._internal.tables import read_table
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
@@ -153,8 +153,10 @@ def cells(federation: str) -> Iterator[Cell]:
         yield from every(ROOTED, ("none",))
     if federation in ATTACKED:
         yield Cell(federation, "fedavg", f"{MAJORITY}absent")
-        yield from every(("root",), [share + attack for share in ("", MAJORITY) for attack in (*UNTARGETED, *VARIED_SEARCHES)])
-        yield from every(ROOTED, ("search", f"{MAJORITY}search"))
+        searches = SEARCHES if federation.startswith("dirichlet") else ("search",)
+        yield from every(("root",), [share + attack for share in ("", MAJORITY) for attack in (*UNTARGETED, *searches)])
+    if federation == "dirichlet-0.1":
+        yield from every(("fl-trust", "fine-tuned"), ("search", f"{MAJORITY}search"))
     if federation in ("dirichlet-0.1", "dirichlet-0.5"):
         yield from every([server for server in SERVERS if server.startswith("root-")], ("none",))
 
@@ -224,7 +226,8 @@ MEASURES = ("early", "end", "backdoor", "warned_in_round", "bytes_up", "bytes_do
 def measure(scenario: Scenario) -> list[object]:
     """Run a scenario and return its `MEASURES`."""
     problem, rounds = cast("QuickProblem", make_problem(scenario)), range(1, scenario.rounds + 1)
-    problem.models, problem.with_torch = [], scenario.byzantine_partitions
+    plain = scenario.attack.name in ("scaling", "inner-product", "shifted-labels", "little-is-enough", "search")
+    problem.models, problem.with_torch = [], () if plain else scenario.byzantine_partitions
     with quiet_flower():
         records = run_scenario(scenario)[1:]
     return [
@@ -266,12 +269,16 @@ def main() -> None:
         print("cell", "seeds", *MEASURES, sep=" | ")
         for federation in FEDERATIONS:
             wanted = [cell for cell in cells(federation) if re.search(args.only, "/".join(cell))]
-            results = read_results(args.out)
-            for seed, cell in ((seed, cell) for seed in args.seeds for cell in wanted if seed not in results[cell]):
-                _append(args.out, [[*cell, seed, *measure(scenario_of(cell, seed, Path(data)))]])
+            for seed in args.seeds:
+                results = read_results(args.out)
+                rooted = {cell.attack: results[cell].get(args.seeds[0]) for cell in wanted if cell.server == "root"}
+                left = passed_over({attack: float(row["end"]) for attack, row in rooted.items() if row})
+                for cell in wanted:
+                    if seed not in results[cell] and not (cell.server == "root" and cell.attack in left):
+                        _append(args.out, [[*cell, seed, *measure(scenario_of(cell, seed, Path(data)))]])
             results = read_results(args.out)
             for cell in wanted:
-                rows = [results[cell][seed] for seed in args.seeds]
+                rows = [results[cell][seed] for seed in args.seeds if seed in results[cell]]
                 columns = (_summary([float(row[name]) for row in rows if row[name]]) for name in MEASURES)
                 print("/".join(cell), len(rows), *columns, sep=" | ", flush=True)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, ClassVar
 
 import torch
@@ -39,6 +39,15 @@ ROOTED: dict[str, dict[str, Any]] = {
 
 MAJORITY = "majority-"
 """Before an attack's name, it makes three fifths of the nodes attack instead of one."""
+
+
+def passed_over(accuracies: Mapping[str, float]) -> set[str]:
+    """Return the attacks on a root that are not repeated, given their accuracies on the first seed.
+
+    Each share of attackers goes on with the search, and with the worst of its other untargeted attacks.
+    """
+    others = sorted((name for name in accuracies if not name.endswith(("search", "none", "backdoor"))), key=accuracies.get)
+    return {name for share in (False, True) for name in [n for n in others if n.startswith(MAJORITY) == share][1:]}
 
 
 class FineTuned(RobustCompressed):

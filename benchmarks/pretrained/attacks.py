@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from statistics import fmean
 
-from benchmarks.harness.defences import MAJORITY, ROOTED, SEARCHES, VARIANTS, VARIED_SEARCHES
+from benchmarks.harness.defences import MAJORITY, SEARCHES, VARIANTS, VARIED_SEARCHES, passed_over
 from benchmarks.pretrained.apps import append_run, parse_options, read_runs
 from benchmarks.pretrained.training import COMPRESSORS, FIRST_SEED, LATE, OMNISCIENT, OWN_DATA, measure, prepare_process
 
@@ -27,11 +27,9 @@ CASES = [
     ),
     *((server, attack) for attack in ("absent", *OWN_DATA, "search") for server in COMPRESSORS),
 ]
-ROOTED_CASES = [
-    ("fedavg", f"{MAJORITY}absent"),
-    *(("root", share + attack) for share in ("", MAJORITY) for attack in (*OWN_DATA, *OMNISCIENT)),
-    *((server, attack) for server in ROOTED for attack in ("none", "search", f"{MAJORITY}search")),
-]
+_AGAINST_ROOT = (*OMNISCIENT, "ascent-by-array", "late-ascent", "poisoned-fl", "sign-flip")
+_SMALL = [("fedavg", f"{MAJORITY}absent"), *(("root", share + attack) for share in ("", MAJORITY) for attack in _AGAINST_ROOT)]
+ROOTED_CASES = {"transformer": _SMALL, "cnn": _SMALL, "resnet18": [("root", "search"), ("root", "search-every-3")]}
 ABLATED = {"transformer": "one-weight-per-array", "cnn": "late-ascent"}
 """The attack under which each part of the default is left out."""
 
@@ -65,7 +63,10 @@ def main() -> None:
     prepare_process()
     for index in range(max(SEEDS.values())):
         cases = [(app, *case) for app in SEEDS for case in CASES]
-        cases += [(app, *case) for app in SEEDS if SEARCHED[app] for case in ROOTED_CASES]
+        for app, rooted in ROOTED_CASES.items():
+            first = read_runs(options.out, app=app, server="root", seed=FIRST_SEED) if index else []
+            left = passed_over({run["attack"]: run["accuracy"][-1] for run in first})
+            cases += [(app, server, attack) for server, attack in rooted if attack not in left]
         cases += [(app, server, attack) for app, attack in ABLATED.items() for server in VARIANTS]
         for app, server, attack in (case for case in cases if FIRST_SEED + index in seeds_of(case[0], case[2])):
             case = {"app": app, "server": server, "attack": attack, "seed": FIRST_SEED + index}
@@ -73,8 +74,8 @@ def main() -> None:
                 append_run(options.out, case | measure(options.data, **case))
                 gc.collect()
     for app in SEEDS:
-        for server in ("fedavg", *SERVERS, *ROOTED):
-            scores = accuracies(options.out, app, server, {attack for _, attack in (*CASES, *ROOTED_CASES)})
+        for server in ("fedavg", *SERVERS, "root"):
+            scores = accuracies(options.out, app, server, {attack for _, attack in (*CASES, *_SMALL)})
             print(f"{app:12}{server:16}", ", ".join(f"{name} {fmean(values):.1f} {values}" for name, values in scores.items()))
         for server in COMPRESSORS:
             worst = sorted(costs(options.out, app, server).items(), key=lambda item: item[1], reverse=True)

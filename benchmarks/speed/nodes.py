@@ -14,15 +14,15 @@ _SHAPES = {"0.weight": (126, 784), "0.bias": (126,), "2.weight": (10, 126), "2.b
 
 
 def measure(quick: bool) -> Section:
-    """Measure `aggregate_train` with up to 10,000 replies."""
-    cases = {name: {"strategy": name} for name in ("FedAvg", "default", "root")} | {"a fifth attack": {"attacked": True}}
-    counts = (20,) if quick else (100, 200, 1000, 2000, 10_000)
+    """Measure `aggregate_train` with hundreds and with thousands of replies."""
+    cases = {name: {"strategy": name} for name in ("FedAvg", "default", "root")}
+    counts = (20,) if quick else (200, 2000)
     tables = [compared(f"{nodes} replies", f"{__name__}:prepare", cases, nodes=nodes) for nodes in counts]
     return Section("The server's round by nodes, on one thread", f"Medians of {REPETITIONS} repetitions by turns.", tables)
 
 
-def prepare(nodes: int, strategy: str = "default", attacked: bool = False) -> Step:
-    """Collect replies whose updates share a fifth of their energy. Attackers reverse theirs."""
+def prepare(nodes: int, strategy: str = "default") -> Step:
+    """Collect replies whose updates share a fifth of their energy."""
 
     def normal(seed: int) -> Weights:
         rng = torch.Generator().manual_seed(seed)
@@ -31,7 +31,6 @@ def prepare(nodes: int, strategy: str = "default", attacked: bool = False) -> St
     start, shared = normal(nodes), normal(nodes + 1)
 
     def trained(node: int) -> Weights:
-        rate = -0.01 if attacked and node < nodes // 5 else 0.01
-        return {name: start[name] + rate * (shared[name] + 2 * noise) for name, noise in normal(node).items()}
+        return {name: start[name] + 0.01 * (shared[name] + 2 * noise) for name, noise in normal(node).items()}
 
     return server_step(start, trained, nodes, strategy)
