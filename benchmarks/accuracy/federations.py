@@ -147,7 +147,9 @@ def cells(federation: str) -> Iterator[Cell]:
         yield from every(("fedavg", "fed-trimmed-avg"), TRUE_SIZES)
     if federation in ("equal", "dirichlet-0.5"):
         yield from every(("fedavg",), ("wide-absent", "backdoor", "wide-backdoor"))
-        yield from every(("default", "byzfl", "root"), BACKDOORS)
+        yield from every(("default", "byzfl"), BACKDOORS)
+    if federation == "equal":
+        yield from every(("root",), ("backdoor", "wide-backdoor"))
     yield from every(VARIANTS, [attack for name, attack in ABLATED if name == federation])
     if FEDERATIONS[federation]["problem"]["data_dir"] == _FASHION["data_dir"]:
         yield from every(ROOTED, ("none",))

@@ -34,7 +34,7 @@ def _later(name: str) -> _Upgrade:
 
 def _adding(**values: object) -> _Upgrade:
     """Return a function that sets these attributes on an unpickled object if missing. The values are shared: use immutables."""
-    return lambda target: vars(target).update(values | vars(target))
+    return lambda target: target.__dict__.update(values | target.__dict__)
 
 
 UPGRADES: dict[str, dict[str, _Upgrade]] = {
