@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, cast
+from unittest import mock
 
 from benchmarks.accuracy.quick_problem import FLAWS, QuickProblem
 from benchmarks.harness.defences import MAJORITY, ROOT_EXAMPLES, ROOTED, SEARCHES, VARIANTS, VARIED_SEARCHES, passed_over
@@ -22,6 +23,7 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
+from flwr_robustcomp.strategies.nodes.history import RunHistory
 
 Fields = dict[str, Any]
 
@@ -230,7 +232,8 @@ def measure(scenario: Scenario) -> list[object]:
     problem, rounds = cast("QuickProblem", make_problem(scenario)), range(1, scenario.rounds + 1)
     plain = scenario.attack.name in ("scaling", "inner-product", "shifted-labels", "little-is-enough", "search")
     problem.models, problem.with_torch = [], () if plain else scenario.byzantine_partitions
-    with quiet_flower():
+    # FLTrust can skip ten rounds in a row, which would end the run.
+    with quiet_flower(), mock.patch.object(RunHistory, "_check_patience", RunHistory.check):
         records = run_scenario(scenario)[1:]
     return [
         "" if scenario.byzantine else round(statistics.fmean(map(problem.accuracy, rounds[:EARLY])), 2),

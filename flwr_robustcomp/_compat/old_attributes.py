@@ -10,6 +10,27 @@ from typing import Any
 
 from flwr_robustcomp._compat.pickles import Account
 
+__all__ = [
+    "checkpointed",
+    "compression_mod",
+    "decompressed",
+    "decompressed_fit",
+    "default_fields",
+    "default_settings",
+    "evaluation_receiver",
+    "history",
+    "ledger",
+    "node_watch",
+    "nodes",
+    "packed_strategy",
+    "protected",
+    "random_k",
+    "replica",
+    "robust_compressed",
+    "settings",
+    "spectral",
+]
+
 
 def _ours(path: str) -> Any:
     return pkgutil.resolve_name(f"flwr_robustcomp.{path}")

@@ -93,7 +93,7 @@ FORMER_ROOTED = "fl-trust"
 """The default filter with a trusted root up to release 0.4.0, and still where `RECIPE` is the default without one."""
 
 _MOST_NODES = 30_000
-"""The maximum number of nodes in a round. Their Gram matrix takes 7 GB."""
+"""The maximum number of nodes in a round. Their Gram matrix, if a filter needs it, takes 7 GB."""
 
 _WANTED_NODES = 5
 """The first round waits briefly for this many nodes to connect, so that early Byzantine nodes are not a majority."""
@@ -343,13 +343,7 @@ class RobustCompressed(CompressedStrategy):
     def check_nodes(self, nodes: int) -> None:
         """Raise `ConfigurationError` if the filters or the rule cannot work with this number of nodes."""
         super().check_nodes(nodes)
-        linear = self._length_clipping and self.sketch is None and [*map(type, self.filters)] in ([], [Opposition])
-        require(
-            bool(linear) or nodes <= _MOST_NODES,
-            "nodes",
-            nodes,
-            f"at most {_MOST_NODES:,} in a round, for the Gram matrix: sample fewer",
-        )
+        require(nodes <= _MOST_NODES, "nodes", nodes, f"at most {_MOST_NODES:,} in a round: sample fewer")
         fit = fitted(self.filters, nodes)
         # A fraction that was fitted down to zero defends nothing, so check the configured filter instead.
         defending = [fitting if fitting.trim else stage for fitting, stage in zip(fit, self.filters, strict=True)]
