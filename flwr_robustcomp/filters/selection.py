@@ -48,4 +48,4 @@ class Selection(NDArrayOperatorsMixin):
 
 def selection(kept: npt.NDArray[np.intp], m: int) -> npt.NDArray[np.float64]:
     """Return a `Selection`, typed as the matrix that it stands for."""
-    return cast("npt.NDArray[np.float64]", Selection(kept, m))
+    return cast("npt.NDArray[np.float64]", Selection(kept, m))  # type: ignore[abstract]  # ufuncs use __array__

@@ -288,7 +288,7 @@ class Vectors:
 
     def _taken(self, picked: npt.NDArray[np.intp], scales: Matrix) -> Vectors:
         implicit = (whole := self._implicit) and Implicit(
-            lambda weights: whole.cross(np.bincount(picked, weights * scales, len(self)))[picked] * scales,
+            lambda weights: whole.cross(np.bincount(picked, weights * scales, len(self)).astype(float))[picked] * scales,
             lambda few: whole.block(picked[few].tolist()) * np.outer(scales[few], scales[few]),
         )
         beside, norms = self._picked(picked, scales), self.norms[picked] * scales

@@ -509,7 +509,7 @@ class RobustCompressed(CompressedStrategy):
         total: Tensor | None = None
         terms = None
         uncut, unclipped, causes = np.ones(len(rows)), survivors.length_shares, survivors.causes
-        shortened = {left.updates[i].node_id: Cause(LengthClipping.name) for i in np.flatnonzero(unclipped < REPORTED)}
+        shortened = {left.updates[int(i)].node_id: Cause(LengthClipping.name) for i in np.flatnonzero(unclipped < REPORTED)}
         causes = {**shortened, **causes} if survivors.learnt else {**causes, **shortened}
         if survivors.is_clipped:
             clipped = clipped_sum(survivors)

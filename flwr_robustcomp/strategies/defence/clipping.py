@@ -248,6 +248,6 @@ def silenced_arrays(survivors: Survivors) -> dict[str, list[int]]:
     round_, factors = survivors.round_, survivors.array_factors.get(ArrayClipping.name)
     silenced = np.zeros((0, 0), np.bool_) if factors is None else factors == 0
     return {
-        round_.layout.compressed[array].name: [round_.updates[i].node_id for i in np.flatnonzero(silenced[:, array])]
+        round_.layout.compressed[array].name: [round_.updates[int(i)].node_id for i in np.flatnonzero(silenced[:, array])]
         for array in np.flatnonzero(silenced.any(axis=0))
     }
