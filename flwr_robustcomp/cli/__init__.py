@@ -121,8 +121,9 @@ def _exit_with(error: Exception) -> NoReturn:
         fail(f"error: {str(error.filename)!r} cannot be used: {error.strerror}", CONFIGURATION)
 
     from flwr_robustcomp.records.record import RecordError
+    from flwr_robustcomp.simulations import WorkerError
     from flwr_robustcomp.simulations.runs.sweep import SweepError
 
-    if isinstance(error, QuorumError | RecordError | SweepError):
+    if isinstance(error, QuorumError | RecordError | SweepError | WorkerError):
         fail(f"error: {error}", FAILED)
     raise error

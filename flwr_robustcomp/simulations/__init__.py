@@ -10,7 +10,8 @@ from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.engines.grid import LocalGrid, run_server_app
 from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
 from flwr_robustcomp.simulations.engines.ray_grid import RayGrid
+from flwr_robustcomp.simulations.engines.ray_workers import WorkerError
 from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 
-__all__ = ["ClockedGrid", "InProcessGrid", "LocalGrid", "RayGrid", "Scenario", "run_scenario", "run_server_app"]
+__all__ = ["ClockedGrid", "InProcessGrid", "LocalGrid", "RayGrid", "Scenario", "WorkerError", "run_scenario", "run_server_app"]

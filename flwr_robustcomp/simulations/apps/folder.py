@@ -27,7 +27,16 @@ from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
 from flwr_robustcomp.simulations.scenario import RunConfig, load_toml
 from flwr_robustcomp.simulations.scenario.flower_app import DESCRIBING, FlowerApp
 
-__all__ = ["Manifest", "Workspace", "archive", "digest", "read_manifest", "remove_workspaces", "workspace"]
+__all__ = [
+    "Manifest",
+    "Workspace",
+    "archive",
+    "digest",
+    "read_manifest",
+    "remove_workspaces",
+    "remove_workspaces_of",
+    "workspace",
+]
 
 _COLLECT_SECONDS = 3.0
 _TOOLING = (".git", ".flwr", ".idea", ".vscode", ".*_cache", ".*.swp", ".DS_Store", "__pycache__", "node_modules")
@@ -99,8 +108,8 @@ def archive(folder: Path) -> bytes:
 class Workspace:
     """A temporary copy of a Flower app, made from its folder or from ZIP bytes. Runs use it one after another."""
 
-    def __init__(self, origin: Path, shipped: bytes | None = None) -> None:
-        self._temporary = tempfile.TemporaryDirectory(prefix="robustcomp-", ignore_cleanup_errors=True)
+    def __init__(self, origin: Path, shipped: bytes | None = None, sweep: str = "") -> None:
+        self._temporary = tempfile.TemporaryDirectory(prefix=f"robustcomp-{sweep}", ignore_cleanup_errors=True)
         root = Path(self._temporary.name).resolve()
         self.folder, self._pristine = _mirror(origin, root / "root"), root / "pristine"
         if shipped is None:
@@ -174,10 +183,13 @@ atexit.register(_SINK.close)
 _WORKSPACES: dict[tuple[str, str], Workspace] = {}
 
 
-def workspace(app: FlowerApp, shipped: bytes | None = None) -> Workspace:
-    """Return this process's temporary copy of an app. First use creates it, from the ZIP bytes ``shipped`` if given."""
-    if (app.path, app.digest) not in _WORKSPACES:
-        _WORKSPACES[app.path, app.digest] = Workspace(Path(app.path), shipped)
+def workspace(app: FlowerApp, shipped: bytes | None = None, sweep: str = "") -> Workspace:
+    """Return this process's temporary copy of an app. First use creates it, from the ZIP bytes ``shipped`` if given.
+
+    A copy that is made for a named ``sweep`` can be deleted by another process, with `remove_workspaces_of`.
+    """
+    if (app.path, app.digest) not in _WORKSPACES or not _WORKSPACES[app.path, app.digest].folder.exists():
+        _WORKSPACES[app.path, app.digest] = Workspace(Path(app.path), shipped, sweep)
     return _WORKSPACES[app.path, app.digest]
 
 
@@ -186,6 +198,12 @@ def remove_workspaces() -> None:
     """Delete all temporary copies of apps that this process made."""
     while _WORKSPACES:
         _WORKSPACES.popitem()[1].remove()
+
+
+def remove_workspaces_of(sweep: str) -> None:
+    """Delete the temporary copies of apps that any process on this machine made for a sweep."""
+    for folder in Path(tempfile.gettempdir()).glob(f"robustcomp-{sweep}*") if sweep else ():
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def _mirror(origin: Path, root: Path) -> Path:

@@ -3,40 +3,53 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import gc
+import math
 import pickle
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from flwr.app import Error, Message, RecordDict
+from flwr.app import Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.flower import UNKNOWN_ERROR, Metadata, addressed, envelope
+from flwr_robustcomp.flower import Metadata, addressed, envelope
 from flwr_robustcomp.simulations.engines.grid import LocalGrid
 from flwr_robustcomp.simulations.engines.parcel import Parcel, seal, unseal
-from flwr_robustcomp.simulations.engines.ray_session import gpu_share, ray_session
+from flwr_robustcomp.simulations.engines.ray_session import gpu_share, is_cluster, ray_session
+from flwr_robustcomp.simulations.engines.ray_workers import (
+    LOG,
+    WorkerError,
+    capacity,
+    cause_of,
+    check_workers,
+    driver_folder,
+    within,
+)
 from flwr_robustcomp.simulations.engines.shard import NodeShard
 from flwr_robustcomp.simulations.scenario import RunConfig
 
 __all__ = ["RayGrid"]
 
+_POLL_SECONDS, _PATIENCE = 0.2, 60.0
+"""Seconds between two looks at the cluster while actors start, and until the log says that they wait for CPUs."""
+
 
 class _ShardActor:
     """A Ray actor that hosts a subset of the simulated nodes, and handles batches of messages with the same content."""
 
-    def __init__(self, *shard: Any) -> None:
+    def ready(self) -> None:
+        """Return once Ray has started the actor."""
+
+    def host(self, folder: str, *shard: Any) -> None:
         import torch  # noqa: PLC0415 (in the worker)
 
-        # One thread per actor, so that actors do not compete for cores.
-        torch.set_num_threads(1)
+        torch.set_num_threads(1)  # so that actors do not compete for cores
+        self._folder = contextlib.ExitStack()
+        self._folder.enter_context(within(folder))
         self._shard = NodeShard(*shard)
         gc.freeze()  # spare later garbage collections from scanning the imported modules
-
-    def ready(self) -> None:
-        """Return once the actor has been constructed."""
 
     def handle(self, content: Parcel, batch: bytes) -> Parcel:
         shared = unseal(content)
@@ -59,21 +72,25 @@ class RayGrid(LocalGrid):
     num_nodes : int
         The number of nodes.
     num_workers : int, optional
-        How many actors share the nodes; by default one for each of Ray's cores. Results do not depend on it.
+        How many actors share the nodes; by default one for each of Ray's cores. Results do not depend on it. On a cluster,
+        each reserves a CPU, so there are at most as many as it has.
     ray_address : str, optional
         The address of an existing cluster; by default Ray is started locally and stopped by `close`.
     run_config : dict, optional
         The run config that the ServerApp and every ClientApp receive.
+    gpus : bool
+        Whether the actors share the free GPUs, and so run only on machines that have one.
 
     Raises
     ------
     ConfigurationError
-        If nothing answers at ``ray_address``, or the ClientApp cannot be imported.
+        If nothing answers at ``ray_address``, a machine has another version of this package, or the ClientApp cannot be
+        imported.
 
     Notes
     -----
     A content that several messages share, such as the round's model, goes into the object store once and reaches each
-    actor once. An actor that dies turns its nodes' messages into error replies; the run goes on without them.
+    actor once. If an actor dies, its nodes' state is lost, and the Grid's methods raise `WorkerError`.
     """
 
     def __init__(
@@ -84,30 +101,61 @@ class RayGrid(LocalGrid):
         num_workers: int | None = None,
         ray_address: str | None = None,
         run_config: RunConfig | None = None,
+        gpus: bool = True,
     ) -> None:
         super().__init__(num_nodes, run_config)
         require(num_workers is None or num_workers >= 1, "num_workers", num_workers, "at least 1")
         self._stack = contextlib.ExitStack()
         self._ray = self._stack.enter_context(ray_session(ray_address))
-        try:
-            workers = num_workers or int(self._ray.cluster_resources().get("CPU", 1))
-            workers = max(1, min(workers, num_nodes))
-            actor = self._ray.remote(num_cpus=0, num_gpus=gpu_share(self._ray, workers))(_ShardActor)
-            config = self._ray.put(self.run_config)
-            self._actors = [
-                actor.remote(client_app, range(i, num_nodes, workers), num_nodes, self.run.run_id, config)
-                for i in range(workers)
-            ]
-            try:
-                self._ray.get([a.ready.remote() for a in self._actors])
-            except self._ray.exceptions.RayActorError as error:
-                why = str(error).strip().splitlines()[-1].removeprefix("flwr_robustcomp.errors.ConfigurationError: ")
-                raise ConfigurationError(f"client_app must load on Ray's workers, got {client_app!r}: {why}") from error
-        except BaseException:
-            self._stack.close()
-            raise
-        self._pending: dict[Any, list[Metadata]] = {}
+        self._actors: list[Any] = []
+        self._pending: dict[Any, list[str]] = {}  # the ids of the messages in each running call
+        self._call_of: dict[str, Any] = {}
         self._replies: dict[str, Message] = {}
+        try:
+            if on_cluster := is_cluster(self._ray, ray_address):
+                check_workers(self._ray)
+            self._start(num_workers, reserving=on_cluster, gpus=gpus)
+            self._host(client_app)
+        except BaseException:
+            self.close()
+            raise
+
+    def _start(self, asked: int | None, *, reserving: bool, gpus: bool) -> None:
+        """Start as many of the ``asked`` actors as the cluster holds, which may change meanwhile. Locally, all are started."""
+        ray, some_gpu = self._ray, 1e-4 if gpus and gpu_share(self._ray, 1) else 0.0
+        workers = min(asked or capacity(ray, some_gpu) or 1, len(self.partition_of))
+        share = gpu_share(ray, workers) if gpus else 0.0
+        actor = ray.remote(num_cpus=int(reserving), num_gpus=share)(_ShardActor)
+        self._actors = [actor.remote() for _ in range(workers)]
+        starting, started, warn_at = {one.ready.remote(): one for one in self._actors}, [], time.monotonic() + _PATIENCE
+        while starting and (not reserving or len(started) < max(1, capacity(ray, share))):
+            for call in ray.wait(list(starting), timeout=_POLL_SECONDS)[0]:
+                with self._failures():
+                    ray.get(call)
+                started.append(starting.pop(call))
+            if time.monotonic() > warn_at:
+                LOG.warning("%d of %d Ray actors have started. The others wait for free CPUs or GPUs", len(started), workers)
+                warn_at = math.inf
+        for one in starting.values():
+            ray.kill(one)
+        self._actors = started
+        if starting and asked:
+            LOG.warning("%d workers were asked for, but the Ray cluster has CPUs for %d", asked, len(started))
+
+    def _host(self, client_app: ClientApp | str) -> None:
+        """Deal the nodes out to the actors."""
+        ray, nodes, workers = self._ray, len(self.partition_of), len(self._actors)
+        folder, config = driver_folder(ray), ray.put(self.run_config)
+        calls = [
+            actor.host.remote(folder, client_app, range(i, nodes, workers), nodes, self.run.run_id, config)
+            for i, actor in enumerate(self._actors)
+        ]
+        with self._failures():
+            try:
+                ray.get(calls)
+            except ray.exceptions.RayTaskError as error:
+                why = cause_of(error).removeprefix("ConfigurationError: ")
+                raise ConfigurationError(f"client_app must load on Ray's workers, got {client_app!r}: {why}") from error
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Send messages to the actors of their nodes; return the messages' ids at once."""
@@ -126,12 +174,13 @@ class RayGrid(LocalGrid):
             content = self._ray.put(parcel) if parcel[2] else parcel
             for worker, batch in by_worker.items():
                 packed = pickle.dumps(batch, pickle.HIGHEST_PROTOCOL)
-                self._pending[self._actors[worker].handle.remote(content, packed)] = batch
+                call = self._actors[worker].handle.remote(content, packed)
+                self._pending[call] = [metadata.message_id for metadata in batch]
+                self._call_of.update(dict.fromkeys(self._pending[call], call))
         return ids
 
     def _pull(self, wanted: list[str] | None) -> list[Message]:
-        pushed = (metadata.message_id for batch in self._pending.values() for metadata in batch)
-        ids = [*self._replies, *pushed] if wanted is None else wanted
+        ids = [*self._replies, *self._call_of] if wanted is None else wanted
         self._collect(ids, timeout=0)
         return [self._replies.pop(message_id) for message_id in ids if message_id in self._replies]
 
@@ -142,19 +191,20 @@ class RayGrid(LocalGrid):
         return self.pull_messages(ids)
 
     def wait_for_any(self, message_ids: Iterable[str], timeout: float | None) -> bool:
-        """Wait until an actor finishes a batch with one of these messages; return False if none of them is pending."""
+        """Wait until a reply to one of these messages is ready; return False if none is ready or pending."""
         wanted = set(message_ids)
-        busy = [batch for batch, messages in self._pending.items() if any(sent.message_id in wanted for sent in messages)]
-        if busy:
-            self._ray.wait(busy, timeout=timeout)
-        return bool(busy)
+        if not wanted.isdisjoint(self._replies):  # it came in one batch with a reply that was pulled
+            return True
+        if calls := self._calls(wanted):
+            self._ray.wait(calls, timeout=timeout)
+        return bool(calls)
 
     def node_states(self) -> dict[int, RecordDict]:
-        """Return every node's `Context.state` by node id, omitting nodes whose actor has died."""
+        """Return every node's `Context.state` by node id."""
         states: dict[int, RecordDict] = {}
-        for reference in [actor.states.remote() for actor in self._actors]:
-            with contextlib.suppress(self._ray.exceptions.RayActorError):
-                states |= unseal(self._ray.get(reference))
+        with self._failures():
+            for call in [actor.states.remote() for actor in self._actors]:
+                states |= unseal(self._ray.get(call))
         return states
 
     def restore_node_states(self, states: Mapping[int, RecordDict]) -> None:
@@ -163,7 +213,8 @@ class RayGrid(LocalGrid):
         for node, state in states.items():
             if node in self.partition_of:
                 by_actor[self.partition_of[node] % len(self._actors)][node] = state
-        self._ray.get([actor.restore.remote(seal(shard)) for actor, shard in zip(self._actors, by_actor, strict=True)])
+        with self._failures():
+            self._ray.get([actor.restore.remote(seal(shard)) for actor, shard in zip(self._actors, by_actor, strict=True)])
 
     def close(self) -> None:
         """Stop the actors, and Ray if it was started here."""
@@ -173,28 +224,25 @@ class RayGrid(LocalGrid):
         self._actors = []
         self._stack.close()
 
+    def _calls(self, message_ids: Iterable[str]) -> list[Any]:
+        """Return the running calls that answer any of these messages."""
+        return list({self._call_of[key] for key in message_ids if key in self._call_of})
+
     def _collect(self, message_ids: Iterable[str], *, timeout: float | None) -> None:
-        """Wait for Ray's actors and buffer their replies, until all these messages are answered or the timeout expires."""
-        deadline = None if timeout is None else time.monotonic() + timeout
-        wanted = set(message_ids)
-        while any(metadata.message_id in wanted for batch in self._pending.values() for metadata in batch):
-            left = None if deadline is None else max(0.0, deadline - time.monotonic())
-            done, _ = self._ray.wait(list(self._pending), timeout=left)
-            if not done:
-                return
-            batch = self._pending.pop(done[0])
-            try:
-                replies = unseal(self._ray.get(done[0]))
-            except self._ray.exceptions.RayError as error:
-                replies = [_lost(metadata, error) for metadata in batch]
+        """Wait until all these messages are answered or the timeout expires, and buffer the replies."""
+        calls = self._calls(message_ids)
+        for call in self._ray.wait(calls, num_returns=len(calls), timeout=timeout)[0] if calls else ():
+            with self._failures():
+                replies = unseal(self._ray.get(call))
+            for key in self._pending.pop(call):
+                del self._call_of[key]
             self._replies.update({reply.metadata.reply_to_message_id: reply for reply in replies})
 
-
-def _lost(metadata: Metadata, error: Exception) -> Message:
-    """Return the error reply of a node whose worker is gone."""
-    request = addressed(RecordDict(), copy.copy(metadata))
-    cause = getattr(error, "cause", None)  # the worker's original exception, if Ray kept it
-    reason = f"{type(cause).__name__}: {cause}" if cause is not None else str(error) or type(error).__name__
-    return Message(
-        Error(code=UNKNOWN_ERROR, reason=f"the node's Ray worker failed: {reason.strip().splitlines()[0]}"), reply_to=request
-    )
+    @contextlib.contextmanager
+    def _failures(self) -> Iterator[None]:
+        """Raise Ray's errors as `WorkerError`. As error replies, they would pass for faults of the simulated nodes."""
+        try:
+            yield
+        except self._ray.exceptions.RayError as error:
+            why = cause_of(error).rstrip(".")
+            raise WorkerError(f"a Ray worker failed: {why}. Run again; with a checkpoint, the run resumes") from error

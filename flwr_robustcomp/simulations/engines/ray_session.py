@@ -12,7 +12,7 @@ from typing import Any
 
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["gpu_share", "ray_session"]
+__all__ = ["gpu_share", "is_cluster", "ray_session"]
 
 _CONNECT_SECONDS = 3.0
 
@@ -60,6 +60,11 @@ def ray_session(address: str | None = None, *, num_cpus: int | None = None) -> I
         yield ray
     finally:
         ray.shutdown()
+
+
+def is_cluster(ray: Any, address: str | None) -> bool:
+    """Whether the session's workers may be on other machines than the driver."""
+    return address is not None or len(ray.nodes()) > 1 or ray.util.client.ray.is_connected()
 
 
 def gpu_share(ray: Any, workers: int) -> float:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Literal, get_args
 
@@ -16,6 +16,8 @@ from flwr_robustcomp.simulations.apps.run import run_app
 from flwr_robustcomp.simulations.engines.grid import LocalGrid
 from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
 from flwr_robustcomp.simulations.engines.ray_grid import RayGrid
+from flwr_robustcomp.simulations.engines.ray_session import is_cluster, ray_session
+from flwr_robustcomp.simulations.engines.ray_workers import check_workers, may_use_gpu
 from flwr_robustcomp.simulations.records.resolved import as_checkpointed
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components
@@ -62,8 +64,10 @@ def run_scenario(
     Raises
     ------
     ConfigurationError
-        Before any node starts, if the scenario's components are invalid or incompatible. Also if the checkpoint folder belongs
-        to another scenario, or another run is using it.
+        Before any node starts, if the scenario's components are invalid or incompatible, or a machine of the cluster cannot
+        build them. Also if the checkpoint folder belongs to another scenario, or another run is using it.
+    WorkerError
+        If a Ray worker fails. The checkpoint stays whole.
     """
     require(engine in get_args(Engine), "engine", engine, f"one of {', '.join(get_args(Engine))}")
     key, scenario = scenario.key, as_checkpointed(scenario, checkpoint, log=True)
@@ -74,11 +78,17 @@ def run_scenario(
         return run_app(scenario.app, scenario, observe or (lambda record: None))
     config = scenario.to_run_config()
     grid: LocalGrid
-    if engine == "ray":
-        grid = RayGrid(CLIENT_APP, scenario.nodes, num_workers=num_workers, ray_address=ray_address, run_config=config)
-    else:
-        grid = InProcessGrid(CLIENT_APP, scenario.nodes, run_config=config)
-    with grid:
+    with ExitStack() as stack:
+        if engine == "ray":
+            if is_cluster(ray := stack.enter_context(ray_session(ray_address)), ray_address):
+                check_workers(ray, [scenario])
+            gpus = may_use_gpu(scenario)
+            grid = RayGrid(
+                CLIENT_APP, scenario.nodes, num_workers=num_workers, ray_address=ray_address, run_config=config, gpus=gpus
+            )
+        else:
+            grid = InProcessGrid(CLIENT_APP, scenario.nodes, run_config=config)
+        stack.enter_context(grid)
         context = server_context(grid.run.run_id, grid.run_config)
         return serve(grid, context, observe, checkpoint=checkpoint, checkpoint_every=checkpoint_every, run=key)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
@@ -10,11 +9,10 @@ from typing import Any
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.records.curves import ROUNDS_FILE, Curves, Observe, read_cells, read_curves
 from flwr_robustcomp.records.record import Recorder, RecordError, RoundRecord, SkippedLine
-from flwr_robustcomp.simulations.apps.folder import archive, remove_workspaces, workspace
-from flwr_robustcomp.simulations.engines.ray_session import gpu_share, ray_session
 from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE, cell_lines
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE, Meter
 from flwr_robustcomp.simulations.records.resolved import as_recorded
+from flwr_robustcomp.simulations.runs.ray_sweep import Charge, Keep, run_on_ray
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_all
@@ -23,10 +21,6 @@ __all__ = ["Finished", "SweepError", "run_cells"]
 
 Finished = Callable[[Scenario, RoundRecord], None]
 """A callback that receives a finished scenario and the record of its last round."""
-
-_FLUSH_SECONDS = 0.3
-_POLL_SECONDS = 0.2
-_CLOSE_SECONDS = 10.0
 
 
 class SweepError(RuntimeError):
@@ -52,7 +46,7 @@ def run_cells(
     out : Path
         The folder of the records. If its runs were made with other default settings, new runs use those too.
     jobs : int
-        The number of parallel runs. 1 runs them in this process, without Ray.
+        The most runs at a time; a cluster may have CPUs for fewer. 1 runs them in this process, without Ray.
     ray_address : str, optional
         The address of an existing Ray cluster; used with any number of jobs.
     advance : callable
@@ -70,7 +64,7 @@ def run_cells(
     Raises
     ------
     ConfigurationError
-        Before any run starts, if a scenario that has to run is invalid.
+        Before any run starts, if a scenario that has to run is invalid, or a machine of the cluster cannot run it.
     SweepError
         If some runs failed; raised after all others have finished.
     RecordError
@@ -95,13 +89,18 @@ def run_cells(
             for line in cell_lines([cells[key] for key in todo if key not in known], todo):
                 index(line)
 
+            seen = dict.fromkeys(todo, -1)
+
             def keep(key: str, records: list[RoundRecord]) -> None:
+                new = [record for record in records if record["round"] > seen[key]]  # Ray may repeat a run
                 for record in records:
                     recorder({"cell": key, **record})
+                for record in new:
+                    seen[key] = record["round"]
                     observe(key, record)
                     if record["round"] == cells[key].rounds:
                         finished(cells[key], record)
-                advance(sum(record["round"] > 0 for record in records))
+                advance(sum(record["round"] > 0 for record in new))
 
             def charge(key: str, cost: dict[str, Any]) -> None:
                 costs({"cell": key, **cost})
@@ -109,7 +108,7 @@ def run_cells(
             if jobs == 1 and ray_address is None:
                 failures = _run_here(todo, keep, charge)
             else:
-                failures = _run_on_ray(todo, keep, charge, min(jobs, len(todo)), ray_address)
+                failures = run_on_ray(todo, keep, charge, min(jobs, len(todo)), ray_address)
         if failures:
             raise SweepError(_in_one_line(failures))
         torn: list[SkippedLine] = []
@@ -131,15 +130,8 @@ def _in_one_line(failures: dict[str, str]) -> str:
     )
 
 
-Keep = Callable[[str, list[RoundRecord]], None]
-Charge = Callable[[str, dict[str, Any]], None]
-
-
 def _run_here(todo: dict[str, Scenario], keep: Keep, charge: Charge) -> dict[str, str]:
-    """Run scenarios sequentially in this process; return the error message of each failed one, by its key in ``todo``.
-
-    ``keep`` is called with a key and new round records, and ``charge`` with a key and the finished run's time and memory.
-    """
+    """Run scenarios sequentially in this process; return the error message of each failed one, by its key in ``todo``."""
     failures: dict[str, str] = {}
     with quiet_flower():
         for key, scenario in todo.items():
@@ -156,85 +148,4 @@ def _run_here(todo: dict[str, Scenario], keep: Keep, charge: Charge) -> dict[str
                 raise
             except Exception as error:  # noqa: BLE001 (whatever it is, the other cells can run)
                 failures[key] = f"{type(error).__name__}: {error}"
-    return failures
-
-
-class _CellWorker:
-    """A Ray actor that runs scenarios and sends their round records to the driver a few times a second."""
-
-    def __init__(self, queue: Any, apps: dict[str, bytes]) -> None:
-        import torch  # noqa: PLC0415 (in the worker)
-
-        torch.set_num_threads(1)
-        self._queue, self._apps = queue, apps
-
-    def close(self) -> None:
-        remove_workspaces()
-
-    def run(self, key: str, config: dict[str, Any]) -> dict[str, Any]:
-        scenario = Scenario.parse(config)
-        if scenario.app:
-            workspace(scenario.app, self._apps.get(scenario.app.path))
-        batch: list[RoundRecord] = []
-        meter = Meter()
-        sent = time.monotonic()
-
-        def observe(record: RoundRecord) -> None:
-            nonlocal sent
-            meter.tick()
-            batch.append(record)
-            if time.monotonic() - sent > _FLUSH_SECONDS:
-                self._queue.put((key, batch.copy()))
-                batch.clear()
-                sent = time.monotonic()
-
-        try:
-            with quiet_flower():
-                run_scenario(scenario, observe=observe)
-        finally:  # keep the finished rounds of a failed cell
-            self._queue.put((key, batch))
-        return meter.cost()
-
-
-def _run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int, ray_address: str | None) -> dict[str, str]:
-    """Run scenarios on Ray workers, ``jobs`` at a time; return the error message of each failed one, by its key in ``todo``.
-
-    ``keep`` is called with a key and new round records, and ``charge`` with a key and the finished run's time and memory.
-    """
-    failures: dict[str, str] = {}
-    with ray_session(ray_address, num_cpus=jobs) as ray:
-        from ray.util.queue import Empty, Queue  # noqa: PLC0415 (Ray is an extra)
-
-        queue = Queue(actor_options={"num_cpus": 0})
-        folders = {scenario.app.path for scenario in todo.values() if scenario.app}
-        on_cluster = ray_address is not None or len(ray.nodes()) > 1
-        apps = ray.put({folder: archive(Path(folder)) for folder in folders if on_cluster})
-        cell_worker = ray.remote(num_cpus=1, num_gpus=gpu_share(ray, jobs))(_CellWorker)
-        idle = [cell_worker.remote(queue, apps) for _ in range(jobs)]
-        waiting = list(todo.items())
-        running: dict[Any, tuple[str, Any]] = {}
-        while waiting or running:
-            while waiting and idle:
-                key, scenario = waiting.pop(0)
-                worker = idle.pop()
-                running[worker.run.remote(key, scenario.model_dump())] = (key, worker)
-            done, _ = ray.wait(list(running), num_returns=1, timeout=_POLL_SECONDS)
-            # A worker's last records are in the queue before its task ends, so drain the queue after the wait.
-            while queue.qsize():
-                try:
-                    keep(*queue.get_nowait())
-                except Empty:
-                    break
-            for reference in done:
-                key, worker = running.pop(reference)
-                try:
-                    charge(key, ray.get(reference))
-                    idle.append(worker)
-                except ray.exceptions.RayError as error:
-                    cause = getattr(error, "cause", None)  # the cell's original exception, if Ray kept it
-                    failures[key] = f"{type(cause).__name__}: {cause}" if cause is not None else str(error)
-                    idle.append(cell_worker.remote(queue, apps))
-        if folders:  # Ray kills its workers, which would leave their copies of an app behind
-            ray.wait([worker.close.remote() for worker in idle], num_returns=len(idle), timeout=_CLOSE_SECONDS)
-        queue.shutdown()
     return failures

@@ -376,6 +376,7 @@ class GridStream(Stream):
 
     def bursts(self) -> Iterator[list[Message]]:
         """Yield batches of replies until none is awaited or the time is up."""
+        drained = False
         try:
             while self._awaits_replies():
                 looked, waiting, pushed = self._clock(), len(self._waiting), self._pushed
@@ -391,8 +392,9 @@ class GridStream(Stream):
                 self.polls += 1
                 if self._polled:
                     yield []
-                if not self._more_may_come(in_vain):
+                if not (more := self._more_may_come(in_vain)) and drained:
                     break
+                drained = not more  # one more look: a Grid may have received replies while others were pulled
         finally:
             self.close()
 

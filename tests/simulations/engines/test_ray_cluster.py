@@ -19,6 +19,7 @@ from flwr.clientapp import ClientApp
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import RayGrid, run_scenario
 from flwr_robustcomp.simulations.engines.ray_session import gpu_share, ray_session
+from flwr_robustcomp.simulations.engines.ray_workers import capacity, may_use_gpu
 from tests.simulations.kit import alive, descendants, gone, nothing_left_running, small
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("ray_dir")]
@@ -71,6 +72,27 @@ def test_the_shares_of_gpus_fit(gpus: int, workers: int, share: float) -> None:
     assert gpu_share(ray, workers) == share
     if gpus:  # Ray puts an actor on one GPU: so many go on each
         assert gpus * int(1 / share + 1e-9) >= workers
+
+
+@pytest.mark.parametrize(("share", "workers"), [(0.0, 40), (1.0, 3), (0.25, 10), (0.0625, 32)])
+def test_workers_fit_on_living_machines_with_what_they_reserve(share, workers):
+    machines = [{}, {"GPU": 4.0}, {"CPU": 8.0}, {"CPU": 2.0, "GPU": 1.0}, {"CPU": 30.0, "GPU": 2.0}]
+    nodes = [{"Alive": alive, "Resources": resources} for alive in (True, False) for resources in machines]
+    assert capacity(SimpleNamespace(nodes=lambda: nodes), share) == workers
+
+
+@pytest.mark.parametrize(
+    ("problem", "may"),
+    [
+        ({"name": "least-squares"}, False),
+        ({"name": "digits"}, False),
+        ({"name": "classification", "device": "cpu"}, False),
+        ({"name": "classification"}, True),
+        ({"name": "my_package:Problem"}, True),
+    ],
+)
+def test_only_a_problem_that_may_use_a_gpu_reserves_one(problem, may):
+    assert may_use_gpu(small(problem=problem)) == may
 
 
 @pytest.mark.exhaustive

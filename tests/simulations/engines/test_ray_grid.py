@@ -15,8 +15,8 @@ from flwr.serverapp import Grid
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import server_context
 from flwr_robustcomp.records.record import RoundRecord
-from flwr_robustcomp.simulations import InProcessGrid, LocalGrid, RayGrid, Scenario, run_scenario
-from flwr_robustcomp.simulations.app import CLIENT_APP, serve
+from flwr_robustcomp.simulations import InProcessGrid, LocalGrid, RayGrid, Scenario, WorkerError, run_scenario
+from flwr_robustcomp.simulations.app import CLIENT_APP
 from tests.checkpoints.kit import Stopped
 from tests.simulations import user_app
 from tests.simulations.kit import alive, digits, gone, small, snapshot, training_messages, until
@@ -112,16 +112,16 @@ def idle_actors(ray: Any) -> list[Any]:
 
 @pytest.fixture
 def warm_workers(ray: Any, idle_actors: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Construct a grid's actors in the processes of closed grids: a new process imports for seconds."""
+    """Give a grid the actors of closed grids: a new process imports for seconds."""
     start = ray.actor.ActorClass.remote
 
-    def remote(actor_class, *arguments):
+    def remote(actor_class):
         while idle_actors:
             actor = idle_actors.pop()
             with suppress(ray.exceptions.RayActorError):  # a test has killed it
-                ray.get(actor.__ray_call__.remote(lambda self, *shard: self.__init__(*shard), *arguments))
+                ray.get(actor.ready.remote())
                 return actor
-        return start(actor_class, *arguments)
+        return start(actor_class)
 
     def close(grid):
         idle_actors.extend(grid._actors)
@@ -241,39 +241,31 @@ def test_an_unchanged_user_app_runs(own: RayGrid) -> None:
     assert np.isfinite(finals[0]).all()
 
 
-def test_a_worker_that_dies_costs_its_nodes_only() -> None:
+def test_a_worker_that_dies_never_passes_for_faulty_nodes() -> None:
     with RayGrid(user_app.client_app, 5, num_workers=2) as grid:
-        assert not any(reply.has_error() for reply in grid.send_and_receive(_query(grid, "partition")))
-        for order in ("die", "partition"):  # the round in which it dies, and the next
-            replies = {grid.partition_of[r.metadata.src_node_id]: r for r in grid.send_and_receive(_query(grid, order))}
-            assert sorted(replies) == [0, 1, 2, 3, 4]
-            assert [partition for partition, reply in sorted(replies.items()) if reply.has_error()] == [0, 2, 4]
-            for partition in (0, 2, 4):
-                reason = replies[partition].error.reason
-                assert reason is not None and reason.startswith("the node's Ray worker failed: ")
-                assert len(reason) > len("the node's Ray worker failed: ")
-                assert "\n" not in reason
-            assert replies[1].content["metrics"]["partition"] == 1
+        states = grid.node_states()
+        for call in (
+            lambda: grid.send_and_receive(_query(grid, "die")),
+            lambda: grid.send_and_receive(_query(grid, "partition")),
+            grid.node_states,
+            lambda: grid.restore_node_states(states),
+        ):
+            with pytest.raises(WorkerError, match=r"^a Ray worker failed: [^\n]+$"):
+                call()
 
 
-def test_a_run_goes_on_without_a_worker_that_was_killed(ray: Any) -> None:
-    scenario = small(nodes=10, rounds=4, byzantine=0, strategy={"name": "norm-threshold", "trim": 1, "step_size": 0.4})
-    records: list[RoundRecord] = []
-    with RayGrid(CLIENT_APP, 10, num_workers=2, run_config=scenario.to_run_config()) as grid:
+def test_a_reply_that_came_with_another_is_still_announced(own: RayGrid) -> None:
+    first, _, third, *_ = own.push_messages(_query(own, "partition"))
+    assert until(lambda: bool(own.pull_messages([first])))
+    assert own.wait_for_any([third], None)
+    assert len(list(own.pull_messages([third]))) == 1
+    assert not own.wait_for_any([third], None)
 
-        def observe(record: RoundRecord) -> None:
-            records.append(record)
-            if record["round"] == 2:
-                ray.kill(grid._actors[1])
-                with pytest.raises(ray.exceptions.RayActorError):  # killing returns before the worker is gone
-                    while True:
-                        ray.get(grid._actors[1].ready.remote())
 
-        serve(grid, server_context(grid.run.run_id, grid.run_config), observe)
-    assert [record["kept"] for record in records[1:]] == [9, 9, 4, 4]
-    lost = dict.fromkeys(["1", "3", "5", "7", "9"], "error-reply")
-    assert [record["rejected"] for record in records[1:]] == [{}, {}, lost, lost]
-    assert records[4]["error"] < records[2]["error"]
+def test_colluders_are_not_called_late_when_replies_are_pulled_in_parts(monkeypatch) -> None:
+    monkeypatch.setattr("flwr_robustcomp.strategies.streaming.grid._AT_ONCE", 1)
+    scenario = small(nodes=40, byzantine=8, attack="under-threshold", rounds=10)
+    assert run_scenario(scenario, engine="ray", num_workers=2) == run_scenario(scenario)
 
 
 def test_a_timeout_brings_what_has_come_and_the_rest_can_be_pulled(tmp_path: Path, monkeypatch) -> None:

@@ -1,0 +1,163 @@
+"""The runs of a sweep as Ray tasks. Ray schedules them, and repeats a run whose worker or machine is lost."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import time
+import uuid
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+
+from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.simulations.apps.folder import archive, remove_workspaces_of, workspace
+from flwr_robustcomp.simulations.engines.ray_session import gpu_share, is_cluster, ray_session
+from flwr_robustcomp.simulations.engines.ray_workers import (
+    LOG,
+    capacity,
+    cause_of,
+    check_workers,
+    driver_folder,
+    may_use_gpu,
+    on_every_machine,
+    within,
+)
+from flwr_robustcomp.simulations.records.cost import Meter
+from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
+from flwr_robustcomp.simulations.scenario import Scenario
+
+__all__ = ["Charge", "Keep", "run_on_ray"]
+
+Keep = Callable[[str, list[RoundRecord]], None]
+"""A callback for a run's key and its next round records. If the run is repeated, they begin again with round 0."""
+
+Charge = Callable[[str, dict[str, Any]], None]
+"""A callback for a finished run's key, and its time and memory."""
+
+_FLUSH_SECONDS, _POLL_SECONDS = 0.3, 0.2
+
+_RETRIES = 3
+"""How often Ray repeats a run after losing its worker. A run that crashes its own worker must end at some point."""
+
+
+class _Rounds(NamedTuple):
+    """Consecutive round records of one attempt at a run."""
+
+    key: str
+    attempt: str
+    records: list[RoundRecord]
+
+
+class _Result(NamedTuple):
+    """All rounds of a run, and its ``cost`` or the ``failure`` that ended it."""
+
+    rounds: _Rounds
+    cost: dict[str, Any]
+    failure: str | None
+
+
+class _Sweep(NamedTuple):
+    """What the tasks of a sweep share."""
+
+    name: str
+    folder: str
+    apps: dict[str, bytes]  # as ZIP files, by their paths on the driver
+    progress: Any  # a queue of `_Rounds`. They are also in the `_Result`, so it may lose them.
+
+
+def run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int, ray_address: str | None) -> dict[str, str]:
+    """Run scenarios on Ray, up to ``jobs`` at a time; return the error message of each failed one, by its key in ``todo``."""
+    with ray_session(ray_address, num_cpus=jobs) as ray, contextlib.ExitStack() as stack:
+        if on_cluster := is_cluster(ray, ray_address):
+            check_workers(ray, todo.values())
+        if not capacity(ray):
+            LOG.warning("The Ray cluster has no CPU. The runs wait for a machine to join it")
+        name, folders = uuid.uuid4().hex, {scenario.app.path for scenario in todo.values() if scenario.app}
+        if folders:  # Ray kills its workers, which would leave their copies of an app behind
+            stack.callback(on_every_machine, ray, lambda: remove_workspaces_of(name))
+        progress = _Progress(ray, keep)
+        stack.callback(ray.kill, progress.queue.actor)
+        apps = {folder: archive(Path(folder)) for folder in folders if on_cluster}
+        sweep = ray.put(_Sweep(name, driver_folder(ray), apps, progress.queue))
+        task, gpus = ray.remote(num_cpus=1, max_retries=_RETRIES)(_run), gpu_share(ray, jobs)
+        waiting, failures = iter(todo.items()), {}
+        running: dict[Any, str] = {}
+        stack.callback(lambda: [ray.cancel(call, force=True) for call in running])
+        while True:
+            for key, scenario in itertools.islice(waiting, jobs - len(running)):
+                running[task.options(num_gpus=gpus * may_use_gpu(scenario)).remote(sweep, key, scenario.model_dump())] = key
+            if not running:
+                return failures
+            done, _ = ray.wait(list(running), timeout=_POLL_SECONDS)
+            progress.read(set(running.values()))
+            for call in done:
+                key = running.pop(call)
+                try:
+                    result = ray.get(call)
+                except ray.exceptions.RayError as error:
+                    failures[key] = cause_of(error)
+                    continue
+                progress.add(result.rounds)
+                if result.failure is None:
+                    charge(key, result.cost)
+                else:
+                    failures[key] = result.failure
+
+
+class _Progress:
+    """Passes the rounds of running tasks to ``keep``, in order. A run's curve is never pieced together from two attempts."""
+
+    def __init__(self, ray: Any, keep: Keep) -> None:
+        from ray.util.queue import Queue  # noqa: PLC0415 (Ray is an extra)
+
+        here = ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), True)
+        self.queue = Queue(actor_options={"num_cpus": 0, "max_restarts": -1, "scheduling_strategy": here})
+        self._ray, self._keep = ray, keep
+        self._next: dict[str, tuple[str, int]] = {}
+
+    def read(self, running: set[str]) -> None:
+        """Add what the queue has about the runs with these keys."""
+        with contextlib.suppress(self._ray.exceptions.RayError):
+            for rounds in self.queue.get_nowait_batch(self.queue.qsize()):
+                if rounds.key in running:
+                    self.add(rounds)
+
+    def add(self, rounds: _Rounds) -> None:
+        """Keep the records that continue their run, or begin it again."""
+        attempt, expected = self._next.get(rounds.key, ("", 0))
+        expected = expected if attempt == rounds.attempt else 0
+        new = [record for record in rounds.records if record["round"] >= expected]
+        if new and new[0]["round"] == expected:
+            self._next[rounds.key] = rounds.attempt, new[-1]["round"] + 1
+            self._keep(rounds.key, new)
+
+
+def _run(sweep: _Sweep, key: str, config: dict[str, Any]) -> _Result:
+    """Run a scenario on a worker, and report its rounds a few times a second."""
+    from ray.exceptions import RayError  # noqa: PLC0415 (Ray is an extra)
+
+    torch.set_num_threads(1)
+    rounds, meter, told, told_at = _Rounds(key, uuid.uuid4().hex, []), Meter(), 0, time.monotonic()
+
+    def observe(record: RoundRecord) -> None:
+        nonlocal told, told_at
+        meter.tick()
+        rounds.records.append(record)
+        if time.monotonic() - told_at > _FLUSH_SECONDS:
+            with contextlib.suppress(RayError):
+                sweep.progress.put_nowait(rounds._replace(records=rounds.records[told:]))
+                told = len(rounds.records)
+            told_at = time.monotonic()
+
+    try:
+        with within(sweep.folder), quiet_flower():
+            scenario = Scenario.parse(config)
+            if scenario.app:
+                workspace(scenario.app, sweep.apps.get(scenario.app.path), sweep.name)
+            run_scenario(scenario, observe=observe)
+    except Exception as error:  # noqa: BLE001 (whatever it is, the finished rounds are kept)
+        return _Result(rounds, {}, f"{type(error).__name__}: {error}")
+    return _Result(rounds, meter.cost(), None)
