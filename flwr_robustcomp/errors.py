@@ -1,4 +1,4 @@
-"""Exceptions for a bad configuration, a malformed message and a missed quorum, and helpers that word error messages."""
+"""Exceptions for a bad configuration, a malformed message and a run that cannot go on, and helpers that word their messages."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ __all__ = [
     "QuorumError",
     "UnknownKeyError",
     "WireError",
+    "WorkerError",
     "did_you_mean",
     "in_words",
     "printable",
@@ -104,6 +105,20 @@ class QuorumError(RuntimeError):
     ...         strategy.start(grid, model)
     ...     except QuorumError:
     ...         print(strategy.ledger.total())
+    """
+
+
+class WorkerError(RuntimeError):
+    """A simulation's Ray worker failed, with its nodes' state. The same call repeats the run, or resumes its checkpoint.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.simulations import WorkerError, run_scenario
+    >>> def attempt(scenario):
+    ...     try:
+    ...         return run_scenario(scenario, engine="ray", checkpoint="kept")
+    ...     except WorkerError as error:
+    ...         print(error)
     """
 
 

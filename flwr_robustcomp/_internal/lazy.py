@@ -25,7 +25,10 @@ class _LazyModule(ModuleType):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):  # inspect and doctest probe every global
             raise AttributeError(name)
-        return getattr(importlib.import_module(self.__name__), name)
+        value = getattr(importlib.import_module(self.__name__), name)
+        if type(value).__name__ == "dtype":  # constants, which each reply is compared with
+            setattr(self, name, value)
+        return value
 
 
 if TYPE_CHECKING:

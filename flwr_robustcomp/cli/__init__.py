@@ -13,7 +13,7 @@ from typer.core import TyperGroup
 
 from flwr_robustcomp import __version__
 from flwr_robustcomp.cli.console import CONFIGURATION, FAILED, Command, fail
-from flwr_robustcomp.errors import ConfigurationError, QuorumError
+from flwr_robustcomp.errors import ConfigurationError, QuorumError, WorkerError
 
 __all__ = ["app", "main"]
 
@@ -121,7 +121,6 @@ def _exit_with(error: Exception) -> NoReturn:
         fail(f"error: {str(error.filename)!r} cannot be used: {error.strerror}", CONFIGURATION)
 
     from flwr_robustcomp.records.record import RecordError
-    from flwr_robustcomp.simulations import WorkerError
     from flwr_robustcomp.simulations.runs.sweep import SweepError
 
     if isinstance(error, QuorumError | RecordError | SweepError | WorkerError):

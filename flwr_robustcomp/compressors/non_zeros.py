@@ -283,8 +283,8 @@ class NonZeros(AsValues):
 
     def norm(self, payload: Payload, order: float = 2) -> float:
         """Return the decoded vector's norm, computed by the inner compressor from the non-zero entries."""
-        inner = self._inner(payload)
-        return self._fitted(inner.size, payload.size).norm(inner, order) if inner.size else 0.0
+        count = (inner := self._inner(payload)).size
+        return self._fitted(count, payload.size).norm(inner, order) if count else 0.0
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
         """Return the inner compressor's lower and upper bounds on the original vector's norm; (0, 0) for a zero vector."""
@@ -401,10 +401,9 @@ class NonZeros(AsValues):
         full = (x.detach().reshape(len(x), -1) != 0).all(dim=1) if x.numel() else torch.zeros(len(x), dtype=torch.bool)
         if not full.any():
             return super().compress_rows(x, rngs)
-        rows = x if full.all() else x[full]
-        together = iter(self.values.compress_rows(rows, [rng for rng, zero_free in zip(rngs, full, strict=True) if zero_free]))
-        each = zip(x, rngs, full, strict=True)
-        return [self.adopted(next(together)) if zero_free else self.compress(row, rng) for row, rng, zero_free in each]
+        rows, zero_free = x if full.all() else x[full], full.tolist()
+        together = iter(self.values.compress_rows(rows, list(itertools.compress(rngs, zero_free))))
+        return [self.adopted(next(together)) if zero_free[i] else self.compress(x[i], rng) for i, rng in enumerate(rngs)]
 
     def decompress_rows(self, payloads: Sequence[Payload]) -> Tensor:
         """Decode k payloads into rows, shape (k, d). Payloads with equal support are decoded as one batch."""
@@ -449,9 +448,10 @@ class NonZeros(AsValues):
 
     def _inner(self, payload: Payload) -> Payload:
         """Return the inner compressor's payload, which holds the non-zero entries."""
+        if not payload.scalars[0]:
+            return Payload(payload.shape, payload.dtype, payload.scalars[1:], payload.body)
         if "shape" not in payload.notes:
-            mask = self._mask(payload)
-            payload.notes["shape"] = payload.shape if mask is None else (int(np.count_nonzero(mask)),)
+            payload.notes["shape"] = (int(np.count_nonzero(cast("npt.NDArray[np.bool_]", self._mask(payload)))),)
         length, *scalars = payload.scalars
         return Payload(cast("Shape", payload.notes["shape"]), payload.dtype, tuple(scalars), payload.body[int(length) :])
 

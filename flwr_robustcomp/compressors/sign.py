@@ -103,10 +103,11 @@ class _ScaledSigns(Compressor):
             return super().compress_rows(x, rngs)  # which raises the specific error
         dense = as_numpy(x.detach().reshape(len(x), -1).cpu())
         means = magnitudes(dense) / dense.shape[1]
-        headers = [self._scalars(float(mean), x.dtype) for mean in means]
+        headers = [self._scalars(mean, x.dtype) for mean in means.tolist()]
         if not np.isfinite(means).all() or (0.0,) in headers:  # x is not finite, or cannot be scaled like this
             return super().compress_rows(x, rngs)
-        return [Payload(tuple(x.shape[1:]), x.dtype, s, pack_bits(row >= 0)) for s, row in zip(headers, dense, strict=True)]
+        shape, dtype, bitmaps = tuple(x.shape[1:]), x.dtype, np.packbits(dense >= 0, axis=1, bitorder="little")
+        return [Payload(shape, dtype, scalars, bitmap.tobytes()) for scalars, bitmap in zip(headers, bitmaps, strict=True)]
 
     def decompress_rows(self, payloads: Sequence[Payload]) -> Tensor:
         """Decode k payloads into the rows of a matrix, shape (k, d), in one vectorised pass."""

@@ -17,7 +17,7 @@ from flwr_robustcomp.downlink.records import HEADER
 from flwr_robustcomp.flower.sent_as import SentAs, can_substitute
 from flwr_robustcomp.wire import bundle, offer
 
-__all__ = ["FEWEST", "READS", "Bundled", "bundled", "offering", "saves_requests", "unbundled"]
+__all__ = ["FEWEST", "READS", "Bundled", "bundled", "has_bundles", "offering", "saves_requests", "unbundled"]
 
 READS = "robustcomp.reads-bundles"
 """Name of the empty ConfigRecord by which a node tells the server that it can read bundles (many Arrays sent as one)."""
@@ -44,7 +44,7 @@ class Bundled(SentAs):
 
 def saves_requests(content: RecordDict) -> bool:
     """Whether a message has an ArrayRecord with so many arrays that sending them as one saves network requests."""
-    return any(len(record) >= FEWEST for record in content.array_records.values())
+    return any(len(record) >= FEWEST and isinstance(record, ArrayRecord) for record in content.values())
 
 
 def bundled(content: RecordDict, made: dict[int, ArrayRecord] | None = None) -> RecordDict:
@@ -77,6 +77,11 @@ def offering(contents: Sequence[tuple[RecordDict, bool]]) -> list[RecordDict]:
     distinct = {(id(content), wanted): content for content, wanted in contents}
     ready = {key: offer.with_offer(bundled(c, made) if key[1] else c, {offer.BUNDLES: 1}) for key, c in distinct.items()}
     return [ready[id(content), wanted] for content, wanted in contents]
+
+
+def has_bundles(content: RecordDict) -> bool:
+    """Whether `unbundled` has anything to split."""
+    return any(isinstance(r, Bundled) or (bundle.is_bundle(r) and isinstance(r, ArrayRecord)) for r in content.values())
 
 
 def unbundled(content: RecordDict, largest_index: float = math.inf) -> RecordDict:

@@ -6,11 +6,11 @@ apps. `runs` executes scenarios, `records` stores the results, and `comparison`,
 
 from __future__ import annotations
 
+from flwr_robustcomp.errors import WorkerError
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.engines.grid import LocalGrid, run_server_app
 from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
 from flwr_robustcomp.simulations.engines.ray_grid import RayGrid
-from flwr_robustcomp.simulations.engines.ray_workers import WorkerError
 from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 

@@ -106,9 +106,9 @@ class UpdateAttack(Attack, TrainingMod):
 
         ``rows`` has shape (k, d), in working precision. ``partitions`` has each row's partition id, and ``seed`` is the run's.
         """
-        for row, partition in zip(rows, partitions, strict=True):
+        for i, partition in enumerate(partitions):
             if self.lies(partition, round_, seed):
-                row.copy_(self.transform(row, self.generator(seed, round_, partition)))
+                rows[i] = self.transform(rows[i], self.generator(seed, round_, partition))
 
 
 def _repack(

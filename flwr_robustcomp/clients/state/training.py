@@ -54,8 +54,9 @@ def is_inherited(context: Context) -> bool:
 
 def note_run(context: Context) -> None:
     """Tag the node's training state, if it has any, with the current run id."""
-    if any(name.startswith(_OF_ONE_TRAINING) for name in context.state):
-        context.state[RUN] = ConfigRecord({"id": str(context.run_id)})
+    state, note = context.state, {"id": str(context.run_id)}
+    if any(name.startswith(_OF_ONE_TRAINING) for name in state) and state.get(RUN) != note:
+        state[RUN] = ConfigRecord({"id": note["id"]})
 
 
 def remember_model(content: RecordDict, context: Context) -> None:

@@ -132,9 +132,12 @@ def look_up(body: bytes, values: npt.NDArray[Value], count: int) -> npt.NDArray[
     return entries
 
 
+_BITS_OF_BYTE = np.arange(256)[:, None] >> np.arange(8) & 1
+
+
 def choose_by_bits(out: npt.NDArray[Value], bitmap: bytes, pair: npt.NDArray[Value]) -> None:
     """Fill the contiguous vector ``out`` with ``pair[0]`` where the bitmap has a 0 and ``pair[1]`` where it has a 1."""
-    of_byte = pair[np.arange(256)[:, None] >> np.arange(8) & 1]  # (256, 8)
+    of_byte = pair.take(_BITS_OF_BYTE)
     whole = out.size // 8
     # With another mode than "raise", take writes to `out` directly; no byte is beyond 255.
     of_byte.take(np.frombuffer(bitmap, np.uint8, whole), axis=0, out=out[: 8 * whole].reshape(whole, 8), mode="clip")

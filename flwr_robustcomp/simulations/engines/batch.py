@@ -35,6 +35,7 @@ from flwr_robustcomp.clients.node import is_training, round_of
 from flwr_robustcomp.clients.state.residual import RESIDUAL, hold_back
 from flwr_robustcomp.clients.state.training import is_inherited, note_run
 from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.downlink.records import HELD, has_downlink
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower.quick_reply import quick_reply
@@ -182,7 +183,8 @@ def _answer(
         attack.falsify(rows, partitions, server_round, seed)
     packing, feedback = compression.for_message(messages[0])
     spans = packing.spans(layout, server_round)
-    rngs = [compression.generator(seed, server_round, p) if compression.packing.randomized else None for p in partitions]
+    randomized = compression.packing.randomized
+    rngs = [compression.generator(seed, server_round, p) if randomized else None for p in partitions]
     split = [
         hold_back(row, RESIDUAL.load(context.state, layout.dim, rows.dtype), layout.compressed)
         for row, context in (zip(rows, contexts, strict=True) if feedback else ())
@@ -192,10 +194,10 @@ def _answer(
         for kept, residual, (_, held) in zip(states, packed.residuals, split, strict=True):
             kept[RESIDUAL.record] = RESIDUAL.kept(residual if held is None else residual + held)
 
-    now, replies = time.time(), []
+    now, replies, order = time.time(), [], compression.report_norm
     for i, (message, partition) in enumerate(zip(messages, partitions, strict=True)):
         records: dict[str, ConfigRecord] = {}
-        if (order := compression.report_norm) is not None:
+        if order is not None:
             records[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(order): packed.norms[i]})
         if (received := arrived[i]) is not None:
             records[HELD] = received.held.record()
@@ -231,13 +233,15 @@ def _gradients(
         for slot in layout.compressed:
             rows[:, slot.start : slot.stop] = stacked[slot.name].reshape(len(partitions), -1)
         return
-    for row, partition, relabel in zip(rows, partitions, relabels, strict=True):
+    entries = rows.numpy()  # assigning to a tensor's slice takes longer than a small gradient
+    for row, partition, relabel in zip(entries, partitions, relabels, strict=True):
         gradient = (
             problem.train(partition, model, relabel, server_round)
             if minibatches
             else problem.gradient(partition, model, relabel)
         )
-        layout.flatten(gradient, out=row)
+        for slot in layout.compressed:
+            row[slot.start : slot.stop] = as_numpy(gradient[slot.name].detach().cpu()).ravel()
 
 
 @functools.lru_cache(maxsize=64)

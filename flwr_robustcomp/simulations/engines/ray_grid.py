@@ -13,14 +13,13 @@ from typing import Any
 from flwr.app import Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.errors import ConfigurationError, WorkerError, require
 from flwr_robustcomp.flower import Metadata, addressed, envelope
 from flwr_robustcomp.simulations.engines.grid import LocalGrid
 from flwr_robustcomp.simulations.engines.parcel import Parcel, seal, unseal
 from flwr_robustcomp.simulations.engines.ray_session import gpu_share, is_cluster, ray_session
 from flwr_robustcomp.simulations.engines.ray_workers import (
     LOG,
-    WorkerError,
     capacity,
     cause_of,
     check_workers,

@@ -22,7 +22,6 @@ from flwr_robustcomp.simulations.scenario.setup import check_all
 
 __all__ = [
     "LOG",
-    "WorkerError",
     "capacity",
     "cause_of",
     "check_workers",
@@ -34,20 +33,6 @@ __all__ = [
 
 LOG = logging.getLogger(__name__)
 """Not Flower's logger, which simulations silence."""
-
-
-class WorkerError(RuntimeError):
-    """A Ray worker failed, and its nodes' state is lost. The same call repeats the run, or resumes it from its checkpoint.
-
-    Examples
-    --------
-    >>> from flwr_robustcomp.simulations import WorkerError, run_scenario
-    >>> def to_the_end(scenario):
-    ...     try:
-    ...         return run_scenario(scenario, engine="ray", checkpoint="kept")
-    ...     except WorkerError:
-    ...         return run_scenario(scenario, engine="ray", checkpoint="kept")
-    """
 
 
 def cause_of(error: Exception) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -25,6 +26,9 @@ from flwr_robustcomp.simulations.scenario.setup import check_components
 __all__ = ["Engine", "quiet_flower", "run_scenario"]
 
 Engine = Literal["inprocess", "ray"]
+
+_OBJECTS_PER_NODE = 60
+"""About how many containers a node's message and reply consist of."""
 
 
 def run_scenario(
@@ -89,8 +93,20 @@ def run_scenario(
         else:
             grid = InProcessGrid(CLIENT_APP, scenario.nodes, run_config=config)
         stack.enter_context(grid)
+        stack.enter_context(_collecting_once_a_round(scenario.asked))
         context = server_context(grid.run.run_id, grid.run_config)
         return serve(grid, context, observe, checkpoint=checkpoint, checkpoint_every=checkpoint_every, run=key)
+
+
+@contextmanager
+def _collecting_once_a_round(nodes: int) -> Iterator[None]:
+    """Make Python's collection of cycles rarer. A round's messages live together, so it would scan them again and again."""
+    before = gc.get_threshold()
+    gc.set_threshold(before[0] and max(before[0], _OBJECTS_PER_NODE * nodes), *before[1:])
+    try:
+        yield
+    finally:
+        gc.set_threshold(*before)
 
 
 @contextmanager

@@ -19,7 +19,7 @@ from flwr.serverapp import Grid
 from flwr_robustcomp import wire
 from flwr_robustcomp.downlink import Downlink, Form
 from flwr_robustcomp.downlink.records import HEADER, HELD, RESEND, UNPACKED, Header, Held, Resend, array_bytes, shares_data
-from flwr_robustcomp.errors import printable, require
+from flwr_robustcomp.errors import WorkerError, printable, require
 from flwr_robustcomp.flower import LOG, Metadata, addressed, answering, sent_again
 from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.protocol import bundling
@@ -404,6 +404,8 @@ class Outgoing:
         self.traffic.count(messages := [sent.message for sent in again], ())
         try:
             stream.push(messages)
+        except WorkerError:
+            raise
         except Exception as error:  # noqa: BLE001 (a failed resend must not lose the replies already received)
             LOG.warning("\t> the model was not sent again to the end: %s", printable(str(error), 200))
         for sent, first in zip(again, firsts, strict=True):

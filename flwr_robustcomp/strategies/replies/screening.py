@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 import heapq
 import math
@@ -223,11 +222,12 @@ def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) ->
 
 def _without_model(message: Message, arrays: ArrayRecord) -> Message:
     """Return a copy of a reply without the model and the plugin's records, so that their bytes can be freed."""
-    rest = copy.copy(message)
-    rest.content = message.content.copy()
+    rest, content = object.__new__(type(message)), message.content.copy()
+    vars(rest).update(vars(message))  # `copy.copy` takes five times as long
     ours = (wire.NORM_RECORD, wire.exact.RECORD, wire.release.RECORD)
-    for name in [name for name, record in rest.content.items() if record is arrays or name in ours]:
-        del rest.content[name]
+    for name in [name for name, record in content.items() if record is arrays or name in ours]:
+        del content[name]
+    rest.content = content
     return rest
 
 

@@ -17,7 +17,7 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.flower.announced import Announced, Most, announced
 from flwr_robustcomp.flower.grids import grids_in, is_simulated, online_since
-from flwr_robustcomp.protocol.bundling import unbundled
+from flwr_robustcomp.protocol.bundling import has_bundles, unbundled
 from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.streaming.pace import Pace
@@ -436,7 +436,8 @@ class GridStream(Stream):
         for batch in self._downloads.pull({**self._waiting, **self._overdue.requests()}):
             for reply in batch:
                 with contextlib.suppress(Exception):  # a malformed bundle stays, for screening to reject
-                    reply.content = unbundled(reply.content, self._downloads._largest().besides)
+                    if has_bundles(reply.content):
+                        reply.content = unbundled(reply.content, self._downloads._largest().besides)
             came = [reply for reply in batch if not self._overdue.took(reply)]
             if came:
                 now = self._clock()

@@ -16,10 +16,10 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import server_context
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations import InProcessGrid, LocalGrid, RayGrid, Scenario, WorkerError, run_scenario
-from flwr_robustcomp.simulations.app import CLIENT_APP
+from flwr_robustcomp.simulations.app import CLIENT_APP, serve
 from tests.checkpoints.kit import Stopped
 from tests.simulations import user_app
-from tests.simulations.kit import alive, digits, gone, small, snapshot, training_messages, until
+from tests.simulations.kit import SMALL, alive, digits, gone, small, snapshot, training_messages, until
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_workers")]
 
@@ -252,6 +252,22 @@ def test_a_worker_that_dies_never_passes_for_faulty_nodes() -> None:
         ):
             with pytest.raises(WorkerError, match=r"^a Ray worker failed: [^\n]+$"):
                 call()
+
+
+@pytest.mark.parametrize("strategy", [SMALL["strategy"], {"name": "fed-avg"}], ids=["packed", "hosted"])
+def test_a_run_records_no_round_after_its_worker_died(ray: Any, strategy) -> None:
+    scenario, seen = small(strategy=strategy), []
+    with RayGrid(CLIENT_APP, 10, num_workers=2, run_config=scenario.to_run_config()) as grid:
+
+        def observe(record: RoundRecord) -> None:
+            seen.append(record["round"])
+            if record["round"] == 2:
+                with suppress(ray.exceptions.RayActorError):
+                    ray.get(grid._actors[1].__ray_call__.remote(lambda self: os._exit(1)))
+
+        with pytest.raises(WorkerError):
+            serve(grid, server_context(grid.run.run_id, grid.run_config), observe)
+    assert seen == [0, 1, 2]
 
 
 def test_a_reply_that_came_with_another_is_still_announced(own: RayGrid) -> None:
