@@ -14,9 +14,9 @@ _SHAPES = {"0.weight": (126, 784), "0.bias": (126,), "2.weight": (10, 126), "2.b
 
 
 def measure(quick: bool) -> Section:
-    """Measure `aggregate_train` with hundreds and with thousands of replies."""
+    """Measure `aggregate_train` with hundreds to ten thousand replies."""
     cases = {name: {"strategy": name} for name in ("FedAvg", "default", "root")}
-    counts = (20,) if quick else (200, 2000)
+    counts = (20,) if quick else (200, 1000, 2000, 10_000)
     tables = [compared(f"{nodes} replies", f"{__name__}:prepare", cases, nodes=nodes) for nodes in counts]
     return Section("The server's round by nodes, on one thread", f"Medians of {REPETITIONS} repetitions by turns.", tables)
 

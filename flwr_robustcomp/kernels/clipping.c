@@ -4,7 +4,8 @@
 
 enum {
   TILE = 16, /* coordinates that are sorted together; those of 400 vectors fit the first-level cache */
-  GROUP = 16 /* vectors that are sorted in registers */
+  GROUP = 16, /* vectors that are sorted in registers */
+  MANY = 1500 /* from so many vectors on, a later tile would leave the cache before its turn */
 };
 
 #define LARGEST_KEY (WORD)(sizeof(WORD) == 4 ? INT32_MAX : INT64_MAX)

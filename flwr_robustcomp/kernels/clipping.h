@@ -160,7 +160,7 @@ static inline __attribute__((always_inline)) void NAME(ranges)(REAL *restrict be
                                                                size_t m, size_t half, size_t trim, REAL widening, REAL floor) {
   WORD moved[TILE] = {0}, lows[TILE], highs[TILE];
   for (size_t i = 0; i < m; i++) {
-    __builtin_prefetch(values + i * count + 2 * TILE);
+    __builtin_prefetch(m < MANY ? values + i * count + 2 * TILE : values + (i + 24 < m ? i + 24 : i) * count);
     EACH_LANE
     for (size_t j = 0; j < n; j++) keys[i * TILE + j] = NAME(key_of)(values[i * count + j]), moved[j] += values[i * count + j] != 0;
   }

@@ -516,7 +516,7 @@ class RobustCompressed(CompressedStrategy):
             total, unclipped, causes = clipped.total, unclipped * clipped.shares, {**clipped.causes, **causes}
             self.history.evidence.silenced = silenced_arrays(survivors)
         elif type(self.rule) is not Mean or type(self.step) is not Plain or root is not None:
-            total, uncut = left.combine(self.rule, rows, survivors.budget.left(self.trim))
+            total, uncut = left.combine(self.rule, np.asarray(rows), survivors.budget.left(self.trim))
         step: Tensor | PackedSum
         if total is None:  # a plain weighted sum, which can be computed part by part
             step = left.packed_sum(survivors.weights.tolist(), self.step.step_size)

@@ -194,7 +194,7 @@ class Survivors:
         if self.learnt is not None:
             return self.learnt.coefficients(self)[None, :]
         if self.lengths is None:
-            return np.asarray(self._filtered)
+            return self._filtered
         weights = self._filtered.mean(axis=0) * self.lengths.counted
         kept = np.flatnonzero(weights * self.updates.norms)
         pulls = (weights * self.updates.norms)[kept]

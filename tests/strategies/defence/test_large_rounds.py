@@ -29,9 +29,9 @@ def updates(m, seed, dim=DIM):
     return torch.from_numpy(rows).float()
 
 
-def replies_to(strategy, compressor, rows, round_=1, model=MODEL):
+def replies_to(strategy, compressor, rows, round_=1, model=MODEL, sizes=7):
     pairs = enumerate(zip(ask(strategy, len(rows), model, round_), rows, strict=True))
-    return [answer(sent, x, compressor, metrics={"num-examples": 10 + i % 7}, model=model) for i, (sent, x) in pairs]
+    return [answer(sent, x, compressor, metrics={"num-examples": 10 + i % sizes}, model=model) for i, (sent, x) in pairs]
 
 
 def server(compressor, rooted, model=MODEL, **options):
@@ -77,10 +77,11 @@ def test_a_filter_that_needs_the_gram_matrix_gets_it(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rooted", [False, True])
-def test_a_round_holds_nothing_of_the_size_of_all_pairs(rooted):
+@pytest.mark.parametrize("sizes", [1, 7])
+def test_a_round_holds_nothing_of_the_size_of_all_pairs(rooted, sizes):
     m, model = 2000, {"w": torch.zeros(16)}
     strategy = server(Identity(), rooted, model)
-    replies = replies_to(strategy, Identity(), updates(m, 0, 16), model=model)
+    replies = replies_to(strategy, Identity(), updates(m, 0, 16), model=model, sizes=sizes)
     tracemalloc.start()
     try:
         strategy.aggregate_train(1, replies)
