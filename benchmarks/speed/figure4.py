@@ -35,7 +35,7 @@ def measure(quick: bool) -> Section:
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         _write_images(Path(folder), nodes * share)
         config: dict[str, Any] = {
-            "form": "regression",  # the bench app's word for "the scenario in the run config"
+            "form": "scenario",
             "nodes": nodes,
             "byzantine": nodes // 10,
             "rounds": rounds,

@@ -24,7 +24,7 @@ _APP = Path(__file__).parent / "stock_app"
 _RAY, _STOCK, _HERE = "RayGrid", "flwr run", "InProcessGrid"
 _ORDER = (_RAY, _STOCK, _RAY, _HERE)
 _FORMS = {"echo": "FedAvg, arrays echoed", "fresh": "FedAvg, bytes of each node's own", "compressed": "NormThreshold, L1Sign"}
-_SCENARIO = {"regression": "the paper's regression, NormThreshold, L1Sign"}  # its d is 1,000
+_SCENARIO = {"scenario": "the paper's regression, NormThreshold, L1Sign"}  # its d is 1,000
 _TIMEOUT = 600.0
 
 Shapes = tuple[tuple[int, ...], ...]

@@ -9,8 +9,8 @@ The run config says which replies come back (``form``):
     The arrays back to front, with FedAvg: bytes of each node's own, as after any real training, for the price of one copy.
 ``compressed``
     As ``fresh``, through ``CompressionMod(L1Sign())``, with ``NormThreshold``.
-``regression``
-    The scenario in the run config, by the package's own apps: the paper's regression, whose nodes have 20 rows each.
+``scenario``
+    The scenario in the run config, by the package's own apps.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from flwr_robustcomp.simulations import app as scenario
 from flwr_robustcomp.simulations.engines.batch import BatchClientApp
 from flwr_robustcomp.simulations.scenario import RunConfig
 
-FORMS = ("echo", "fresh", "compressed", "regression")
+FORMS = ("echo", "fresh", "compressed", "scenario")
 """Values of ``form``."""
 
 _compression = CompressionMod(L1Sign(), error_feedback=False)
@@ -40,7 +40,7 @@ _compression = CompressionMod(L1Sign(), error_feedback=False)
 
 def _mod_of_form(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
     """Do what the run config asks for; mods cannot be listed there."""
-    if context.run_config["form"] == "regression":
+    if context.run_config["form"] == "scenario":
         return scenario.client_app(message, context)
     if context.run_config["form"] == "compressed":
         return _compression(message, context, call_next)
@@ -49,7 +49,7 @@ def _mod_of_form(message: Message, context: Context, call_next: ClientAppCallabl
 
 def _batch(messages: Sequence[Message], contexts: Sequence[Context]) -> list[Message] | None:
     """Pass on what our grids ask of a scenario; stock Flower never asks."""
-    return scenario.client_app.batch(messages, contexts) if contexts[0].run_config["form"] == "regression" else None
+    return scenario.client_app.batch(messages, contexts) if contexts[0].run_config["form"] == "scenario" else None
 
 
 client_app = BatchClientApp(_batch)
@@ -78,7 +78,7 @@ def _reversed(array: Array) -> Array:
 def main(grid: Grid, context: Context) -> None:
     """Run the rounds; write the time at which each ended, in seconds of this process's clock, as a JSON list."""
     config, stamps = context.run_config, list[float]()
-    if config["form"] == "regression":
+    if config["form"] == "scenario":
         scenario.serve(grid, context, lambda record: stamps.append(time.perf_counter()))
     else:
         _without_work(grid, config, stamps)
