@@ -111,6 +111,9 @@ ATTACKS: dict[str, Fields] = {
     "absent": _BACKDOOR | {"claimed_examples": 0},
     "wide-absent": _WIDE | {"claimed_examples": 0},
 }
+REVERSALS = ("reversed", f"{MAJORITY}reversed")
+"""The attacks under which the uses of clean examples are compared on all seeds."""
+
 ABLATED = (
     ("silos", "none"),
     ("dirichlet-0.5", "late-reversed"),
@@ -159,9 +162,10 @@ def cells(federation: str) -> Iterator[Cell]:
         yield Cell(federation, "fedavg", f"{MAJORITY}absent")
         searches = SEARCHES if federation.startswith("dirichlet") else ("search",)
         yield from every(("root",), [share + attack for share in ("", MAJORITY) for attack in (*UNTARGETED, *searches)])
+        yield from every(("fl-trust", "fine-tuned"), REVERSALS)
     if federation == "dirichlet-0.1":
         yield from every(("fl-trust", "fine-tuned"), ("search", f"{MAJORITY}search"))
-    if federation in ("dirichlet-0.1", "dirichlet-0.5"):
+    if federation in ("dirichlet-0.1", "dirichlet-0.5", "cnn-dirichlet-0.5"):
         yield from every([server for server in SERVERS if server.startswith("root-")], ("none",))
 
 
@@ -277,7 +281,7 @@ def main() -> None:
             for seed in args.seeds:
                 results = read_results(args.out)
                 rooted = {cell.attack: results[cell].get(args.seeds[0]) for cell in wanted if cell.server == "root"}
-                left = passed_over({attack: float(row["end"]) for attack, row in rooted.items() if row})
+                left = passed_over({attack: float(row["end"]) for attack, row in rooted.items() if row}) - {*REVERSALS}
                 for cell in wanted:
                     if seed not in results[cell] and not (cell.server == "root" and cell.attack in left):
                         _append(args.out, [[*cell, seed, *measure(scenario_of(cell, seed, Path(data)))]])

@@ -29,7 +29,8 @@ CASES = [
 ]
 _AGAINST_ROOT = (*OMNISCIENT, "ascent-by-array", "late-ascent", "poisoned-fl", "sign-flip")
 _SMALL = [("fedavg", f"{MAJORITY}absent"), *(("root", share + attack) for share in ("", MAJORITY) for attack in _AGAINST_ROOT)]
-ROOTED_CASES = {"transformer": _SMALL, "cnn": _SMALL, "resnet18": [("root", "search"), ("root", "search-every-3")]}
+_LARGE = [("root", attack) for attack in (*SEARCHES, "hidden-by-coordinate", "poisoned-fl")]
+ROOTED_CASES = {"transformer": _SMALL, "cnn": _SMALL, "resnet18": _LARGE}
 ABLATED = {"transformer": "one-weight-per-array", "cnn": "late-ascent"}
 """The attack under which each part of the default is left out."""
 
@@ -64,7 +65,7 @@ def main() -> None:
     for index in range(max(SEEDS.values())):
         cases = [(app, *case) for app in SEEDS for case in CASES]
         for app, rooted in ROOTED_CASES.items():
-            first = read_runs(options.out, app=app, server="root", seed=FIRST_SEED) if index else []
+            first = read_runs(options.out, app=app, server="root", seed=FIRST_SEED) if index and rooted is _SMALL else []
             left = passed_over({run["attack"]: run["accuracy"][-1] for run in first})
             cases += [(app, server, attack) for server, attack in rooted if attack not in left]
         cases += [(app, server, attack) for app, attack in ABLATED.items() for server in VARIANTS]
