@@ -126,7 +126,9 @@ class RayGrid(LocalGrid):
         share = gpu_share(ray, workers) if gpus else 0.0
         actor = ray.remote(num_cpus=int(reserving), num_gpus=share)(_ShardActor)
         self._actors = [actor.remote() for _ in range(workers)]
-        starting, started, warn_at = {one.ready.remote(): one for one in self._actors}, [], time.monotonic() + _PATIENCE
+        starting = {one.ready.remote(): one for one in self._actors}
+        started: list[Any] = []
+        warn_at = time.monotonic() + (_PATIENCE if capacity(ray, share) or not reserving else 0)
         while starting and (not reserving or len(started) < max(1, capacity(ray, share))):
             for call in ray.wait(list(starting), timeout=_POLL_SECONDS)[0]:
                 with self._failures():

@@ -14,7 +14,7 @@ from typing import Any
 
 from flwr_robustcomp._internal.version import __version__
 from flwr_robustcomp.component import Component
-from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.simulations.engines.ray_session import gpu_share
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
@@ -39,7 +39,8 @@ def cause_of(error: Exception) -> str:
     """Describe one of Ray's errors in a line, by the worker's own exception if Ray kept it."""
     if isinstance(cause := getattr(error, "cause", None), BaseException):
         return " ".join(f"{type(cause).__name__}: {cause}".split())
-    return (str(error).strip() or type(error).__name__).splitlines()[0]
+    lines = (str(error).strip() or type(error).__name__).splitlines()
+    return printable(next((line for line in lines if "is dead because" in line), lines[0]))
 
 
 def may_use_gpu(scenario: Scenario) -> bool:

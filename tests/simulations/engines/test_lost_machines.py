@@ -131,7 +131,7 @@ def test_a_run_that_loses_a_machine_fails_and_then_resumes_on_the_rest(machines,
             machines.lose_one()
             assert until(lambda: capacity(sys.modules["ray"]) == 1)
 
-    with pytest.raises(WorkerError):
+    with pytest.raises(WorkerError, match=r"^a Ray worker failed: [^\n]+$"):
         run_scenario(scenario, observe=observe, **options)
     resumed = []
     assert run_scenario(scenario, observe=resumed.append, **options) == run_scenario(scenario)
