@@ -96,8 +96,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("data", type=Path, help="a folder with Fashion-MNIST's IDX files")
     parser.add_argument("--nodes", type=int, nargs="*", default=[100, 1000, 10_000], help="on the cluster")
-    parser.add_argument("--stock", type=int, nargs="*", default=[100, 1000], help="nodes under flwr run")
-    parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--stock", type=int, nargs="*", default=[100], help="nodes under flwr run")
+    parser.add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
     for nodes in args.stock:
         print(f"flwr run, {nodes} nodes: {under_flower(scenario_of(nodes, args.rounds, args.data))}", flush=True)
