@@ -81,7 +81,7 @@ def offering(contents: Sequence[tuple[RecordDict, bool]]) -> list[RecordDict]:
 
 def has_bundles(content: RecordDict) -> bool:
     """Whether `unbundled` has anything to split."""
-    return any(isinstance(r, Bundled) or (bundle.is_bundle(r) and isinstance(r, ArrayRecord)) for r in content.values())
+    return any(isinstance(r, ArrayRecord) and (bundle.is_bundle(r) or isinstance(r, Bundled)) for r in content.values())
 
 
 def unbundled(content: RecordDict, largest_index: float = math.inf) -> RecordDict:

@@ -7,7 +7,6 @@ import functools
 import importlib
 import logging
 import os
-import pickle
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from typing import Any
@@ -75,11 +74,11 @@ def on_every_machine(ray: Any, function: Callable[[], str | None], needed: str =
 
     Return what it says or raises, by the machine's address. A machine that has left the cluster is passed over.
     """
-    task, machines = ray.remote(num_cpus=0, max_retries=0)(function), _machines(ray, needed)
+    task, machines = ray.remote(num_cpus=0, max_retries=0)(lambda call: call()), _machines(ray, needed)
     on = ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy
-    calls = [(machine, task.options(scheduling_strategy=on(machine["NodeID"], False)).remote()) for machine in machines]
+    calls = [task.options(scheduling_strategy=on(machine["NodeID"], False)).remote(function) for machine in machines]
     said = {}
-    for machine, call in calls:
+    for machine, call in zip(machines, calls, strict=True):
         try:
             line = ray.get(call)
         except ray.exceptions.RayError as error:
@@ -91,15 +90,20 @@ def on_every_machine(ray: Any, function: Callable[[], str | None], needed: str =
 
 def check_workers(ray: Any, scenarios: Iterable[Scenario] = ()) -> None:
     """Raise `ConfigurationError` unless the machines have this version of the package, and can build the scenarios they get."""
-    by_need: dict[str, list[Scenario]] = {"CPU": []}
+    by_need: dict[str, list[Scenario]] = {}
     has_gpu = gpu_share(ray, 1) > 0
     for scenario in scenarios:
         if not scenario.app:  # an app travels with its runs
             by_need.setdefault("GPU" if has_gpu and may_use_gpu(scenario) else "CPU", []).append(_on_cpu(scenario))
+    _refuse(on_every_machine(ray, _version_check(__version__)))
     for needed, built in by_need.items():
-        if lacks := on_every_machine(ray, _probe(built, driver_folder(ray)), needed):
-            (address, line), *others = lacks.items()
-            raise ConfigurationError(f"on Ray's machine {address}{f' and {len(others)} more' if others else ''}: {line}")
+        _refuse(on_every_machine(ray, functools.partial(_lack, built, driver_folder(ray)), needed))
+
+
+def _refuse(lacks: dict[str, str]) -> None:
+    if lacks:
+        (address, line), *others = lacks.items()
+        raise ConfigurationError(f"on Ray's machine {address}{f' and {len(others)} more' if others else ''}: {line}")
 
 
 def _on_cpu(scenario: Scenario) -> Scenario:
@@ -109,18 +113,17 @@ def _on_cpu(scenario: Scenario) -> Scenario:
     return scenario.model_copy(update={"problem": Component(**scenario.problem.model_dump() | {"device": "cpu"})})
 
 
-def _probe(scenarios: list[Scenario], folder: str) -> Callable[[], str | None]:
-    """Return a function that says what a machine lacks. Ray sends its code, so it runs there without this package too."""
-    wanted, check = __version__, pickle.dumps(functools.partial(_lack, scenarios, folder))
+def _version_check(wanted: str) -> Callable[[], str | None]:
+    """Return a function that objects to another version. Ray sends its code, so it also runs without this package."""
 
-    def probe() -> str | None:
+    def check() -> str | None:
         try:
             found = importlib.import_module("flwr_robustcomp").__version__
         except ImportError as error:
             found = f"none ({error})"
-        return pickle.loads(check)() if found == wanted else f"flwr-robustcomp must be {wanted}, as on the driver, got {found}"
+        return None if found == wanted else f"flwr-robustcomp must be {wanted}, as on the driver, got {found}"
 
-    return probe
+    return check
 
 
 def _lack(scenarios: list[Scenario], folder: str) -> str | None:

@@ -83,7 +83,8 @@ def run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int,
         apps = {folder: archive(Path(folder)) for folder in folders if on_cluster}
         sweep = ray.put(_Sweep(name, driver_folder(ray), apps, progress.queue))
         task, gpus = ray.remote(num_cpus=1, max_retries=_RETRIES)(_run), gpu_share(ray, jobs)
-        waiting, failures = iter(todo.items()), {}
+        waiting = iter(todo.items())
+        failures: dict[str, str] = {}
         running: dict[Any, str] = {}
         stack.callback(lambda: [ray.cancel(call, force=True) for call in running])
         while True:
