@@ -278,12 +278,6 @@ def test_a_reply_that_came_with_another_is_still_announced(own: RayGrid) -> None
     assert not own.wait_for_any([third], None)
 
 
-def test_colluders_are_not_called_late_when_replies_are_pulled_in_parts(monkeypatch) -> None:
-    monkeypatch.setattr("flwr_robustcomp.strategies.streaming.grid._AT_ONCE", 1)
-    scenario = small(nodes=40, byzantine=8, attack="under-threshold", rounds=10)
-    assert run_scenario(scenario, engine="ray", num_workers=2) == run_scenario(scenario)
-
-
 def test_a_timeout_brings_what_has_come_and_the_rest_can_be_pulled(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(RayGrid, "close", _CLOSE)
     app = ClientApp()

@@ -224,3 +224,19 @@ def test_norms_are_recorded_by_honesty() -> None:
         assert honest[0] < record["threshold"] <= honest[2] < byzantine[0]
     assert "byzantine" not in run_scenario(small(byzantine=0))[1]["norms"]
     assert "norms" not in run_scenario(small(strategy={"name": "fed-avg"}))[1]
+
+
+def test_replies_that_arrive_while_others_are_pulled_are_not_late(monkeypatch):
+    class Behind(InProcessGrid):
+        """Has a round's replies only once its last part has been asked for, and then says that no more will come."""
+
+        def _pull(self, wanted):
+            self.complete = getattr(self, "complete", False) or max(self._replies, key=int) in wanted
+            replies = super()._pull(wanted) if self.complete else []
+            self.complete = bool(self._replies) and self.complete
+            return replies
+
+    expected = run_scenario(small())
+    monkeypatch.setattr("flwr_robustcomp.strategies.streaming.grid._AT_ONCE", 3)
+    monkeypatch.setattr("flwr_robustcomp.simulations.runs.run.InProcessGrid", Behind)
+    assert run_scenario(small()) == expected
