@@ -233,7 +233,7 @@ def _gradients(
         for slot in layout.compressed:
             rows[:, slot.start : slot.stop] = stacked[slot.name].reshape(len(partitions), -1)
         return
-    entries = rows.numpy()  # assigning to a tensor's slice takes longer than a small gradient
+    entries = rows.numpy()  # NumPy assigns to a small slice faster than torch
     for row, partition, relabel in zip(entries, partitions, relabels, strict=True):
         gradient = (
             problem.train(partition, model, relabel, server_round)

@@ -28,7 +28,7 @@ __all__ = ["Engine", "quiet_flower", "run_scenario"]
 Engine = Literal["inprocess", "ray"]
 
 _OBJECTS_PER_NODE = 60
-"""About how many containers a node's message and reply consist of."""
+"""New containers that each node of a round may add between two collections of cycles."""
 
 
 def run_scenario(

@@ -223,7 +223,7 @@ def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) ->
 def _without_model(message: Message, arrays: ArrayRecord) -> Message:
     """Return a copy of a reply without the model and the plugin's records, so that their bytes can be freed."""
     rest, content = object.__new__(type(message)), message.content.copy()
-    vars(rest).update(vars(message))  # `copy.copy` takes five times as long
+    vars(rest).update(vars(message))  # `copy.copy` would go through the slower pickle protocol
     ours = (wire.NORM_RECORD, wire.exact.RECORD, wire.release.RECORD)
     for name in [name for name, record in content.items() if record is arrays or name in ours]:
         del content[name]

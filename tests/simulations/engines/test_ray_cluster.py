@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import socket
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from flwr.app import ConfigRecord, Context, Message, RecordDict
@@ -19,7 +21,8 @@ from flwr.clientapp import ClientApp
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import RayGrid, run_scenario
 from flwr_robustcomp.simulations.engines.ray_session import gpu_share, ray_session
-from flwr_robustcomp.simulations.engines.ray_workers import capacity, may_use_gpu
+from flwr_robustcomp.simulations.engines.ray_workers import _version_check, capacity, may_use_gpu
+from flwr_robustcomp.simulations.runs.ray_sweep import _Progress, _Rounds
 from tests.simulations.kit import alive, descendants, gone, nothing_left_running, small
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("ray_dir")]
@@ -93,6 +96,29 @@ def test_workers_fit_on_living_machines_with_what_they_reserve(share, workers):
 )
 def test_only_a_problem_that_may_use_a_gpu_reserves_one(problem, may):
     assert may_use_gpu(small(problem=problem)) == may
+
+
+def test_the_version_check_runs_without_the_package(monkeypatch):
+    from ray import cloudpickle
+
+    sent = cloudpickle.dumps(_version_check("1.0"))
+    with monkeypatch.context() as patch:
+        for name in [name for name in sys.modules if name.partition(".")[0] == "flwr_robustcomp"]:
+            patch.setitem(sys.modules, name, None)
+        assert "must be 1.0, as on the driver, got none" in cloudpickle.loads(sent)()
+
+
+def test_a_curve_is_of_one_attempt_whatever_progress_is_lost_or_late(monkeypatch):
+    monkeypatch.setattr("ray.util.queue.Queue", lambda **options: None)
+    for seed in range(200):
+        rng, kept = random.Random(seed), []
+        progress = _Progress(mock.Mock(), lambda key, records, kept=kept: kept.extend(records))
+        curves = {attempt: [{"round": t, "attempt": attempt} for t in range(8)] for attempt in "abc"}
+        for attempt in rng.choices("abc", k=rng.randrange(12)):
+            start = rng.choice([0, rng.randrange(8)])
+            progress.add(_Rounds("run", attempt, curves[attempt][start : start + rng.randrange(1, 5)]))
+        progress.add(_Rounds("run", "c", curves["c"]))
+        assert [*{record["round"]: record for record in kept}.values()] == curves["c"]
 
 
 @pytest.mark.exhaustive
