@@ -65,7 +65,7 @@ class _Sweep(NamedTuple):
     name: str
     folder: str
     apps: dict[str, bytes]  # as ZIP files, by their paths on the driver
-    progress: Any  # a queue of `_Rounds`. They are also in the `_Result`, so it may lose them.
+    progress: Any  # the actor of a queue of `_Rounds`. They are also in the `_Result`, so it may lose them.
 
 
 def run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int, ray_address: str | None) -> dict[str, str]:
@@ -81,7 +81,7 @@ def run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int,
         progress = _Progress(ray, keep)
         stack.callback(ray.kill, progress.queue.actor)
         apps = {folder: archive(Path(folder)) for folder in folders if on_cluster}
-        sweep = ray.put(_Sweep(name, driver_folder(ray), apps, progress.queue))
+        sweep = ray.put(_Sweep(name, driver_folder(ray), apps, progress.queue.actor))
         task, gpus = ray.remote(num_cpus=1, max_retries=_RETRIES)(_run), gpu_share(ray, jobs)
         waiting = iter(todo.items())
         failures: dict[str, str] = {}
@@ -122,7 +122,7 @@ class _Progress:
     def read(self, running: set[str]) -> None:
         """Add what the queue has about the runs with these keys."""
         with contextlib.suppress(self._ray.exceptions.RayError):
-            for rounds in self.queue.get_nowait_batch(self.queue.qsize()):
+            for rounds in map(_Rounds._make, self.queue.get_nowait_batch(self.queue.qsize())):
                 if rounds.key in running:
                     self.add(rounds)
 
@@ -137,9 +137,11 @@ class _Progress:
 
 
 def _run(sweep: _Sweep, key: str, config: dict[str, Any]) -> _Result:
-    """Run a scenario on a worker, and report its rounds a few times a second."""
-    from ray.exceptions import RayError  # noqa: PLC0415 (Ray is an extra)
+    """Run a scenario on a worker, and report its rounds a few times a second.
 
+    It never waits for Ray, which would lend its CPU to a further run meanwhile. Reports are plain tuples, so that the queue
+    need not import this package.
+    """
     torch.set_num_threads(1)
     rounds, meter, told, told_at = _Rounds(key, uuid.uuid4().hex, []), Meter(), 0, time.monotonic()
 
@@ -148,10 +150,8 @@ def _run(sweep: _Sweep, key: str, config: dict[str, Any]) -> _Result:
         meter.tick()
         rounds.records.append(record)
         if time.monotonic() - told_at > _FLUSH_SECONDS:
-            with contextlib.suppress(RayError):
-                sweep.progress.put_nowait(rounds._replace(records=rounds.records[told:]))
-                told = len(rounds.records)
-            told_at = time.monotonic()
+            sweep.progress.put_nowait.remote((key, rounds.attempt, rounds.records[told:]))
+            told, told_at = len(rounds.records), time.monotonic()
 
     try:
         with within(sweep.folder), quiet_flower():

@@ -111,7 +111,8 @@ def test_a_sweep_with_more_jobs_than_cpus_outlives_a_machine(machines, tmp_path)
     def observe(key, record):
         seen.append((key, record["round"]))
         if len({key for key, _ in seen}) == 2 and not gate.exists():
-            assert until(lambda: len(list(tmp_path.glob("gate.*"))) == 2)
+            assert until(lambda: len(list(tmp_path.glob("gate.*"))) >= 2)
+            assert not until(lambda: len(list(tmp_path.glob("gate.*"))) > 2, 5), "three runs share two CPUs"
             machines.lose_one()
             gate.touch()
 
