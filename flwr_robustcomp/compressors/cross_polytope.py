@@ -46,11 +46,13 @@ class CrossPolytope(Compressor):
     with equality if all |x_i| are equal, and no error for a single spike. The unbiased form has delta = 1 - omega, if that is
     positive. ``contraction`` divides Q(x) by 1 + omega, as in `QSGD`, which gives delta = 1 / (1 + omega) = R / (R + d - 1).
 
-    Wire: R and ``contraction`` in one word, ||x||_1 in double precision, then R codes 2 i + (x_i < 0) of ceil(log2 2d) bits,
-    ascending: R log2(2d) bits, the o(d) of Ghosh et al., section 3.1. Q(x) embeds the norm of x. The decoder enforces the
-    configured parameters, a finite non-negative norm, codes below 2 d in ascending order without both signs of one coordinate,
-    zero codes for a zero norm, and entries that do not overflow. An honest client could send any such payload: take for x its
-    unbiased decoding.
+    Wire: the header is u32 2 R + contraction, and ||x||_1 as f64. The body is R ascending codes 2 i + (x_i < 0) of ceil(log2
+    2d) bits: R log2(2d) bits, the o(d) of Ghosh et al., section 3.1. Entry i decodes to ||x||_1 / R times its signed count of
+    codes, divided by 1 + (d - 1) / R with ``contraction``.
+
+    Q(x) embeds the norm of x. The decoder enforces the configured parameters, a finite non-negative norm, codes below 2 d in
+    ascending order without both signs of one coordinate, zero codes for a zero norm, and entries that do not overflow. An
+    honest client could send any such payload: take for x its unbiased decoding.
 
     Examples
     --------

@@ -70,10 +70,14 @@ class Drive(ScaledBlocks):
     *With error feedback,* the least-error scale sends about 2/pi of an update at once and the rest later. The unbiased scale
     sends all of it, with more noise. It needs fewer rounds early in training, but the noise weakens the defences.
 
-    Wire: seed, round and both flags; then one scale per block in the model's dtype, then d bits, 1 for y >= 0. The scale embeds
-    ||y||_1 or ||x||^2 / ||y||_1. The decoder enforces the configured seed, the current round, the flags, zero padding, scales
-    that are finite and non-negative, bits that are all set in a block of scale zero, and entries that do not overflow. An
-    honest client could send any such payload, since y = c sign(y) has ||y||_1 / B = ||y||^2 / ||y||_1 = c.
+    Wire: the header is u64 seed, u32 round, and u8 rotate + 2 unbiased_scale. The body is one scale per block in the model's
+    dtype, then d bits, 1 for y >= 0. A rotated coordinate decodes to its block's scale with the bit's sign. docs/wire-format.md
+    specifies the blocks and the rotation; without rotation there is one block, and y = x. Updates with rows of zeros travel as
+    `MaskedDrive`.
+
+    The scale embeds ||y||_1 or ||x||^2 / ||y||_1. The decoder enforces the configured seed, the current round, the flags, zero
+    padding, scales that are finite and non-negative, bits that are all set in a block of scale zero, and entries that do not
+    overflow. An honest client could send any such payload, since y = c sign(y) has ||y||_1 / B = ||y||^2 / ||y||_1 = c.
 
     The unbiased scale is more vulnerable to label attacks on non-IID data. On a model whose all-zero rows are left out, the
     guaranteed delta is 1/4 (`MaskedDrive`).

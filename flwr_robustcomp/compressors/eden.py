@@ -253,12 +253,16 @@ class Eden(ScaledBlocks):
 
     In half precision, rounding Q(x) to the dtype adds further error.
 
-    Wire: seed, round and b; then one scale per block in the model's dtype, then d codes of b bits, which number the levels in
-    ascending order; z = 0 takes the smallest positive level. Q(x) embeds the norm of x. The decoder enforces the configured
-    seed and b, the current round, zero padding, scales that are finite and non-negative, the code of z = 0 throughout a block
-    of scale zero, and entries that do not overflow. In any other block it requires that some z of mean square 1 has these
-    codes: the squared thresholds below the |z_j| add up to at most B, and those above to at least B. Both sums are whole
-    multiples of 2^-20, which exceeds the encoder's float64 error, so rounding never invalidates an honest payload.
+    Wire: the header is u64 seed, u32 round and u8 b. The body is one scale per block in the model's dtype, then d codes of b
+    bits, which number the levels in ascending order. With n = 2^(b - 1), a code of at least n selects the positive level code -
+    n, and a smaller one the negative of level n - 1 - code; z = 0 takes the code n. The levels are the integers in
+    `eden.POSITIVE_LEVELS`, divided by 512 and multiplied by the scale. Blocks and rotation are those of `Drive`.
+
+    Q(x) embeds the norm of x. The decoder enforces the configured seed and b, the current round, zero padding, scales that are
+    finite and non-negative, the code of z = 0 throughout a block of scale zero, and entries that do not overflow. In any other
+    block it requires that some z of mean square 1 has these codes: the squared thresholds below the |z_j| add up to at most B,
+    and those above to at least B. Both sums are whole multiples of 2^-20, which exceeds the encoder's float64 error, so
+    rounding never invalidates an honest payload.
 
     The errors match those of the authors' code within 1 % (tests/trajectories). Our levels are multiples of 1/512, and our
     scale minimises the error.

@@ -26,7 +26,7 @@ class Identity(Compressor):
 
     Notes
     -----
-    delta = 1 for every x (the paper, section 3). A received payload is valid if all its entries are finite.
+    delta = 1 for every x (the paper, section 3). Wire: no header; the body is the d values, which must all be finite.
 
     Examples
     --------

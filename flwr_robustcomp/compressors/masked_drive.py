@@ -250,9 +250,20 @@ class MaskedDrive(AsValues):
     *Guarantee.* M x = x, so ||M u - x|| <= ||u - x||: the mask loses nothing (`delta_of`). Filters judge the unmasked vectors
     u, which are also what is summed. Masking the sum is an orthogonal projection, so not even a forged mask can lengthen it.
 
-    *Wire.* An update that touches every row in every block is sent as a plain `Drive` payload, and any other in the masked
-    format. Older clients send ``NonZeros(Drive())``, whose basis depends on their zeros. Such a reply is decoded separately for
-    exact sums and inner products. For a sketch or a coordinate-wise rule it is quantised again in the shared basis.
+    *Wire.* A *chunk* is 4096 consecutive coordinates, or the remainder. A *segment* is the part of a row within a chunk; arrays
+    below two dimensions are one row. An update that touches every segment is sent as a plain `Drive` payload, and any other as
+    ``masked-drive``. Its header is that of `Drive`, the mask's size in bytes as u32, and a byte that is 1 if sparse chunks
+    travel as entries. The body holds:
+
+    1. The mask of the touched segments, coded as in docs/wire-format.md.
+    2. The scales of `Drive`, then its signs, for the touched chunks that do not travel as entries.
+    3. The touched coordinates of the sparse chunks, which are the full chunks with 1 to 819 of them, as one body of 4-bit
+       `Eden` in working precision, with the seed XOR 1. The reader derives the signs and scales of `Drive` from them.
+
+    Omitted chunks have scale zero, and untouched segments decode to zero.
+
+    Older clients send ``NonZeros(Drive())``, whose basis depends on their zeros. Such a reply is decoded separately for exact
+    sums and inner products. For a sketch or a coordinate-wise rule it is quantised again in the shared basis.
 
     Examples
     --------

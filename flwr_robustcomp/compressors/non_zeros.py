@@ -177,9 +177,23 @@ class NonZeros(AsValues):
     *Trust.* A client chooses its support, but gains no influence by it: its zeros count in the mean with its usual weight, as
     in a dense update. It can concentrate its norm in a few entries, as with top-k, and filters see that norm.
 
-    *Wire.* The header is the support's byte length, then the inner header. The body is the support, then the inner body. A
-    vector without zeros is sent as a plain payload of ``values``. The codec is ``non-zeros+`` and that of ``values``. The
-    decoder enforces a canonical support, and applies the checks of ``values`` to the n entries.
+    *Wire.* The codec is ``non-zeros+`` and that of ``values``. The header is the support's size in bytes as u32, then the inner
+    header. The body is the support, then the inner body. A vector without zeros is sent as a plain payload of ``values``, and a
+    zero vector has a zeroed inner header and no inner body. An inner sparsifier keeps as many entries as it would of d, at most
+    all. The decoder enforces a canonical support, and applies the checks of ``values`` to the n entries. `coding.legacy`
+    specifies version 1.
+
+    An array of D entries whose first dimension is r is a matrix of r rows if 1 < r < D, and otherwise one row. The support
+    starts with two bits per array: 0 if it has no zeros, 1 if it has only zeros, and 2 if it has some. If any array has form 2,
+    four sets follow, each spanning all such arrays in order:
+
+    1. The all-zero rows and columns, among each matrix's rows and then its columns. Later sets ignore them.
+    2. The *holed* rows, in which over a sixteenth of the remaining entries are zero.
+    3. The zeros of the other rows, row by row.
+    4. The zeros of the holed rows.
+
+    A set of k out of N starts with k, in ``ceil(bit_length(N) / 8)`` bytes. If k > 0, the size of its positions follows, in
+    enough bytes to hold the size of their fixed form plus one, and then the entropy-coded positions (docs/wire-format.md).
 
     Examples
     --------

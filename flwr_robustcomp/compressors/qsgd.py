@@ -72,13 +72,17 @@ class QSGD(Compressor):
 
     Without buckets omega is about sqrt(d)/s. That is 12 for a small network and s = 16: too noisy or, if divided, too short.
 
-    Wire: s, the flags and log2 B in one word and the norm of the first bucket in double precision; then the norms of the other
-    buckets, and each signed level l_i, plus s: ceil(log2(2s + 1)) bits each, or entropy-coded where that is shorter. With
-    buckets, norms are float32 (float64 for float64 models), rounded up, so that no entry exceeds its norm and nothing is
-    biased. The decoder enforces the configured settings, levels within [-s, s], finite non-negative norms, zero levels for a
-    zero norm, and in each bucket levels that some x of that norm rounds to: sum_i max(|l_i| - 1, 0)^2 < s^2 <=
-    sum_i min(|l_i| + 1, s)^2, up to the rounding of the norm. Without that last test a client could announce a small norm and
-    send n levels of s, a vector sqrt(n) times as long.
+    Wire: the header is u32 2^17 e + 4 s + 2 coding + contraction, and the norm of the first bucket as f64. Buckets hold 2^e
+    coordinates, and e = 0 means a single bucket; coding is 1 for "entropy". The body is the norms of the other buckets, then
+    the signed levels l_i (`LevelForm`), whose fixed form is d integers l_i + s of ceil(log2(2s + 1)) bits. An entry decodes to
+    its bucket's norm times l_i / s, divided by c with ``contraction``. With buckets, all norms, the header's too, are float32
+    numbers (float64 for float64 models), rounded up, so that no entry exceeds its norm and nothing is biased. `coding.legacy`
+    specifies version 2.
+
+    The decoder enforces the configured settings, levels within [-s, s], finite non-negative norms, zero levels for a zero norm,
+    and in each bucket levels that some x of that norm rounds to: sum_i max(|l_i| - 1, 0)^2 < s^2 <= sum_i min(|l_i| + 1, s)^2,
+    up to the rounding of the norm. Without that last test a client could announce a small norm and send n levels of s, a vector
+    sqrt(n) times as long.
 
     Examples
     --------

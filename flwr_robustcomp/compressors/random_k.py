@@ -57,9 +57,14 @@ class RandomK(Sparsified):
     delta = k/d in expectation (Stich et al. 2018, Lemma A.1). With ``unbiased``, E||Q(x) - x||^2 = (d/k - 1) ||x||^2, hence
     delta = 2 - d/k where that is positive. E||Q(x)||^2 is proportional to ||x||^2, so Q counts as embedding the norm.
 
-    Wire: k, the flags, a 64-bit seed (`drawn_positions`), and the k entries of x by ascending position, unscaled. The decoder
-    enforces the configured k and finite values, as an honest client could send any seed and values. With ``shared`` it enforces
-    the seed of the round too: a sender then chooses values and nothing else, and payloads differ only as the updates do.
+    Wire: the header is u32 k, u8 unbiased + 2 keys, and u64 seed. The body is the k entries of x by ascending position,
+    unscaled. The positions are the first k distinct values of ``((mix(seed, i) >> 32) * d) >> 32`` for i = 1, 2, ..., where
+    mix(seed, i) is output i of splitmix64. If 2 k > d, they are all but the first d - k such values. With keys = 1, they are
+    instead the positions of version 1 (`coding.legacy`).
+
+    The decoder enforces the configured k and finite values, as an honest client could send any seed and values. With ``shared``
+    it enforces the seed of the round too: a sender then chooses values and nothing else, and payloads differ only as the
+    updates do.
 
     Examples
     --------

@@ -55,11 +55,15 @@ class RotatedQuantizer(Rotated):
     exact. So rotation takes a factor of about B / (4 ln B) off the variance, and omega no longer grows with d at all.
     delta = 1 - omega where that is positive, or 1 / (1 + omega) with ``contraction``, as for `QSGD`.
 
-    Wire: seed, round, k and ``contraction`` in one word; then each block's extremes in working precision (float64 for float64,
-    float32 otherwise), then d codes of ceil(log2 k) bits. Q(x) embeds the norm of x. The decoder enforces the configured
-    settings, the current round, zero padding, finite ordered extremes, codes below k that are zero in a constant block and
-    reach both 0 and k - 1 in any other (its extremes are attained), and entries that do not overflow. An honest client could
-    send any such payload, as rounding keeps a vector of levels unchanged.
+    Wire: the header is u64 seed, u32 round, and u32 2 k + contraction. The body is the low and the high extreme of each block
+    in working precision (f64 for float64, f32 otherwise), then d codes of ceil(log2 k) bits. A code decodes to y = low + code
+    (high - low) / (k - 1). With ``contraction`` and B > 1, that is divided by 1 + min(B / 2, 2 (ln B + 1)) / (k - 1)^2. Blocks
+    and rotation are those of `Drive`.
+
+    Q(x) embeds the norm of x. The decoder enforces the configured settings, the current round, zero padding, finite ordered
+    extremes, codes below k that are zero in a constant block and reach both 0 and k - 1 in any other (its extremes are
+    attained), and entries that do not overflow. An honest client could send any such payload, as rounding keeps a vector of
+    levels unchanged.
 
     Examples
     --------

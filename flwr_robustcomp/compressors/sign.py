@@ -150,7 +150,10 @@ class Sign(_ScaledSigns):
     -----
     The magnitude of x is lost (the paper's class C_normless): ||Q(x)||_2 = sqrt(d) for every x. So Algorithm 2, which trims by
     that norm, cannot use it. It is no contraction, as the relative error is unbounded for small x. Source: Bernstein et al.
-    2018. Every bitmap of the exact length and with zero padding is a valid payload.
+    2018.
+
+    Wire: no header; the body is d bits, 1 for x >= 0. Every bitmap of the exact length and with zero padding is a valid
+    payload.
 
     Examples
     --------
@@ -194,6 +197,8 @@ class L1Sign(_ScaledSigns):
     With sign(0) = +1, Q(x) is the projection of x onto the line through sign(x): ||Q(x) - x||^2 = ||x||^2 - ||x||_1^2 / d, so
     delta(x) = ||x||_1^2 / (d ||x||_2^2) (Karimireddy et al. 2019, Lemma 8), at least 1/d for every x and equal to it for a
     single spike; about 2/pi = 0.64 for Gaussian x.
+
+    Wire: the header is the mean magnitude s as f64, rounded to the dtype. The body is that of `Sign`.
 
     The scale s embeds the norm: ||x||_1 = s d. The decoder enforces exact length, zero padding, a scale that is finite,
     non-negative and exact in the dtype, and all bits set when the scale is zero. An honest client could send any such payload.

@@ -51,10 +51,14 @@ class SparseTernary(Sparsified):
     as the kept magnitudes exceed m by Y in total and no other entry exceeds m, while S^2 = k^2 m^2 + 2 k m Y + Y^2: term by
     term, S^2 / (k ||x||^2) >= min(k/d, 1, 1/k). The mean mu embeds the l1 norm of what is kept.
 
-    Wire: k, the coding and mu (rounded to the dtype); the signs; the positions. Entropy-coded signs are the indices of the
-    positive entries among the k, preceded by their count and byte length. Fixed signs are a bitmap. The decoder enforces the
-    configured k and coding, canonical codes, and a mu that is finite, non-negative and exact in the dtype. An honest client
-    could send any such payload with mu > 0. With mu = 0, the positions must be the first k and the signs positive.
+    Wire: the header is u32 k, u8 coding (1 for "entropy"), and mu as f64, rounded to the dtype. The body is the signs, then the
+    positions, coded as in docs/wire-format.md. Fixed signs are k bits, 1 for positive. Entropy-coded signs are the u32 count of
+    positive entries, a u32 size in bytes, and that many bytes with the positions of the positive entries among the k; the size
+    is 0 if there are none. `coding.legacy` specifies version 1.
+
+    The decoder enforces the configured k and coding, canonical codes, and a mu that is finite, non-negative and exact in the
+    dtype. An honest client could send any such payload with mu > 0. With mu = 0, the positions must be the first k and the
+    signs positive.
 
     Examples
     --------

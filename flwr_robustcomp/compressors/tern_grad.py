@@ -79,10 +79,15 @@ class TernGrad(Compressor):
     (1 + omega), as ||u||^2 <= <u, x>. And <u, x> = sum_i min(|x_i|, c r) |x_i| is at least min(1, c / sqrt(n)) ||x||^2, since
     no |x_i| exceeds sqrt(n) r. Hence delta = min(1, c / sqrt(n)) 2 / (1 + sqrt(n)) in expectation.
 
-    Wire: the flags with log2 B, c, and the scale of the first bucket (after any division, rounded to the dtype); then the
-    scales of the other buckets, in the dtype, and the ternary symbols. The scales embed ||x||_inf. The decoder enforces the
-    configured flags and c, canonical symbols, scales that are finite, non-negative and exact in the dtype, and that a scale is
-    zero exactly where all symbols of its bucket are. An honest client could send any such payload.
+    Wire: the header is u8 contraction + 2 coding + 4 e, f64 c (0 without clipping), and the scale of the first bucket as f64
+    (after any division, rounded to the dtype). Buckets hold 2^e coordinates, and e = 0 means a single bucket; coding is 1 for
+    "entropy". The body is the scales of the other buckets, in the dtype, then the ternary symbols (`LevelForm`), whose fixed
+    form is a bitmap of +1 followed by a bitmap of -1. An entry decodes to its bucket's scale times its symbol. `coding.legacy`
+    specifies version 1.
+
+    The scales embed ||x||_inf. The decoder enforces the configured flags and c, canonical symbols, scales that are finite,
+    non-negative and exact in the dtype, and that a scale is zero exactly where all symbols of its bucket are. An honest client
+    could send any such payload.
 
     Examples
     --------

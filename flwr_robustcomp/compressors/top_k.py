@@ -54,10 +54,13 @@ class TopK(Composed, Sparsified):
     Q(x) lies in the same k places and ||Q(x) - x||^2 = ||x - x_S||^2 + ||Q(x_S) - x_S||^2 <= ||x||^2 - delta_values ||x_S||^2.
     The kept entries carry the norm of x implicitly (the paper's section 3), unless ``values`` discards it.
 
-    Wire: k and the coding; the positions' byte length, only if ``values`` compresses; the positions; the header and body of
-    ``values`` on the k entries by ascending position. The codec is ``top-k``, or ``top-k+`` and that of ``values``. The decoder
-    enforces the configured k and coding, canonical positions, and what ``values`` enforces. An honest client could send any
-    such payload, as it has at most k non-zeros.
+    Wire: the header is u32 k and u8 coding, which is 1 for "entropy". The body of ``top-k`` is the positions, coded as in
+    docs/wire-format.md, then the k values by ascending position. If ``values`` compresses, the codec is ``top-k+`` and that of
+    ``values``. Its body is the positions' size in bytes as u32, the positions, and the header and body of ``values`` on the k
+    entries. `coding.legacy` specifies version 2.
+
+    The decoder enforces the configured k and coding, canonical positions, and what ``values`` enforces. An honest client could
+    send any such payload, as it has at most k non-zeros.
 
     Examples
     --------

@@ -15,7 +15,7 @@ MASK = 2**64 - 1
 
 
 def place(seed: int, i: int, d: int) -> int:
-    """The place that output i + 1 of splitmix64 names, as docs/wire-format.md puts it."""
+    """The place that output i + 1 of splitmix64 names, as the docstring of `RandomK` puts it."""
     z = seed + (i + 1) * 0x9E3779B97F4A7C15 & MASK
     z = (z ^ z >> 30) * 0xBF58476D1CE4E5B9 & MASK
     z = (z ^ z >> 27) * 0x94D049BB133111EB & MASK

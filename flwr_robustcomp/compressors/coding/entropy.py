@@ -1,7 +1,7 @@
 """Entropy coding with an asymmetric numeral system (ANS), using the symbols' empirical counts as the model.
 
 The coder is ``AnsCoder`` of the ``constriction`` library (Bamler 2022): 32-bit words, a 64-bit state and 24-bit probabilities.
-The `ans` module is the fallback, and docs/wire-format.md specifies the format. ANS is a bijection: if decoding all symbols
+The `ans` module is the fallback, and `encode_symbols` specifies the format. ANS is a bijection: if decoding all symbols
 leaves the coder empty, the bytes were their only valid (canonical) encoding.
 """
 
@@ -71,8 +71,20 @@ def decode_ranks(words: bytes, counts: npt.NDArray[np.int64]) -> Iterator[tuple[
 def encode_symbols(symbols: Symbols) -> bytes:
     """ANS-encode n >= 1 symbols in [0, 2**16), together with their histogram.
 
-    The layout is: the smallest and the largest symbol (two bytes each); the counts of that range except the last, in
-    bit_length(n) bits each; the ANS words.
+    Notes
+    -----
+    The code starts with the smallest and the largest symbol as u16, then the counts of that range except the last, in
+    bit_length(n) bits each. The ranks among the k occurring symbols follow as 32-bit ANS words, compatible with
+    ``constriction``; k = 1 needs none.
+
+    Let ``C[i]`` be the sum of the counts before rank i. Then ``left[i] = i + floor(C[i] * ((2^24 - k) / n))`` in double
+    precision, and ``left[k] = 2^24``. The words form a stack whose top is the last, which is never zero. The state starts as
+    the top word, times 2^32 plus the next if there is one. State and stack must end empty, with the announced counts. A step
+    is:
+
+        q = state % 2^24  # left[i] <= q < left[i + 1]
+        state = (state >> 24) * (left[i + 1] - left[i]) + q - left[i]
+        if state < 2^32 and words remain: state = state * 2^32 + pop()
     """
     low, high = int(symbols.min()), int(symbols.max())
     counts = np.bincount(symbols - low, minlength=high - low + 1)

@@ -6,8 +6,8 @@ number after a codec is its wire version, and a *form* is one of several encodin
 - ``qsgd`` 2, ``tern-grad`` 1: with entropy coding, form 1 (`encode_symbols`) is used if shorter than form 0 (fixed width).
   Both codecs also accept the defaults of release 0.1.0: no buckets, scaled to be contractive, and 16 levels where 32 are
   configured. Inside ``top-k``, they accept these defaults in any version.
-- ``low-rank+<codec>`` 1: the header has a fifth byte. It is 1 if a matrix's factors follow, and 0 if a vector follows, encoded
-  in the oldest version of ``<codec>``.
+- ``low-rank+`` and an inner codec, 1: the header has a fifth byte. It is 1 if a matrix's factors follow, and 0 if a vector
+  follows, encoded in the oldest version of the inner codec.
 - ``sparse-ternary`` 1: signs are a bitmap or, if shorter, ANS-coded with counts (negative, positive).
 - ``random-k`` 1: the k smallest ``mix(seed, i + 1)`` hashes select the positions i, with ties to the lower position.
 

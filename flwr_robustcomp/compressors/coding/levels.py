@@ -147,8 +147,26 @@ _HEAD = struct.Struct("<hB")
 def encode_levels(levels: Levels) -> bytes:
     """Entropy-code quantisation levels with rANS. No magnitude may exceed `LARGEST`, and the range is at most 256 integers.
 
-    Each segment of 16,384 levels is coded independently. The layout is: the smallest level; the largest minus the smallest; the
-    frequencies of that range except the last; half the byte length of each segment except the last; the segments.
+    Notes
+    -----
+    The code starts with the smallest level l as i16 and the range m as u8, and ends there if m = 0. Next come the 12-bit
+    frequencies of the levels l to l + m - 1; the last level completes 4096. Then comes half the size in bytes of each segment
+    but the last, as u16, and the segments, which code 16,384 levels each independently.
+
+    *Frequencies.* For k symbols with positive counts c, ``f = 1 + floor(c * (4096 - k) / sum(c))``. The first most frequent
+    symbol gets the remainder, and absent ones get 0.
+
+    *Dictionary.* Start with the empty word of weight 2^30. Take the first heaviest word with fewer than 8 levels and a weight
+    of at least 2^22. Extend it by each occurring level in ascending order, with the weight ``floor(weight * f / 4096)``. The
+    first extension replaces it, and the others are appended. Repeat while at most 256 words result. The frequency rule turns
+    the weights into word frequencies g, which occupy consecutive slots.
+
+    *Segments.* A segment of n levels holds ``max(1, n // 4096)`` u32 states of at least 2^16, then u16 refills. The states take
+    turns until n levels are decoded. All must end at 2^16 with no refill left, and the last word is padded with l. A step is:
+
+        q = state % 4096  # a slot of word i
+        state = (state >> 12) * g[i] + q - first_slot[i]
+        if state < 2^16: state = state * 2^16 + next_refill
     """
     low, high = int(levels.min()), int(levels.max())
     head = _HEAD.pack(low, high - low)
@@ -371,13 +389,15 @@ class LevelForm:
 
     Notes
     -----
-    With ``coding="entropy"`` a leading byte names the form, which depends only on the levels:
+    With ``coding="fixed"`` the levels are in the fixed-width form. With ``coding="entropy"`` a leading byte names the form,
+    which depends only on the levels:
 
-    - *entries* (sparse), if at most one level in 32 is non-zero;
-    - else *words* (rANS), if no magnitude exceeds 1023 and the range spans at most 256 integers;
-    - else *wide*: the ANS coder of `entropy`, with one symbol per level.
+    - 2, *entries* (sparse), if 1 to d / 32 levels are non-zero: their count k and the size of their positions as u32, then the
+      entropy-coded positions (docs/wire-format.md), then the k levels, again with a leading byte;
+    - else 1, *words* (`encode_levels`), if no magnitude exceeds 1023 and the range spans at most 256 integers;
+    - else 3, *wide* (`encode_symbols`), with the symbol level + s for each level.
 
-    The fixed-width form is written instead if it is at least as short.
+    Form 0, the fixed-width form, is written instead if it is at least as short.
     """
 
     fixed: FixedLevels

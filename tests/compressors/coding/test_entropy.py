@@ -1,4 +1,4 @@
-"""The entropy coder against a reader written from docs/wire-format.md, and against the entropy itself."""
+"""The entropy coder against a reader written from the docstring of `encode_symbols`, and against the entropy itself."""
 
 from __future__ import annotations
 

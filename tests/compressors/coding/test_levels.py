@@ -1,4 +1,4 @@
-"""Levels as bytes: against a reader written from docs/wire-format.md, against their entropy, and against hostile bytes."""
+"""Levels as bytes: against a reader written from their docstrings, against their entropy, and against hostile bytes."""
 
 from __future__ import annotations
 
