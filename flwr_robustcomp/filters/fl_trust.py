@@ -46,7 +46,8 @@ class FLTrust(Filter):
     shorter than x_0 (`lengthens`), so this bound replaces those of earlier filters.
 
     *Limits.* Colluders can agree on a direction at an angle to x_0 and outweigh the honest nodes, which adds a component of
-    norm up to ||x_0||. With non-IID data the mean is biased against honest nodes whose data the root sample lacks.
+    norm up to ||x_0||. With non-IID data the mean is biased against honest nodes whose data the root sample lacks. The
+    root's update sets the length of the step, so the root should train about as many steps as a client.
 
     Examples
     --------

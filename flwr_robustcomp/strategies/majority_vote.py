@@ -32,7 +32,8 @@ class SignMajorityVote(CompressedStrategy):
 
     Notes
     -----
-    A tied coordinate does not move. No norm is computed and no update is trimmed.
+    A tied coordinate does not move. No norm is computed and no update is trimmed. Whatever the clients send, a coordinate
+    moves by at most ``step_size`` in a round.
 
     Examples
     --------

@@ -134,6 +134,8 @@ def error_floor(
     kappa ||grad F|| from the rest, and (a + b)^2 <= 2 a^2 + 2 b^2 splits the rest. With s = sqrt(1 - delta), c is (s + alpha +
     beta) / (1 - beta) in (4), ((1 + beta) s + alpha + beta) / (1 - beta) in (6), s + (alpha + beta) / (1 - beta) where sharp,
     and ((1 - alpha) s + alpha + beta) / (1 - beta) where drawn.
+
+    ``python -m benchmarks.accuracy.dimension`` compares measured floors with the lower bound.
     """
     require(lambda0 > 0, "lambda0", lambda0, "positive: the floor grows like 1/lambda0")
     require(0 < delta <= 1, "delta", delta, "in (0, 1]")

@@ -32,7 +32,7 @@ def stopped_bias(slack: float, byzantine: int, kept: int, scatter: float) -> flo
     -----
     Let Delta be the distance between honest and Byzantine mean, u the direction. The scatter of all k along u is at least the
     between-group scatter b (k - b) / k Delta^2. It is at most lambda_1 <= kappa lambda_{t+2} <= kappa lambda_H, by Weyl's
-    inequality (`filters.Spectral`). The mean moves by b Delta / k.
+    inequality (`filters.Spectral`). The mean moves by b Delta / k. The attack ``under-eigenvalue`` nearly attains this.
     """
     require(0 <= byzantine < kept, "byzantine", byzantine, f"in [0, kept = {kept})")
     return math.sqrt(slack * byzantine * scatter / (kept * (kept - byzantine)))
@@ -90,9 +90,9 @@ def rounding_scatter(steps: Sequence[float], dimension: int, *, failure: float =
     Notes
     -----
     *Scope.* Each coordinate, of the vector or of a rotation of it, is rounded to one of two levels independently and without
-    bias, as in `RotatedQuantizer` and in `QSGD` with ``contraction=False``. In `Drive` and `Eden` only the rotation is random,
-    and all nodes share it: equal vectors have equal errors, with the unbiased scale, too. For them only `payload_scatter` is
-    proved.
+    bias, as in `RotatedQuantizer` and in `QSGD` with ``contraction=False``. In `Arraywise`, `Drive` and `Eden` only the
+    rotation is random, and all nodes share it: equal vectors have equal errors, with the unbiased scale, too. For them only
+    `payload_scatter` is proved.
 
     *The bound* is pi/8 (D (sqrt(d) + sqrt(2 log(1/p))) + sqrt(sum_i Delta_i^2))^2, D the largest step. With equal steps that is
     about pi/2 times Delta^2 / 4 (sqrt(d) + sqrt(m))^2, which is what coordinates halfway between two levels have. The matrix
