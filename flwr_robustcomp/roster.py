@@ -165,7 +165,8 @@ def load_roster(source: RosterSource | None) -> Roster:
     -----
     A file that does not end in ``.toml`` is CSV, with the columns ``node_id``, ``name``, ``examples``, ``trusted`` and
     ``notes``. If one of the first four is missing, an unknown column is refused as a likely misspelling. Spreadsheets round
-    numbers to 15 digits, so a node id that looks rounded is refused unless a leading ``'`` marks it as text.
+    numbers to 15 digits, so a node id that looks rounded is refused unless a leading ``'`` marks it as text. A size such as
+    1.000 or 1,000 is refused too, unless another, such as 1.250, shows that the mark separates thousands.
     """
     if source is None or source == "":
         return Roster()
@@ -219,6 +220,8 @@ def _from_csv(path: Path) -> Roster:
             allowed = f"node_id, {', '.join(_FIELDS)} or notes"
             raise ConfigurationError(f"{path}: a column must be {allowed}, got {name!r}{did_you_mean(name, absent)}")
     names, trusted = ([""] * len(ids) if name in absent else table.texts(name) for name in ("name", "trusted"))
+    if "examples" not in absent:
+        table.check_unsplit("examples", key=id_column)
     sizes = [None] * len(ids) if "examples" in absent else table.numbers("examples", whole=True)
     sites: dict[int | str, Site] = {}
     for row, (node, name, size, trust) in enumerate(zip(ids, names, sizes, trusted, strict=True)):

@@ -1,6 +1,7 @@
 """Roster files, the run config, and names in records, `watch` and drafts."""
 
 import base64
+import csv
 import hashlib
 import importlib
 import tomllib
@@ -67,6 +68,53 @@ def test_a_bad_roster_gets_its_cause(tmp_path, source, cause):
     (path := tmp_path / "r.csv").write_text(str(source))
     with pytest.raises(ConfigurationError, match=cause):
         load_roster(path if isinstance(source, str) else source)
+
+
+@pytest.mark.parametrize("delimiter", ",;\t|")
+@pytest.mark.parametrize("size", ["1.000", "1,000"])
+@pytest.mark.parametrize(("other", "note"), [("300", "a"), ("2{}000", "a"), ("300{}0", "a"), ("300", "0.5"), ("300", "0,5")])
+def test_a_size_that_may_be_1_or_1000_is_refused(tmp_path, delimiter, size, other, note):
+    with (path := tmp_path / "r.csv").open("w", newline="") as file:
+        rows = [["node_id", "examples", "notes"], [7, size, "a"], [8, other.format(size[1]), note]]
+        csv.writer(file, delimiter=delimiter).writerows(rows)
+    with pytest.raises(ConfigurationError) as raised:
+        load_roster(path)
+    assert str(raised.value) == f"{path}, line 2: examples must be written as 1 or as 1000, got {size!r}, which can be either"
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "cause"),
+    [
+        ("r.csv", "node_id,examples,notes\n7,1,000,\n8,300,", "line 2: examples must be .* got '1,000'"),
+        ("r.csv", "node_id,examples,name\n8,300\n7,12,500", "line 3: examples must be .* got '12,500'"),
+        ("r.csv", "node_id examples name\n7 1 000\n8 300 b", "line 2: examples must be .* got '1 000'"),
+        ("r.csv", "node_id examples\n7 1.000\n8 300", "line 2: examples must be .* got '1.000'"),
+        ("r.csv", "node_id,examples\n7,1,000", "at most 2 cells"),
+        ("r.toml", "7.examples = 1.000", "examples must be an integer"),
+        ("r.toml", "7.examples = '1.000'", "examples must be an integer"),
+        ("r.toml", "7.examples = 1,000", "must be TOML"),
+    ],
+)
+def test_a_size_is_not_cut_at_its_thousands_separator(tmp_path, name, text, cause):
+    (tmp_path / name).write_text(text)
+    with pytest.raises(ConfigurationError, match=cause):
+        load_roster(tmp_path / name)
+
+
+@pytest.mark.parametrize(
+    ("text", "sizes"),
+    [
+        ("node_id,examples\n7,1.000\n8,1.250", [1000, 1250]),  # 1.25 is no size
+        ('node_id,examples\n7,"1,000"\n8,"2,000,000"', [1000, 2_000_000]),
+        ("node_id;examples\n7;1 000\n8;1'000", [1000, 1000]),
+        ("node_id,examples\n7,1000.0\n8,300.0", [1000, 300]),
+        ("examples,node_id\n1,101\n300,102", [1, 300]),
+        ("node_id;examples;name\n7;1;101", [1]),
+    ],
+)
+def test_sizes_with_one_reading_are_accepted(tmp_path, text, sizes):
+    (path := tmp_path / "r.csv").write_text(text)
+    assert [site.examples for site in load_roster(path).sites.values()] == sizes
 
 
 @pytest.mark.parametrize("partition_of", [None, {1000: 0}])

@@ -40,6 +40,8 @@ _NUMBER = {
     mark: re.compile(rf"[+-]?(?=[{mark}]?\d)(\d*|[1-9]\d{{0,2}}([{other}{_GROUPING}]\d{{3}})+)([{mark}]\d*)?([eE][+-]?\d+)?")
     for mark, other in ((".", ","), (",", "."))
 }
+_ROUND_THOUSANDS = re.compile(r"(\+?[1-9]\d{0,2})([.,])000")
+"""Matches a number that is whole whether its mark is a decimal mark or a thousands separator."""
 
 
 @dataclass(frozen=True)
@@ -95,8 +97,9 @@ class Table:
         """Return a column as finite numbers, with None for missing values.
 
         The decimal mark is inferred from the column, or else from the whole file; a comma-separated file defaults to the point.
-        ``whole`` allows only integers, so "1.250" and "1,250" both mean 1250. ``bare`` first strips currency and
-        percent signs, and treats markers such as "unknown" as missing.
+        ``whole`` allows only integers, so "1.250" and "1,250" both mean 1250. "1.000" is then never 1: it is 1000 if the
+        column shows that its mark separates thousands, and is refused otherwise. ``bare`` first strips currency and percent
+        signs, and treats markers such as "unknown" as missing.
 
         Raises
         ------
@@ -105,11 +108,14 @@ class Table:
         """
         name, cells = self.columns[self.index(column)], self.texts(column)
         cells = bare_numbers(cells) if bare else cells
-        marks = _proven_mark(cells, whole=whole) or self._decimal_marks
+        marks = _proven_mark(cells, whole=whole) or (".," if whole else self._decimal_marks)
         numbers: dict[str, float | None] = {}
         for row, cell in enumerate(cells):
             if cell in numbers:
                 continue
+            if whole and (parts := _ROUND_THOUSANDS.fullmatch(cell)) and parts[2] in marks:
+                allowed = f"written as {parts[1]} or as {parts[1]}000"
+                raise self.error(row, f"{name} must be {allowed}, got {cell!r}, which can be either")
             readings = sorted({value for mark in marks if (value := _number(cell, mark, whole=whole)) is not None})
             if len(readings) > 1:
                 either = " or ".join(f"{value:g}" for value in readings)
@@ -119,6 +125,20 @@ class Table:
                 raise self.error(row, f"column {name} must hold {'whole ' if whole else ''}numbers, got {cell!r}")
             numbers[cell] = readings[0] if readings else None
         return [numbers[cell] for cell in cells]
+
+    def check_unsplit(self, column: str | int, *, key: str | int) -> None:
+        """Raise `ConfigurationError` if the delimiter may have cut a number of ``column`` in two, as in an unquoted 1,000.
+
+        The row still fits the header if its next cell was left out, which the required column ``key`` cannot be.
+        """
+        index = self.index(column)
+        if self.delimiter not in ", " or index + 1 in (self.index(key), len(self.columns)):
+            return
+        name, following = self.columns[index : index + 2]
+        for row, cells in enumerate(self.rows):
+            if re.fullmatch(r"[1-9]\d{0,2}[, ]\d{3}", number := self.delimiter.join(cells[index : index + 2])):
+                advice = f"if these are two cells, put the column {following} first"
+                raise self.error(row, f"{name} must be written without a thousands separator, got {number!r}; {advice}")
 
     @functools.cached_property
     def _positions(self) -> dict[str, list[int]]:
