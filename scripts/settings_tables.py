@@ -1,24 +1,29 @@
 """The tables of settings in the documentation, from the code: ``python -m scripts.settings_tables`` writes them.
 
 A page asks for one by two marks, ``<!-- settings: policy -->`` and ``<!-- /settings -->``; what is between them is replaced.
+docs/settings.md stores its tables. The marks of the API reference stay empty, and the site's build fills them: with the
+argument ``-``, this filters a page from standard input to standard output.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import inspect
+import math
 import re
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, get_args, get_origin
 
+from flwr_robustcomp import compressors, strategies
 from flwr_robustcomp.component import Component, parameters_of
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Choice, Compressor
 from flwr_robustcomp.downlink import DOWNLINKS
 from flwr_robustcomp.settings import Settings
 from flwr_robustcomp.strategies import Arrivals, Policy, RobustCompressed
-from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
+from flwr_robustcomp.strategies.flower.builtin import _RANGES, FLOWER_STRATEGIES, NEED_CLIENTS
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 
@@ -31,20 +36,46 @@ _MARKED = re.compile(r"(<!-- settings: ([\w-]+) -->\n).*?(<!-- /settings -->)", 
 _SECTION = re.compile(r"^(?:Parameters|Attributes)\n-{3,}\n(.*?)(?=^\S[^\n]*\n-{3,}$|\Z)", re.MULTILINE | re.DOTALL)
 _ITEM = re.compile(r"^(\w[\w, ]*?)(?: : [^\n]*)?\n((?:(?: {4}[^\n]*)?\n?)+)", re.MULTILINE)
 
+_UNRANGED = {
+    "eta_l": "a number",
+    "num_malicious_nodes": "an integer from 0",
+    "num_nodes_to_select": "an integer from 1",
+    "selection_rule": "a function, so only in Python",
+    "train_loss_key": "the name of a metric",
+}
+"""The values of the parameters of Flower's strategies that `_RANGES` does not list."""
+
 
 def _parameters(factory: Callable[..., Any], parameters: Iterable[inspect.Parameter] | None = None, **instead: Any) -> Rows:
     """Yield name, default and meaning of each parameter; ``instead`` has defaults that differ from the constructor's."""
     meanings = descriptions(factory)
     for item in parameters_of(factory) if parameters is None else parameters:
         if not meanings[item.name].startswith("Deprecated"):
-            yield f"`{item.name}`", _toml(instead.get(item.name, _default(factory, item))), meanings[item.name]
+            default = _toml(instead.get(item.name, _default(factory, item)))
+            yield f"`{item.name}`", default, _with_choices(meanings[item.name], item.annotation)
+
+
+def _with_choices(meaning: str, hint: Any) -> str:
+    """Add the values of a `Literal` to a parameter's meaning, unless it names them all."""
+    choices = get_args(hint) if get_origin(hint) is Literal else ()
+    if all(f'"{choice}"' in meaning for choice in choices):
+        return meaning
+    return f"{meaning} One of {', '.join(map(_toml, choices))}."
+
+
+def _linked(name: str, factory: Callable[..., Any]) -> str:
+    """Return a member's name, as a link to its class if the API reference shows one."""
+    for package in (compressors, strategies):
+        if factory.__name__ in package.__all__:
+            return f"[`{name}`][{package.__name__}.{factory.__name__}]"
+    return f"`{name}`"
 
 
 def _members(registry: Mapping[str, Callable[..., Any]], settable_of: Callable[[str], Any] = lambda name: None) -> Rows:
     """Yield the parameters of all members of a registry, each with its name before the first."""
     for name, factory in registry.items():
         for i, row in enumerate([*_parameters(factory, settable_of(name))] or [("", "", "no parameters")]):
-            yield ("" if i else f"`{name}`", *row)
+            yield ("" if i else _linked(name, factory), *row)
 
 
 def _keys() -> Rows:
@@ -55,8 +86,25 @@ def _keys() -> Rows:
 
 def _flower_strategies() -> Rows:
     for name, cls in FLOWER_STRATEGIES.items():
-        own = [item for item in settable(name) if item.name != "step_size"]  # the page says that all have it
-        yield f"`{name}`", ", ".join(f"`{item.name}` ({_toml(_default(cls, item))})" for item in own) or "none"
+        rows = [
+            (
+                f"`{item.name}`",
+                "required" if NEED_CLIENTS.get(name) == item.name else _toml(item.default),
+                _range(cls, item.name),
+            )
+            for item in settable(name)
+            if item.name != "step_size"  # the page says that all have it
+        ]
+        for i, row in enumerate(rows or [("", "", "no parameters")]):
+            yield ("" if i else f"`{name}`", *row)
+
+
+def _range(cls: type, parameter: str) -> str:
+    """Return the values that a parameter of one of Flower's strategies may have."""
+    for kind, name, low, high, open_low in _RANGES:
+        if name == parameter and issubclass(cls, kind):
+            return f"{'above' if open_low else 'at least'} {low:g}" + (f" and below {high:g}" if high < math.inf else "")
+    return _UNRANGED[parameter]
 
 
 def _added(name: str) -> list[inspect.Parameter]:
@@ -75,7 +123,7 @@ TABLES: dict[str, tuple[tuple[str, ...], Callable[[], Rows]]] = {
     "keys": (("key", "default", "meaning"), _keys),
     "default-strategy": (_PARAMETER, partial(_parameters, RobustCompressed, settable("robust-compressed"), filters=DEFENCE)),
     "strategies": (_NAME, partial(_members, _OTHERS, _added)),
-    "flower-strategies": (("name", "parameters (default)"), _flower_strategies),
+    "flower-strategies": (("name", "parameter", "default", "allowed"), _flower_strategies),
     "compressors": (_NAME, partial(_members, COMPRESSORS)),
     "choices": (_NAME, partial(_members, CHOICES)),
     "downlinks": (_NAME, partial(_members, DOWNLINKS)),
@@ -138,8 +186,11 @@ def _cell(text: str) -> str:
 
 
 def main() -> None:
-    """Rewrite the tables of the page."""
-    _PAGE.write_text(written(_PAGE.read_text(encoding="utf-8")), encoding="utf-8")
+    """Rewrite the tables of docs/settings.md, or with ``-`` those of the page on standard input."""
+    if sys.argv[1:] == ["-"]:
+        sys.stdout.write(written(sys.stdin.read()))
+    else:
+        _PAGE.write_text(written(_PAGE.read_text(encoding="utf-8")), encoding="utf-8")
 
 
 if __name__ == "__main__":

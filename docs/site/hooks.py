@@ -1,4 +1,4 @@
-"""What `mkdocs build` does beyond its plugins: links that leave docs/, the commands' page, formulas, no remote scripts."""
+"""What `mkdocs build` does beyond its plugins: links that leave docs/, generated references, formulas, no remote scripts."""
 
 from __future__ import annotations
 
@@ -17,6 +17,9 @@ from mkdocs.structure.files import File
 
 _LINK = re.compile(r"\[([^\]]*)\]\(((?:\.\./)+[^)#]*)(?:#[^)]*)?\)")
 _COMMANDS = "<!-- every command, generated -->"
+_NO_TABLE = " -->\n<!-- /settings -->"
+"""The end of two marks of scripts/settings_tables.py that have no table between them yet."""
+
 _REMOTE = re.compile(r'<(?:script|link|img|iframe)\b[^>]*\b(?:src|href)="(?:https?:)?//[^"]*"[^>]*>(?:</script>)?')
 _SHIM = "https://unpkg.com/iframe-worker/shim"
 """What the plugin `offline` puts on every page, for a search without a server."""
@@ -24,7 +27,7 @@ _SHIM = "https://unpkg.com/iframe-worker/shim"
 _SEARCH = '<div class="md-search" data-md-component="search" role="dialog"'
 """The theme gives this dialog no name, and a screen reader would announce none."""
 
-_FOUND_FIRST = {"settings.md": 4.0, "reference/command-line.md": 2.0}
+_FOUND_FIRST = {"settings.md": 4.0, "reference/api/settings.md": 2.0, "reference/command-line.md": 2.0}
 """Search boosts by page."""
 
 
@@ -50,7 +53,7 @@ def on_files(files: Any, *, config: Any) -> Any:
 
 
 def on_page_markdown(markdown: str, *, page: Any, config: Any, **_: Any) -> str:
-    """Turn links into the repository into the paths that a clone has, and put the commands where their page asks for them."""
+    """Turn links into the repository into the paths that a clone has, and add commands and settings where a page asks."""
     for path, boost in _FOUND_FIRST.items():
         if page.file.src_uri.startswith(path):
             page.meta.setdefault("search", {"boost": boost})
@@ -66,6 +69,8 @@ def on_page_markdown(markdown: str, *, page: Any, config: Any, **_: Any) -> str:
         path = f"`{target.relative_to(docs.parent)}`"
         return path if match[1].strip("`") in path else f"{match[1]} ({path})"
 
+    if _NO_TABLE in markdown:
+        markdown = _printed("scripts.settings_tables", "-", given=markdown, folder=docs.parent)
     markdown = markdown.replace("](../CHANGELOG.md", "](changelog.md")
     return _LINK.sub(named, markdown).replace(_COMMANDS, _commands() if _COMMANDS in markdown else "")
 
@@ -100,8 +105,13 @@ def _local(output: str, shim: str, name: str) -> str:
 
 def _commands() -> str:
     """Return what typer itself writes about `robustcomp`, without its title."""
-    line = [sys.executable, "-m", "typer", "flwr_robustcomp.cli", "utils", "docs", "--name", "robustcomp"]
-    made = subprocess.run(line, capture_output=True, text=True, check=False)
+    return _printed("typer", "flwr_robustcomp.cli", "utils", "docs", "--name", "robustcomp").partition("\n")[2]
+
+
+def _printed(module: str, *arguments: str, given: str = "", folder: Path | None = None) -> str:
+    """Return what a module prints. It runs in a new process, so that `make docs-serve` sees changes to the package."""
+    line = [sys.executable, "-X", "utf8", "-m", module, *arguments]
+    made = subprocess.run(line, input=given, cwd=folder, capture_output=True, encoding="utf-8", check=False)
     if made.returncode:
         raise PluginError(f"{' '.join(line)}: {made.stderr}")
-    return made.stdout.partition("\n")[2]
+    return made.stdout

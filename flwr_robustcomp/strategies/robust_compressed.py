@@ -157,12 +157,12 @@ class RobustCompressed(CompressedStrategy):
     step : ServerStep, optional
         The server optimiser: `Plain` by default; `Momentum` and `Adam` have the semantics of FedAvgM and FedAdam.
     step_size : float
-        The server learning rate; 1 if clients reply with weights. Excludes ``step``.
+        The server learning rate, positive; 1 if clients reply with weights. Excludes ``step``.
     length_screen : float or None or "auto"
-        First drop updates whose norm exceeds this multiple of the median (`filters.Length`). None or 0 disables it. "auto" is
-        5, or 100 for two nodes, and off with ``trim`` 0 or a ``root``. The default stages use the largest median so far.
+        First drop updates whose norm exceeds this multiple, above 1, of the median (`filters.Length`). None or 0 disables it.
+        "auto" is 5 (100 for two nodes), and off with ``trim`` 0 or a ``root``. Default stages use the largest median so far.
     sketch : int, optional
-        Estimate inner products from about this many coordinates, drawn anew each round, where the model has more.
+        Estimate inner products from about this many coordinates, at least 64, drawn anew each round, where the model has more.
     memory : float or None
         Decay per round, in (0, 1), of the node histories that `OverTime` and `FoolsGold` judge. None or 0 for none.
     seed : int, optional

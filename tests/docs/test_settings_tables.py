@@ -1,20 +1,80 @@
-"""The tables of settings are those of the code, and the reference has all of them: ``make settings`` writes them."""
+"""The manual and the API reference together show every setting, as the code has it: ``make settings`` writes the tables."""
 
 from __future__ import annotations
 
 import re
+from typing import Literal, get_args, get_origin
 
 import pytest
 
 from flwr_robustcomp import ConfigurationError, Settings
-from scripts.settings_tables import TABLES, written
+from flwr_robustcomp.component import parameters_of
+from flwr_robustcomp.compressors import CHOICES, COMPRESSORS
+from flwr_robustcomp.downlink import DOWNLINKS
+from flwr_robustcomp.strategies import Arrivals, Policy
+from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, settable
+from scripts.settings_tables import TABLES, descriptions, written
 from tests.docs.blocks import ROOT
 
+MANUAL, REFERENCE = ((ROOT / "docs" / name).read_text("utf-8") for name in ("settings.md", "reference/api/settings.md"))
 
-def test_the_page_has_every_table_and_is_current():
-    text = (ROOT / "docs/settings.md").read_text(encoding="utf-8")
-    assert set(re.findall(r"<!-- settings: (\S+) -->", text)) == set(TABLES)
-    assert text == written(text), "run `make settings`"
+_FACTORIES = {**COMPRESSORS, **CHOICES, **DOWNLINKS, **STEPS, "policy": Policy, "arrivals": Arrivals}
+PARAMETERS = {name: settable(name) for name in STRATEGIES} | {
+    name: [item for item in parameters_of(factory) if not descriptions(factory)[item.name].startswith("Deprecated")]
+    for name, factory in _FACTORIES.items()
+}
+"""The parameters that a run config can set, by the name of their component."""
+
+_INHERITS = {"byz-ef21": ["robust-compressed"], "node-momentum": ["robust-compressed"]}
+_INHERITS["fed-nl"] = ["robust-compressed", "byz-ef21"]
+
+
+def rows_of(markdown: str) -> dict[str, dict[str, list[str]]]:
+    """Return the default and the meaning of each parameter that a page's tables have, by component."""
+    components: dict[str, dict[str, list[str]]] = {}
+    for table, text in re.findall(r"<!-- settings: (\S+) -->\n(.*?)<!-- /settings -->", markdown, re.DOTALL):
+        name = "robust-compressed" if table == "default-strategy" else table
+        for line in text.splitlines()[2:]:
+            *first, parameter, default, meaning = (cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1])
+            name = first[0].split("`")[1] if any(first) else name
+            components.setdefault(name, {})[parameter.strip("`")] = [default, meaning]
+    return components
+
+
+@pytest.fixture(scope="module")
+def shown() -> dict[str, dict[str, list[str]]]:
+    return rows_of(MANUAL + written(REFERENCE))
+
+
+def test_the_pages_have_every_table_once_and_are_current():
+    assert sorted(re.findall(r"<!-- settings: (\S+) -->", MANUAL + REFERENCE)) == sorted(TABLES)
+    assert written(MANUAL) == MANUAL, "run `make settings`"
+    assert rows_of(REFERENCE) == {}, "the site's build fills these marks"
+
+
+def test_every_key_is_shown(shown):
+    assert shown["keys"].keys() == Settings.model_fields.keys()
+
+
+@pytest.mark.parametrize("name", PARAMETERS)
+def test_every_parameter_is_shown_with_its_default_and_its_values(shown, name):
+    rows = {key: row for owner in (*_INHERITS.get(name, ()), name) for key, row in shown[owner].items()}
+    for parameter in PARAMETERS[name]:
+        if name in STRATEGIES and parameter.name in {"radius", "step_size"} - rows.keys():
+            assert re.search(rf"(All of them take|Each also takes) `{parameter.name}`", REFERENCE)
+            continue
+        default, meaning = rows[parameter.name]
+        assert default and meaning, parameter.name
+        if isinstance(parameter.default, int | float | str) and default != "required":
+            assert default.strip('`"').lower() == str(parameter.default).lower(), parameter.name
+        choices = get_args(parameter.annotation) if get_origin(parameter.annotation) is Literal else ()
+        assert [choice for choice in choices if f'"{choice}"' not in meaning] == [], parameter.name
+
+
+def test_a_parameter_that_only_flower_has_a_default_for_is_required(shown):
+    assert shown["fed-prox"]["proximal_mu"] == ["required", "at least 0"]
+    with pytest.raises(ConfigurationError, match="proximal_mu must be given"):
+        Settings.from_run_config({"robustcomp.strategy": "fed-prox"})
 
 
 def test_a_norm_that_no_client_reports_cannot_be_asked_for() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -54,6 +55,15 @@ def test_every_command_is_in_the_reference(site: Path) -> None:
     for command in ("run", "compare", "report", "reproduce", "advise", "compressors"):
         assert f"robustcomp {command}</code>" in page, command
     assert "--checkpoint" in page
+
+
+def test_every_setting_is_in_a_table(site: Path) -> None:
+    from tests.docs.test_settings_tables import PARAMETERS
+
+    pages = "".join((site / name).read_text(encoding="utf-8") for name in ("settings.html", "reference/api/settings.html"))
+    cells = set(re.findall(r"<td>(?:<a [^>]*>)?<code>([\w-]+)</code>", pages))
+    names = {*PARAMETERS, *(parameter.name for parameters in PARAMETERS.values() for parameter in parameters)}
+    assert names - cells == {"robust-compressed"}  # which has a table of its own
 
 
 WIDE = ("<table", "<pre", "<img", "<svg", "<math")
@@ -109,6 +119,11 @@ def test_the_search_works_without_a_server(site: Path, tab) -> None:
 @pytest.mark.parametrize("parameter", ["rejected_spend_trim", "length_screen", "quarantine_after"])
 def test_the_search_finds_a_parameter_among_the_settings(site: Path, tab, parameter: str) -> None:
     assert any(link.startswith((site / "settings.html").as_uri()) for link in search(site, tab, parameter)[:3])
+
+
+@pytest.mark.parametrize("name", ["model_bits", "most_absent", "num_nodes_to_select"])
+def test_the_search_finds_a_rare_setting_in_the_reference(site: Path, tab, name: str) -> None:
+    assert any(link.startswith((site / "reference/api/settings.html").as_uri()) for link in search(site, tab, name)[:3])
 
 
 def test_formulas_are_drawn(site: Path, tab) -> None:

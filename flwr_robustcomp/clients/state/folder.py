@@ -132,7 +132,7 @@ def _padding(length: int) -> int:
 
 
 SETTING = "robustcomp.state_folder"
-"""The key in a SuperNode's ``--node-config`` that sets the state folder."""
+"""The key in a SuperNode's ``--node-config`` that sets the state folder. An app should not choose where a node writes."""
 
 OPEN_FOLDER: ContextVar[Path | None] = ContextVar("state_folder", default=None)
 """The node's configured state folder while a message is handled, else None. Inner mods read it here, not in the node config."""
