@@ -61,7 +61,12 @@ class Checkpointed(Strategy):
     after the server's evaluation, so a crash before then repeats the round.
 
     The global random generators are never saved, because privacy noise must not repeat. Python's is reseeded at every start,
-    and NumPy's and torch's on resuming.
+    and NumPy's and torch's on resuming. ``strategy.reports`` is not saved either. A custom strategy keeps its state through
+    ``Outcome(state=...)``, or ``state()`` and ``restore(state)``; its other attributes are lost.
+
+    ``checkpoint.npz`` has the latest arrays and a ``manifest.json``, and no pickles. ``checkpoint.jsonl`` has the history, and
+    grows at each save. ``checkpoint.lock`` keeps a second run out, and is harmless after a crash. A file system without locks
+    gets a warning.
 
     Examples
     --------

@@ -46,6 +46,11 @@ class StandIns:
     Used once, a slow node's update would underweight its data. Repeated in full, it would overshoot and could diverge. So an
     asynchronous run shortens it by the distance that the model has already moved along it. That distance is estimated from
     sketches, whose ``seed`` must be secret: an attacker who knows it can move the sketch much further than the model.
+
+    An update ages while its node computes it and the next one, so a limit of 32 rounds suits a node that is 16 times as slow as
+    the others. The server keeps one packed update for each node, and a sketch of 256 KB for each of the last 33 rounds. A round
+    decodes each stand-in and packs a copy; with `Arrivals.memory_limit` both wait in temporary files. Checkpoints hold none of
+    this. If a late reply asks for the whole model, the node's next message has it.
     """
 
     _now: RoundRequest  # of the current round
