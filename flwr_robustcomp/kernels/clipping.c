@@ -5,6 +5,7 @@
 enum {
   TILE = 16, /* coordinates that are sorted together; those of 400 vectors fit the first-level cache */
   GROUP = 16, /* vectors that are sorted in registers */
+  PADDED = MAX_BLOCK + 32, /* between rows: at a power of two, a column would fall into a few sets of the caches */
   MANY = 1500 /* from so many vectors on, a later tile would leave the cache before its turn */
 };
 
@@ -51,6 +52,12 @@ static inline __attribute__((always_inline)) void transform_planes(int16_t *rest
   }
   three_levels_apart(y, 64);
   three_levels_apart(y, 512);
+}
+
+static void transform(int16_t *y, const uint8_t *const *planes, size_t from, size_t bits) {
+  if (bits == 2) transform_planes(y, planes, from, 2);
+  else if (bits == 1) transform_planes(y, planes, from, 1);
+  else transform_planes(y, planes, from, bits);
 }
 
 #define TEMPLATE "clipping.h"

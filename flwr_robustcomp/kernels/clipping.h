@@ -37,26 +37,29 @@ static void NAME(write_levels)(REAL *restrict out, const uint8_t *const *planes,
   for (size_t c = count - count % 32; c < count; c++) out[c] = planes[0][from + c / 8] >> c % 8 & 1 ? 1 : -1; /* of a bitmap */
 }
 
+/* Writes the signs of a full block, which all vectors share, times H's factor of 1 / 64. */
+static void NAME(write_signs)(REAL *signs, size_t first, uint64_t seed) {
+  uint64_t drawn[MAX_BLOCK / 64];
+  draw(drawn, first, MAX_BLOCK, seed);
+  for (size_t w = 0; w < MAX_BLOCK / 32; w++) {
+    const uint32_t word = (uint32_t)(drawn[w / 2] >> w % 2 * 32);
+    EACH_LANE for (uint32_t j = 0; j < 32; j++) signs[32 * w + j] = (REAL)((int32_t)(word >> j & 1) * 2 - 1) / 64;
+  }
+}
+
 /* Decodes `count` coordinates from `start` on of m vectors into the rows of out, shape (m, count). Vector i has the planes
  * i bits to (i + 1) bits, or null pointers if its row is to stay, and a factor for each of its `blocks`. */
 RC_EXPORT void RC(NAME(unpack_planes))(REAL *out, const uint8_t *const *planes, const REAL *factors, size_t m, size_t bits,
                                        size_t blocks, size_t start, size_t count, size_t first, uint64_t seed) {
   _Alignas(64) int16_t sums[MAX_BLOCK];
   _Alignas(64) REAL signs[MAX_BLOCK];
-  uint64_t drawn[MAX_BLOCK / 64];
   size_t c = 0;
   for (; bits < 4 && c + MAX_BLOCK <= count; c += MAX_BLOCK) {
-    draw(drawn, first + start + c, MAX_BLOCK, seed);
-    for (size_t w = 0; w < MAX_BLOCK / 32; w++) { /* all vectors share the block's signs, and H's factor of 1 / 64 */
-      const uint32_t word = (uint32_t)(drawn[w / 2] >> w % 2 * 32);
-      EACH_LANE for (uint32_t j = 0; j < 32; j++) signs[32 * w + j] = (REAL)((int32_t)(word >> j & 1) * 2 - 1) / 64;
-    }
+    NAME(write_signs)(signs, first + start + c, seed);
     for (size_t i = 0; i < m; i++) {
       const uint8_t *const *own = planes + i * bits;
       if (!own[0]) continue;
-      if (bits == 2) transform_planes(sums, own, (start + c) / 8, 2);
-      else if (bits == 1) transform_planes(sums, own, (start + c) / 8, 1);
-      else transform_planes(sums, own, (start + c) / 8, bits);
+      transform(sums, own, (start + c) / 8, bits);
       const REAL factor = factors[i * blocks + (start + c) / MAX_BLOCK];
       REAL *restrict row = out + i * count + c;
       for (size_t j = 0; j < MAX_BLOCK; j++) row[j] = sums[j] * signs[j] * factor;
@@ -154,15 +157,31 @@ static inline void NAME(select)(WORD *restrict out, const WORD *keys, size_t m, 
   }
 }
 
-/* Writes the ranges of n coordinates, at most a tile, of m rows that are `count` apart. */
-static inline __attribute__((always_inline)) void NAME(ranges)(REAL *restrict below, REAL *restrict above, const REAL *values,
-                                                               const uint8_t *exempt, size_t n, size_t count, WORD *restrict keys,
+/* m rows, `stride` entries apart: either reals, or `packed`, as integer sums with a sign for each column and a factor for each row. */
+typedef struct {
+  const int packed;
+  const size_t stride;
+  const REAL *values, *signs, *factors;
+  const int16_t *sums;
+} NAME(Rows);
+
+static inline __attribute__((always_inline)) REAL NAME(entry)(const NAME(Rows) rows, size_t i, size_t c) {
+  return rows.packed ? rows.sums[i * rows.stride + c] * rows.signs[c] * rows.factors[i] : rows.values[i * rows.stride + c];
+}
+
+/* Writes the ranges of n coordinates from c on, at most a tile. */
+static inline __attribute__((always_inline)) void NAME(ranges)(REAL *restrict below, REAL *restrict above, const NAME(Rows) rows,
+                                                               const uint8_t *exempt, size_t c, size_t n, WORD *restrict keys,
                                                                size_t m, size_t half, size_t trim, REAL widening, REAL floor) {
   WORD moved[TILE] = {0}, lows[TILE], highs[TILE];
   for (size_t i = 0; i < m; i++) {
-    __builtin_prefetch(m < MANY ? values + i * count + 2 * TILE : values + (i + 24 < m ? i + 24 : i) * count);
+    const size_t ahead = m < MANY ? i * rows.stride + c + 2 * TILE : (i + 24 < m ? i + 24 : i) * rows.stride + c;
+    __builtin_prefetch(rows.packed ? (const void *)(rows.sums + ahead) : (const void *)(rows.values + ahead));
     EACH_LANE
-    for (size_t j = 0; j < n; j++) keys[i * TILE + j] = NAME(key_of)(values[i * count + j]), moved[j] += values[i * count + j] != 0;
+    for (size_t j = 0; j < n; j++) {
+      const REAL x = NAME(entry)(rows, i, c + j);
+      keys[i * TILE + j] = NAME(key_of)(x), moved[j] += x != 0;
+    }
   }
   NAME(sort_halves)(keys, m, half);
   NAME(select)(lows, keys, m, half, trim + 1), NAME(select)(highs, keys, m, half, m - trim);
@@ -176,38 +195,67 @@ static inline __attribute__((always_inline)) void NAME(ranges)(REAL *restrict be
   }
 }
 
-/* Adds n clipped entries to out, and to each lane its magnitude before and after, its square, and the square of what is cut off. */
-static inline __attribute__((always_inline)) void NAME(add_clipped)(REAL *restrict out, REAL lanes[4][TILE], const REAL *x,
-                                                                    const REAL *below, const REAL *above, size_t n, REAL weight) {
+/* Adds n clipped entries of row i to out, and to each lane the magnitude before and after, the square, and that of what is cut off. */
+static inline __attribute__((always_inline)) void NAME(add_clipped)(REAL *restrict out, REAL lanes[4][TILE], const NAME(Rows) rows,
+                                                                    size_t i, size_t c, size_t n, const REAL *below,
+                                                                    const REAL *above, REAL weight, int spared) {
   EACH_LANE
   for (size_t j = 0; j < n; j++) {
-    const REAL clipped = NAME(larger)(NAME(smaller)(x[j], above[j]), below[j]);
-    out[j] += weight * clipped;
-    lanes[0][j] += NAME(size_of)(x[j]), lanes[1][j] += NAME(size_of)(clipped);
-    lanes[2][j] += x[j] * x[j], lanes[3][j] += (x[j] - clipped) * (x[j] - clipped);
+    const REAL x = NAME(entry)(rows, i, c + j), clipped = spared ? x : NAME(larger)(NAME(smaller)(x, above[c + j]), below[c + j]);
+    out[c + j] += weight * clipped;
+    lanes[0][j] += NAME(size_of)(x), lanes[1][j] += NAME(size_of)(clipped);
+    lanes[2][j] += x * x, lanes[3][j] += (x - clipped) * (x - clipped);
+  }
+}
+
+static inline __attribute__((always_inline)) void NAME(clip)(REAL *out, const NAME(Rows) rows, const uint8_t *exempt, REAL *bounds,
+                                                             size_t count, double *sums, WORD *keys, const REAL *weights,
+                                                             const uint8_t *spared, const REAL *limits, size_t m, size_t half,
+                                                             size_t trim) {
+  REAL *below = bounds, *above = bounds + count;
+  const size_t whole = count - count % TILE;
+  keys += -(uintptr_t)keys % 64 / sizeof *keys; /* to a cache line */
+  for (size_t j = 0; j < 2 * half * TILE; j++) keys[j] = LARGEST_KEY;
+#define RANGES(c, n) NAME(ranges)(below + c, above + c, rows, exempt + c, c, n, keys, m, half, trim, limits[0], limits[1])
+  for (size_t c = 0; c < whole; c += TILE) RANGES(c, TILE);
+  if (whole < count) RANGES(whole, count - whole);
+#undef RANGES
+  memset(out, 0, count * sizeof *out);
+  for (size_t i = 0; i < m; i++) {
+    REAL lanes[4][TILE] = {{0}};
+#define ADD(c, n, spared) NAME(add_clipped)(out, lanes, rows, i, c, n, below, above, weights[i], spared)
+    if (spared[i]) for (size_t c = 0; c < whole; c += TILE) ADD(c, TILE, 1);
+    else for (size_t c = 0; c < whole; c += TILE) ADD(c, TILE, 0);
+    ADD(whole, count - whole, spared[i]);
+#undef ADD
+    for (size_t j = 0; j < TILE; j++)
+      for (size_t k = 0; k < 4; k++) sums[4 * i + k] += lanes[k][j];
   }
 }
 
 /* Writes the clipped sum of values, shape (m, count), to out, and adds each row's lanes to sums, shape (m, 4). bounds, shape
  * (2, count), and keys, shape (2 half + 1, TILE), are room; half is a power of two, at least GROUP and m / 2. */
-RC_EXPORT void RC(NAME(clipped_sum))(REAL *out, const REAL *values, const uint8_t *exempt, REAL *bounds, size_t count, double *sums,
-                                     WORD *keys, const REAL *weights, const uint8_t *spared, const REAL *limits, size_t m,
-                                     size_t half, size_t trim) {
-  REAL *below = bounds, *above = bounds + count;
-  const size_t whole = count - count % TILE;
-  keys += -(uintptr_t)keys % 64 / sizeof *keys; /* to a cache line */
-  for (size_t j = 0; j < 2 * half * TILE; j++) keys[j] = LARGEST_KEY;
-#define RANGES(c, n) NAME(ranges)(below + c, above + c, values + c, exempt + c, n, count, keys, m, half, trim, limits[0], limits[1])
-  for (size_t c = 0; c < whole; c += TILE) RANGES(c, TILE);
-  if (whole < count) RANGES(whole, count - whole);
-#undef RANGES
-  memset(out, 0, count * sizeof *out);
-  for (size_t i = 0; i < m; i++, values += count) {
-    REAL lanes[4][TILE] = {{0}};
-    const REAL *low = spared[i] ? values : below, *high = spared[i] ? values : above, weight = weights[i];
-    for (size_t c = 0; c < whole; c += TILE) NAME(add_clipped)(out + c, lanes, values + c, low + c, high + c, TILE, weight);
-    NAME(add_clipped)(out + whole, lanes, values + whole, low + whole, high + whole, count - whole, weight);
-    for (size_t j = 0; j < TILE; j++)
-      for (size_t k = 0; k < 4; k++) sums[4 * i + k] += lanes[k][j];
+RC_EXPORT void RC(NAME(clipped_sum))(REAL *out, const uint8_t *exempt, REAL *bounds, double *sums, WORD *keys, const REAL *weights,
+                                     const uint8_t *spared, const REAL *limits, size_t m, size_t half, size_t trim,
+                                     const REAL *values, size_t count) {
+  const NAME(Rows) rows = {.stride = count, .values = values};
+  NAME(clip)(out, rows, exempt, bounds, count, sums, keys, weights, spared, limits, m, half, trim);
+}
+
+/* The same for the full block at `start` of m vectors, with the planes of unpack_planes and a factor each. The rows stay integers,
+ * which halves what passes through the caches. room holds m PADDED of them and a cache line. */
+RC_EXPORT void RC(NAME(clipped_planes))(REAL *out, const uint8_t *exempt, REAL *bounds, double *sums, WORD *keys, const REAL *weights,
+                                        const uint8_t *spared, const REAL *limits, size_t m, size_t half, size_t trim, int16_t *room,
+                                        const uint8_t *const *planes, const REAL *factors, size_t bits, size_t start, size_t first,
+                                        uint64_t seed) {
+  _Alignas(64) REAL signs[MAX_BLOCK];
+  NAME(write_signs)(signs, first + start, seed);
+  room += -(uintptr_t)room % 64 / sizeof *room; /* to a cache line */
+  for (size_t i = 0; i < m; i++) {
+    for (size_t k = 0; k < bits && i + 1 < m; k++)
+      for (size_t at = 0; at < MAX_BLOCK / 8; at += 64) __builtin_prefetch(planes[(i + 1) * bits + k] + start / 8 + at);
+    transform(room + i * PADDED, planes + i * bits, start / 8, bits);
   }
+  const NAME(Rows) rows = {.packed = 1, .stride = PADDED, .signs = signs, .factors = factors, .sums = room};
+  NAME(clip)(out, rows, exempt, bounds, MAX_BLOCK, sums, keys, weights, spared, limits, m, half, trim);
 }

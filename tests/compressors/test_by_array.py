@@ -158,3 +158,23 @@ def test_exact_vectors_are_clipped_alike_in_both_forms():
         packed = PackedArrays(q, [q.compress(x) for x in rows], shapes)
         packed.write_clipped(out, np.ones((7, 2)), np.ones(7), np.zeros(7, bool), Clipping(2, 2.0))
     assert torch.equal(*outs)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("bits", [1, 2, 3, 4])
+def test_blocks_that_stay_packed_are_clipped_to_the_same_bits(bits, dtype):
+    m, shapes = 37, ((70, 200), (2, 4096))
+    draws, size = np.random.default_rng(bits), sum(map(math.prod, shapes))
+    q = Arraywise(bits=bits).for_shapes(shapes)
+    rows = torch.from_numpy(draws.standard_t(3, (m, size))).to(dtype)
+    rows[:, 4200:4400] = rows[0, -4096:] = 0  # a row that nobody changes, and a block that one update lacks
+    packed = PackedArrays(q, [q.compress(row) for row in rows], shapes)
+    given = draws.random((m, 2)), draws.random(m), draws.random(m) < 0.2, Clipping(7, 1.0)
+
+    def clipped(target):
+        out, bounds = torch.zeros(size, dtype=dtype), np.zeros((2, size), rows.numpy().dtype)
+        with kernels.using(target):
+            shares = packed.write_clipped(out, *given, bounds)
+        return out.numpy().tobytes(), bounds.tobytes(), shares.tobytes()
+
+    assert len({clipped(target) for target in kernels.available()}) == 1

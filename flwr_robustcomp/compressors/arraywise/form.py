@@ -22,6 +22,7 @@ from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, Blocks, Piece
 from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes, level_norms, quantise
 from flwr_robustcomp.compressors.coding.masks import Floats, Mask, read_mask, write_mask
+from flwr_robustcomp.compressors.ops.clipping import PackedBlock
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, rotate, unrotate
 from flwr_robustcomp.compressors.ops.norms import array_norm, total, wide_squares
 from flwr_robustcomp.errors import WireError, require
@@ -121,11 +122,12 @@ class Form:
 
     def unpacker(
         self, piece: Piece, vectors: Sequence[tuple[Planes, Doubles] | None], factors: Doubles, dtype: np.dtype[np.floating]
-    ) -> Callable[[Floats, int], None]:
-        """Return a function ``unpack(out, start)`` that decodes n coordinates of m quantised updates into ``out`` (m, n).
+    ) -> Callable[[Floats, int, bool], Floats | PackedBlock]:
+        """Return a function ``unpack(out, start, lazy)`` that decodes n coordinates of m quantised updates into ``out`` (m, n).
 
         ``vectors`` holds each update's (bitmaps, block scales) for the array slice ``piece``, or None if it has none. Each is
-        multiplied by its factor. ``start`` is an offset into the slice and a multiple of `MAX_BLOCK`.
+        multiplied by its factor. ``start`` is an offset into the slice and a multiple of `MAX_BLOCK`. The function returns
+        ``out``, or if ``lazy`` it may leave the decoding to `ClippedSum`.
         """
         planes, scales = {}, np.zeros((len(vectors), len(piece.sizes)), dtype)
         for i, vector in enumerate(vectors):
@@ -137,12 +139,14 @@ class Form:
             first = kernels.address(rows[0])
             pointers[i * self.bits : (i + 1) * self.bits] = [first + k * rows.strides[0] for k in range(self.bits)]
 
-        def unpack(out: Floats, start: int) -> None:
+        def unpack(out: Floats, start: int, lazy: bool) -> Floats | PackedBlock:
             m, n = out.shape
+            if kernel is not None and lazy and n == MAX_BLOCK and len(planes) == m and self.bits < 4:
+                return PackedBlock(out, pointers, scales[:, start // n].copy(), self.bits, start, piece.first_sign, seed)
             if kernel is not None:
                 place = kernels.address
                 kernel(place(out), pointers, place(scales), m, self.bits, scales.shape[1], start, n, piece.first_sign, seed)
-                return
+                return out
             for i, rows in planes.items():
                 words = np.ascontiguousarray(rows[:, start // WORD : (start + n) // WORD])
                 bits = np.unpackbits(words.view(np.uint8), axis=1, bitorder="little")
@@ -150,6 +154,7 @@ class Form:
                 out[i] -= 2**self.bits - 1
                 block_scales = scales[i, start // MAX_BLOCK :]
                 unrotate(out[i], self.seed, self.round_, first=piece.first_sign + start, factors=block_scales, out=out[i])
+            return out
 
         return unpack
 

@@ -57,7 +57,7 @@ def _decode_piece(form: Form, out: Floats, vector: Coded, piece: Piece, rows: Ma
     elif (quantised := vector.quantised(piece)) is None:
         out[:] = 0
     else:
-        form.unpacker(piece, [quantised], np.ones(1), out.dtype)(out[None], 0)
+        form.unpacker(piece, [quantised], np.ones(1), out.dtype)(out[None], 0, False)
         if rows is not None:
             form.blocks.untouched_in(piece, rows).clear(out)
 

@@ -12,6 +12,7 @@ from flwr_robustcomp.compressors.arraywise.blocks import Blocks, Piece
 from flwr_robustcomp.compressors.arraywise.form import Coded, Form
 from flwr_robustcomp.compressors.arraywise.planes import Doubles
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
+from flwr_robustcomp.compressors.ops.clipping import PackedBlock
 from flwr_robustcomp.compressors.ops.columns import Reader
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 
@@ -40,7 +41,7 @@ class Window(NamedTuple):
     ----------
     coordinates : slice
         The range in the flat vector.
-    values : numpy.ndarray, shape (m, n)
+    values : numpy.ndarray, shape (m, n), or PackedBlock
         Contiguous, and overwritten by the next window. As in an unclipped sum, a model row that any update changes carries the
         quantisation noise of all updates.
     rare : numpy.ndarray of bool, shape (n,)
@@ -48,7 +49,7 @@ class Window(NamedTuple):
     """
 
     coordinates: slice
-    values: Floats
+    values: Floats | PackedBlock
     rare: Mask
 
 
@@ -109,16 +110,17 @@ class Windows:
             if not (whole or touched[part].any()):
                 continue
             values = room.reshape(-1)[: m * (part.stop - start)].reshape(m, -1)
-            unpack(values, start)
+            unmasked = whole or touched[part].all()
+            decoded = unpack(values, start, bool(unmasked) and not self._readers)
             for i, entries in exact.items():
                 np.multiply(entries[part], room.dtype.type(factors[i]), out=values[i])
             for i, read in self._readers.items():
                 np.multiply(read(first + start, first + part.stop), room.dtype.type(factors[i]), out=values[i])
             if silent:
                 values[silent] = 0
-            if not (whole or touched[part].all()):
+            if not unmasked:
                 values *= touched[part]
-            yield Window(slice(first + start, first + part.stop), values, rare[part])
+            yield Window(slice(first + start, first + part.stop), decoded, rare[part])
 
 
 class DecodedWindows:

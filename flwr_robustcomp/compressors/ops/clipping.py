@@ -2,16 +2,30 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.masks import Floats, Mask
 
-__all__ = ["ClippedSum"]
+__all__ = ["ClippedSum", "PackedBlock"]
 
 _TILE, _GROUP = 16, 16
 """How many coordinates, and how many vectors, the C clipping kernel handles at once; they must match kernels/clipping.c."""
+
+
+class PackedBlock(NamedTuple):
+    """A full rotation block of m quantised vectors, which the kernel ``clipped_planes`` decodes as it clips."""
+
+    room: Floats
+    planes: object
+    factors: Floats
+    bits: int
+    start: int
+    first_sign: int
+    seed: int
 
 
 class ClippedSum:
@@ -50,7 +64,6 @@ class ClippedSum:
         m, self._limits = weights.size, np.array([margin - 1, floor], weights.dtype)
         half = max(_GROUP, 1 << (m - 1).bit_length() >> 1)
         self._sums, self._keys = np.zeros((m, 4)), np.empty((2 * half + 1, _TILE), weights.dtype)
-        self._kernel = kernels.kernel(f"clipped_sum_f{8 * weights.itemsize}")
         self._arguments = (*map(kernels.address, (self._sums, self._keys, weights, spared, self._limits)), m, half, trim)
 
     def shares(self) -> npt.NDArray[np.float64]:
@@ -68,17 +81,19 @@ class ClippedSum:
         before, _, squares, _ = self._sums.T
         return np.asarray(np.divide(squares, before, out=np.zeros_like(before), where=(before > 0) & (squares < np.inf)))
 
-    def write(self, out: Floats, values: Floats, exempt: Mask) -> Floats:
+    def write(self, out: Floats, values: Floats | PackedBlock, exempt: Mask) -> Floats:
         """Write the weighted sum of the rows of contiguous ``values`` to ``out``, after clipping outliers in each column.
 
         Columns marked in ``exempt`` are not clipped. The statistics on how much each row was clipped are updated. Returns each
         column's lower and upper bound, shape (2, n).
         """
-        m, n = values.shape
-        if self._kernel is not None:
-            bounds = np.empty((2, n), values.dtype)
-            self._kernel(*map(kernels.address, (out, values, exempt, bounds)), n, *self._arguments)
+        m, n, place = self._weights.size, out.size, kernels.address
+        name, rows = ("clipped_planes", values) if isinstance(values, PackedBlock) else ("clipped_sum", (values, n))
+        if (kernel := kernels.kernel(f"{name}_f{8 * out.itemsize}")) is not None:
+            bounds, given = np.empty((2, n), out.dtype), [place(x) if isinstance(x, np.ndarray) else x for x in rows]
+            kernel(place(out), place(exempt), place(bounds), *self._arguments, *given)
             return bounds
+        values = np.asarray(values)
         out.fill(0)
         bounds = self._bounds(values, exempt)
         clipped = np.where(self._spared[:, None], values, np.clip(values, *bounds))
