@@ -1,6 +1,6 @@
 """`python -m benchmarks.accuracy.privacy`: epsilon, Byzantine share, bits and accuracy: the tables of docs/privacy.md.
 
-132 short runs, about a quarter of an hour on one core; it resumes. The second table is about secure aggregation over groups of
+180 short runs, about twenty minutes on one core; it resumes. The second table is about secure aggregation over groups of
 nodes, which the filter ``bucketing`` stands for: what comes after it sees means of groups alone.
 """
 
@@ -17,10 +17,10 @@ from typing import Any
 from flwr_robustcomp.records.curves import Curves
 from flwr_robustcomp.simulations import Scenario
 from flwr_robustcomp.simulations.runs.sweep import run_cells
-from flwr_robustcomp.strategies.robust_compressed import RECIPE
+from flwr_robustcomp.strategies.robust_compressed import DEFENCE, RECIPE
 from flwr_robustcomp.theory import noise_for
 
-__all__ = ["BYZANTINE", "EPSILONS", "GROUPS", "NOISE", "ROWS", "private", "scenarios", "summed", "tables", "written"]
+__all__ = ["BOTH", "BYZANTINE", "EPSILONS", "GROUPS", "NOISE", "ROWS", "private", "scenarios", "summed", "tables", "written"]
 
 NODES, ROUNDS, SEEDS = 200, 10, (0, 1, 2)
 EPSILONS = (math.inf, 32.0, 8.0, 2.0)
@@ -29,25 +29,35 @@ GROUPS, BYZANTINE = (0, 1, 2, 3), (10, 20, 40)
 
 NOISE = "*standard deviation of the noise, in units of C*"
 
+BOTH = f"directions+spectral+{DEFENCE}"
+"""The spectral filters before the default stages, as the page recommends under local noise."""
+
 _LAST = 3
 """Accuracy is the mean over so many last rounds, and over the seeds."""
 
 ROWS: dict[str, dict[str, Any]] = {
     "no attackers, uncompressed": {"compressor": "identity"},
     "no attackers": {},
-    "no attackers, filters on": {"filters": RECIPE, "trim": 40},
-    "10 % attackers, filters on": {"byzantine": 20, "filters": RECIPE, "trim": 20},
-    "20 % attackers, filters on": {"byzantine": 40, "filters": RECIPE, "trim": 40},
-    "20 % attackers who evade the filters": {"byzantine": 40, "filters": RECIPE, "trim": 40, "attack": "under-eigenvalue"},
-    "20 % attackers, filters off": {"byzantine": 40},
+    "no attackers, default defence": {"filters": None, "trim": 40},
+    "no attackers, spectral filters": {"filters": RECIPE, "trim": 40},
+    "10 % attackers, default defence": {"byzantine": 20, "filters": None, "trim": 20},
+    "10 % attackers, spectral filters": {"byzantine": 20, "filters": RECIPE, "trim": 20},
+    "20 % attackers, no defence": {"byzantine": 40},
+    "20 % attackers, default defence": {"byzantine": 40, "filters": None, "trim": 40},
+    "20 % attackers, spectral filters": {"byzantine": 40, "filters": RECIPE, "trim": 40},
+    "20 % attackers who evade these filters": {"byzantine": 40, "filters": RECIPE, "trim": 40, "attack": "under-eigenvalue"},
+    "20 % attackers, both defences": {"byzantine": 40, "filters": BOTH, "screen": "auto", "trim": 40},
     "no attackers, ten classes and 650 coordinates": {"problem": {"name": "classification", "model": "logistic"}},
 }
 """The settings of each row of the first table."""
 
 
-def private(epsilon: float, seed: int, *, filters: str = "", trim: int = 0, **changes: Any) -> Scenario:
-    """Return a run in which all replies of a node together cost epsilon."""
-    strategy = {"name": "robust-compressed", "filters": filters, "trim": trim, "length_screen": 0.0, "step_size": 3.0}
+def private(
+    epsilon: float, seed: int, *, filters: str | None = "", screen: float | str = 0.0, trim: int = 0, **changes: Any
+) -> Scenario:
+    """Return a run in which all replies of a node together cost epsilon. With ``filters=None`` it has the default defence."""
+    defence = {} if filters is None else {"filters": filters, "length_screen": screen}
+    strategy = {"name": "robust-compressed", "trim": trim, "step_size": 3.0, **defence}
     fields: dict[str, Any] = {
         "problem": {"name": "logistic-regression", "data": "digits"},
         "compressor": {"name": "drive", "unbiased_scale": True},

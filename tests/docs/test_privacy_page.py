@@ -4,7 +4,7 @@ import statistics
 
 import pytest
 
-from benchmarks.accuracy.privacy import EPSILONS, NOISE, ROUNDS, ROWS, SEEDS, private
+from benchmarks.accuracy.privacy import BOTH, EPSILONS, NOISE, ROUNDS, ROWS, SEEDS, private
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.theory import noise_for
 from tests.docs.blocks import ROOT
@@ -20,9 +20,15 @@ def test_the_noise_is_the_accountants():
     assert published(NOISE) == {epsilon: round(noise_for(epsilon, ROUNDS), 1) for epsilon in EPSILONS}
 
 
+def test_the_page_has_every_row_and_recommends_the_measured_filters():
+    assert all(published(row) for row in ROWS)
+    assert f"`{BOTH}`" in (ROOT / "docs/privacy.md").read_text(encoding="utf-8")
+
+
 @pytest.mark.exhaustive
-def test_the_cell_with_noise_compression_and_attack_reproduces():
-    row = "20 % attackers, filters on"
+@pytest.mark.parametrize("defence", ["default defence", "spectral filters", "both defences"])
+def test_the_cell_with_noise_compression_and_attack_reproduces(defence):
+    row = f"20 % attackers, {defence}"
     runs = [run_scenario(private(32.0, seed, **ROWS[row])) for seed in SEEDS]
     accuracies = [statistics.mean(record["accuracy"] for record in records[-3:]) for records in runs]
     assert min(accuracies) <= published(row)[32.0] <= max(accuracies)  # another processor is like another seed

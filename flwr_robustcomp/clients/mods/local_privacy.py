@@ -65,12 +65,21 @@ class LocalPrivacy(TrainingMod):
     *Further ArrayRecords* of a training reply, such as control variates, are clipped jointly with the update and get the same
     noise level. Other replies may only hold arrays that the server sent.
 
+    *The ledger* in the state folder is ``privacy-spent.txt``, or ``privacy-spent-N.txt`` for ``partition-id`` N. It records
+    what each reply has spent, over all runs and settings. A damaged ledger, or one in a newer format, stops the node's replies;
+    deleting it resets the budget.
+
+    *Normalisation statistics* get noise too. A running variance that the noise would make negative stays unchanged.
+
     *List this mod last.* Compression, momentum and error feedback are then post-processing, which costs no privacy (Dwork and
     Roth 2014, proposition 2.1).
 
     *Not covered:* metrics, ConfigRecords, whether there is a reply, and the initial model that the old API's ``get_parameters``
     returns. The proof assumes real numbers, and floating-point rounding can leak information (Mironov 2012); sign compression
     keeps such low-order digits only in its scales.
+
+    *Flower's* ``LocalDpMod`` can replace this mod, but its ``epsilon`` is per reply and proven only below 1, and its
+    ``sensitivity`` must be 2 C.
 
     A non-finite update is replaced by zero, because an error would reveal it.
 
