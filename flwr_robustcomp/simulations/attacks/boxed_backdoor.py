@@ -34,6 +34,8 @@ class BoxedBackdoor(Collusion):
     This is projected gradient descent, as in Wang et al. 2020, with a box in addition to their ball. The steps follow the
     gradient's sign, so they need no learning rate. The more the honest nodes differ, the more room the box leaves.
 
+    In the problem ``classification``, the attackers hold 1,000 training examples.
+
     Examples
     --------
     >>> from flwr_robustcomp.simulations.attacks import BoxedBackdoor

@@ -24,7 +24,8 @@ class LittleIsEnough(Collusion):
     Parameters
     ----------
     z : float, optional
-        The number of standard deviations; by default `largest_z` for the round's node counts.
+        The number of standard deviations; by default `largest_z` for the round's node counts. That can be zero with few
+        attackers, so set it then.
 
     Notes
     -----

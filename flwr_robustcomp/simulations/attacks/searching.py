@@ -49,6 +49,23 @@ class Search(Collusion):
     It keeps no state, so a resumed run continues the same curve. Fang et al. 2020 and Shejwalkar and Houmansadr 2021 also tune
     an update against the server's rule; they maximise the aggregate's deviation, not a loss.
 
+    *The loss.* In the problem ``classification``, the attackers hold 1,000 training examples, and the loss is a smooth error
+    rate on them. In other problems it is the problem's metric, and in an app it is the app's evaluation.
+
+    *The copy* has the server's state, but has no observer and reaches no node. It draws other numbers from the global
+    generators than the server will, so the attackers do not learn DP noise. Its log and the files that it writes are discarded,
+    except for writes to a file that is already open, or by native code other than `torch.save`. Calls to a service, such as
+    Weights & Biases, are not held back.
+
+    Your globals, closures and class attributes are restored, with the containers, torch optimisers and arrays up to the model's
+    size that they hold. Keep other libraries' objects, such as a data frame, on the strategy itself. The same goes for all
+    state of code that is installed in ``site-packages``. A strategy that holds a lock or an open file is refused, unless
+    ``__getstate__`` leaves that out and ``__setstate__`` creates it again.
+
+    *Outside a scenario*, list ``Accomplice(partitions=[0])`` as the first mod of your ClientApp, and wrap its Grid in
+    ``ColludingGrid(grid, Search(), server=strategy, data=data)``. Pass the strategy that you start, wrappers included. The data
+    are ``AttackerData.of_classifier(module, inputs, labels)``, or ``AttackerData(loss, gradient)``.
+
     Examples
     --------
     >>> from flwr_robustcomp.simulations import Scenario

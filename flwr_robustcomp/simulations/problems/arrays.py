@@ -30,7 +30,7 @@ def images_from_arrays(
         a grey k x k image. uint8 is divided by 255. Floats that lie in [0, 1] or include negative values are not rescaled.
         Anything else is divided by the largest absolute value in ``x_train``.
     y_train, y_test : numpy.ndarray
-        Whole numbers, strings or one-hot rows. Classes are numbered from 0 in sorted order.
+        Whole numbers, strings or one-hot rows. Classes are numbered from 0 in sorted order, also for an attack's ``target``.
     data_format : {"channels_first", "channels_last"}, optional
         By default inferred from the shape.
     """

@@ -44,7 +44,7 @@ class Classification:
     data : str
         "digits" (needs no files), "mnist", "cifar10", "folder" or "csv".
     data_dir : str, optional
-        Folder of the images; see `folder.EXPECTED`. Without one, mnist and cifar10 are downloaded by flwr-datasets. For "csv":
+        Folder of the images; see `read_folder`. Without one, mnist and cifar10 are downloaded by flwr-datasets. For "csv":
         a file, or a folder with a file per site.
     label, site, features
         Column names for "csv"; see `load_sites`. Each site is a node; a single site is split by ``partition``.

@@ -44,7 +44,8 @@ def read_folder(folder: Path, *, prefer_cifar: bool = False) -> Images:
     Parameters
     ----------
     folder : Path
-        A folder of IDX files, an .npz or binary CIFAR-10, or the archive itself. See `images_from_arrays` for shapes.
+        A folder with MNIST's four IDX files, ``cifar-10-binary.tar.gz``, or an .npz with ``x_train``, ``y_train``, ``x_test``
+        and ``y_test``; or the archive itself. See `images_from_arrays` for shapes.
     prefer_cifar : bool
         Whether to prefer CIFAR-10 if the folder has several formats; by default IDX files are preferred.
 
@@ -55,7 +56,7 @@ def read_folder(folder: Path, *, prefer_cifar: bool = False) -> Images:
 
     Notes
     -----
-    CIFAR-10's Python version is not read, because unpickling runs code.
+    Pickles, such as CIFAR-10's Python version, are never read, because unpickling runs code.
     """
     if not folder.exists():
         raise ConfigurationError(f"data_dir must be a folder with {EXPECTED}, got {str(folder)!r}, which is none")

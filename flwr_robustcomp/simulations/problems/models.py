@@ -71,13 +71,14 @@ class ModelSpec:
     ----------
     name : str
         A key of `MODELS`, or ``"package.module:attribute"``: a module class, or a function that returns a module, without
-        arguments. It gets images, (n, channels, height, width), float32 in [0, 1], and returns logits, (n, classes).
+        arguments. It gets images, (n, channels, height, width), float32 in [0, 1], and returns logits, (n, classes). Table
+        rows arrive as (n, 1, 1, features). The function should set no seed.
     hidden : int
         For "mlp": the width of the hidden layer.
     width : int
         The channels of the first convolution; a transformer has four heads of this size.
     blocks : int
-        For "resnet": residual blocks in each of three stages, giving 6 * blocks + 2 layers.
+        For "resnet": residual blocks in each of three stages, giving 6 * blocks + 2 layers; the default is ResNet-20.
     """
 
     name: str = "mlp"

@@ -26,7 +26,9 @@ class PartitionSpec:
     Attributes
     ----------
     name : str
-        A key of `PARTITIONS`, "log-normal" or "rare-classes".
+        Each node gets an equal random share ("iid"), its own mix of labels ("dirichlet"), shards sorted by label ("shards"),
+        a given number of examples ("sizes"), or a share of random size ("log-normal"). With "rare-classes", the first nodes
+        get the rare classes, and the other nodes get the rest. No node may be left empty.
     alpha : float
         For "dirichlet": the concentration, positive. Smaller values give a node fewer classes (Hsu, Qi and Brown 2019).
     shards : int

@@ -91,8 +91,11 @@ def load_sites(path: str, seed: int, *, label: str, site: str | None = None, fea
 
     Notes
     -----
-    Numbers are standardised by the training rows of all sites, and a missing one becomes their mean. Text is one-hot coded.
-    Rows without a label are left out, with a warning.
+    Compression, delimiters, decimal commas and title rows are detected. Rows without a label are left out, with a warning.
+
+    Numbers may carry a currency or percent sign. They are standardised by the training rows of all sites, which real sites
+    would have to coordinate. A missing number, such as ``?`` or ``NA``, becomes their mean. Text is one-hot coded, and a column
+    with over 100 categories is refused.
     """
     tables = [_labelled(_read(file, file.stat().st_mtime_ns, label), label) for file in _files(user_path(path))]
     site_of = [

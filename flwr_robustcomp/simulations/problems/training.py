@@ -119,7 +119,7 @@ class SecondOrderStep:
     damping : float
         For "newton". A step can overshoot unless this far exceeds the negative curvature of the loss.
     smoothness : float
-        For "cubic": the Hessian's Lipschitz constant.
+        For "cubic": the Hessian's Lipschitz constant. A larger one gives shorter steps.
     products : int
         The limit on Hessian-vector products; each costs about two gradients.
     """

@@ -38,6 +38,18 @@ class FlowerApp(BaseModel):
     digest, label, better, dimension
         Set by `apps.survey.resolve`. In order: a hash of the app's files (to rerun an edited app), the metric's name in
         records, whether lower or higher is better, and the model's size.
+
+    Notes
+    -----
+    Rounds and sampling are the app's, and ``error_feedback`` defaults to "auto". Only ``robust-compressed`` and its subclasses
+    keep the app's server optimiser. They also take ``root_partition``, which must be no attacker's. Attacks on labels are
+    refused. A cluster receives the app's folder; dependencies and outside data must be there already.
+
+    The app runs without output or logging, in a temporary copy, with fresh modules and files for each run. Top-level folders
+    named ``data``, ``dataset``, ``datasets`` or ``*cache`` persist between runs. Changing the app's files, run config or metric
+    starts new runs. Changes to Markdown, logs, diffs and outside data go unnoticed.
+
+    A scenario's seed sets the generators of Python, NumPy and PyTorch, and is added to an integer ``seed`` in the run config.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)

@@ -65,12 +65,12 @@ class Scenario(BaseModel):
     nodes : int
         The number of nodes.
     byzantine : int
-        The number of Byzantine nodes. They are the first of ``attack.partitions``, or else chosen by the seed.
+        The number of Byzantine nodes, 0 by default. They are the first of ``attack.partitions``, or else chosen by the seed.
     attack : Component
         One of `ATTACKS`, with ``start``, ``stop`` and ``fraction`` of its `Schedule`. With ``claimed_examples``,
         the attackers report that number of examples.
     adversary : {"restricted", "arbitrary"}
-        Whether attacks on the update come before the compressor (section 4) or after it (section 5); see
+        Whether attacks on the update come before the compressor (the default; section 4) or after it (section 5); see
         docs/simulation.md#attacks.
     compressor : Component
         One of `COMPRESSORS`; by default "l1-sign", and "sign" with the strategy ``majority-vote``.
@@ -78,34 +78,34 @@ class Scenario(BaseModel):
         Whether clients add the compression error to their next update. "auto", an app's default, enables it where it helps; a
         server that samples few nodes may choose the unbiased scale instead.
     client_momentum : float
-        The clients' momentum coefficient beta, in [0, 1).
+        The clients' momentum coefficient beta, in [0, 1); 0, the default, for none.
     double_momentum : bool
-        Whether clients send a momentum of that momentum, as Byz-DM21 does.
+        Whether clients send a momentum of that momentum, as Byz-DM21 does; off by default.
     page_probability : float
-        The probability p of the mod `PAGE` on every node, in (0, 1]; 0 disables the mod.
+        The probability p of the mod `PAGE` on every node, in (0, 1]; 0, the default, disables the mod.
     privacy : Component
-        "none", or "local" for the mod `LocalPrivacy` on every node, with ``epsilon``, ``clipping_norm`` and ``delta``. Unless
-        ``replies`` says otherwise, the budget is for all rounds of the run.
+        "none" by default, or "local" for the mod `LocalPrivacy` on every node, with ``epsilon``, ``clipping_norm`` and
+        ``delta``. Unless ``replies`` says otherwise, the budget is for all rounds of the run.
     root_samples : int
-        The number of clean training examples on the server, for filters that use a trusted root; 0 for none.
+        The number of clean training examples on the server, for filters that use a trusted root; 0, the default, for none.
     root_epochs : int
-        The server's epochs on these examples, as a multiple of a node's local epochs.
+        The server's epochs on these examples, as a multiple of a node's local epochs; 1 by default.
     granularity : {"model", "array"}
-        Whole-model or per-array compression.
+        Whole-model compression, the default, or per-array compression.
     downlink : Component
         The encoding of the model that is sent to the nodes, one of `DOWNLINKS`.
     sampled : int
-        The number of nodes sampled in each round; 0 for all. On the simulation engines the seed fixes the samples. Under `flwr
-        run` they vary between runs, because node ids do.
+        The number of nodes sampled in each round; 0, the default, for all. On the simulation engines the seed fixes the
+        samples. Under `flwr run` they vary between runs, because node ids do.
     strategy : Component
         One of `SCENARIO_STRATEGIES`. ``trim`` applies to a round's replies, and may be written ``"byzantine+2"``; with
         sampling, ``"byzantine"`` is the expected count, rounded up. ``roster = true`` declares the nodes' true sizes and site
         names, and ``trusted`` lists the partitions that this roster trusts. With an app, ``root_partition`` names an honest
         partition on which the server trains too, as its trusted root.
     step : Component
-        The server optimiser, one of `STEPS`. A strategy with its own ``step_size`` allows only "plain".
+        The server optimiser, one of `STEPS`. A strategy with its own ``step_size`` allows only "plain", the default.
     asynchronous : bool
-        Whether rounds go at the pace of the faster nodes (`Arrivals`).
+        Whether rounds go at the pace of the faster nodes (`Arrivals`); off by default.
     node_seconds : float or list of float
         A node's training time on a virtual clock. A list is indexed by partition, and its last entry covers the rest.
     node_mbit : float or list of float
@@ -113,10 +113,12 @@ class Scenario(BaseModel):
     rounds : int
         The number of rounds.
     seed : int
-        Seeds all randomness.
+        Seeds all randomness; 0 by default.
 
     Notes
     -----
+    There is no virtual clock unless ``node_seconds`` or ``node_mbit`` is set; both are 0 by default.
+
     A scenario has at most 10^6 nodes. A built-in model has at most 10^9 parameters and 1,000 ResNet ``blocks``, and a Hessian
     at most 10^9 entries. LIBSVM and synthetic data have at most 10^8 features, and 10^10 values (examples times features).
 
