@@ -18,6 +18,8 @@ def measure(quick: bool) -> Section:
     cases = {name: {"strategy": name} for name in ("FedAvg", "default", "root")}
     counts = (20,) if quick else (200, 1000, 2000, 10_000)
     tables = [compared(f"{nodes} replies", f"{__name__}:prepare", cases, nodes=nodes) for nodes in counts]
+    by_turns = {f"{nodes} replies": {"nodes": nodes} for nodes in counts}  # the machine's speed drifts between two tables
+    tables.append(compared("The default's growth", f"{__name__}:prepare", by_turns))
     return Section("The server's round by nodes, on one thread", f"Medians of {REPETITIONS} repetitions by turns.", tables)
 
 

@@ -5,6 +5,7 @@
 #include "common.h"
 
 enum { GROUP = 8 }; /* vectors whose bits at a coordinate make one byte, by which their sum is looked up */
+enum { BATCH = 256 }; /* vectors that are read to their end before the next ones, while their pages are at hand */
 
 /* How many bits are set. */
 static inline uint64_t count_ones(uint64_t x) {

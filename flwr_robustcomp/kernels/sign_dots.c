@@ -44,8 +44,7 @@ enum { LANES = 256 }; /* 16-bit words of the largest block */
 /* out[i][b] = <s_i, x> over block b, exactly, for m vectors, n blocks of 64 to 4096 coordinates, and integers |x_j| < 2048.
  * Bit k of a word w is (w >> k) - 2 (w >> (k + 1)). So the sum of x over the set bits is that of (w >> k) (x_k - 2 x_(k-1)). It fits
  * into 16 bits, and its terms may wrap around. */
-RC_EXPORT void RC(dot_signs_short)(int32_t *out, const uint8_t *const *bitmaps, size_t m, const int16_t *x, const int64_t *sizes,
-                                   size_t n) {
+static void dot_batch(int32_t *out, const uint8_t *const *bitmaps, size_t m, const int16_t *x, const int64_t *sizes, size_t n) {
   for (size_t b = 0, start = 0; b < n; start += (size_t)sizes[b++]) {
     const size_t size = (size_t)sizes[b];
     _Alignas(64) uint16_t factors[16][LANES], words[LANES];
@@ -65,4 +64,10 @@ RC_EXPORT void RC(dot_signs_short)(int32_t *out, const uint8_t *const *bitmaps, 
       out[i * n + b] = 2 * set - total;
     }
   }
+}
+
+/* The same for any number of vectors. */
+RC_EXPORT void RC(dot_signs_short)(int32_t *out, const uint8_t *const *bitmaps, size_t m, const int16_t *x, const int64_t *sizes,
+                                   size_t n) {
+  for (size_t i = 0; i < m; i += BATCH) dot_batch(out + i * n, bitmaps + i, m - i < BATCH ? m - i : BATCH, x, sizes, n);
 }

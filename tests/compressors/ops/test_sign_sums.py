@@ -19,7 +19,7 @@ from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, accumu
 def test_every_sum_is_the_loops(data: st.DataObject) -> None:
     """The order of the additions, written out one coordinate at a time."""
     sizes = data.draw(st.lists(st.sampled_from([1, 2, 4, 7, 8, 64, 100, 2048, 4096]), min_size=1, max_size=4))
-    m, dtype = data.draw(st.integers(1, 20)), data.draw(st.sampled_from([np.float32, np.float64]))
+    m, dtype = data.draw(st.integers(1, 20) | st.just(267)), data.draw(st.sampled_from([np.float32, np.float64]))
     rng = np.random.default_rng(data.draw(st.integers(0, 2**32)))
     signs, before = rng.integers(0, 2, (m, sum(sizes)), dtype=np.bool_), rng.standard_normal(sum(sizes)).astype(dtype)
     weights = rng.standard_normal((m, len(sizes))) * 10.0 ** rng.integers(-5, 5, (m, 1))
