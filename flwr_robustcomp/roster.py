@@ -166,7 +166,7 @@ def load_roster(source: RosterSource | None) -> Roster:
     A file that does not end in ``.toml`` is CSV, with the columns ``node_id``, ``name``, ``examples``, ``trusted`` and
     ``notes``. If one of the first four is missing, an unknown column is refused as a likely misspelling. Spreadsheets round
     numbers to 15 digits, so a node id that looks rounded is refused unless a leading ``'`` marks it as text. A size such as
-    1.000 or 1,000 is refused too, unless another, such as 1.250, shows that the mark separates thousands.
+    1.000 is refused too, unless the file shows that its mark separates thousands, as a size of 1.250 does.
     """
     if source is None or source == "":
         return Roster()

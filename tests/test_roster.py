@@ -70,12 +70,13 @@ def test_a_bad_roster_gets_its_cause(tmp_path, source, cause):
         load_roster(path if isinstance(source, str) else source)
 
 
-@pytest.mark.parametrize("delimiter", ",;\t|")
-@pytest.mark.parametrize("size", ["1.000", "1,000"])
-@pytest.mark.parametrize(("other", "note"), [("300", "a"), ("2{}000", "a"), ("300{}0", "a"), ("300", "0.5"), ("300", "0,5")])
+@pytest.mark.parametrize(
+    ("delimiter", "size"), [(",", "1.000"), *((delimiter, size) for delimiter in ";\t|" for size in ("1.000", "1,000"))]
+)
+@pytest.mark.parametrize(("other", "note"), [("300", "a"), ("2{}000", "a"), ("300{}0", "a"), ("300", "0{}5")])
 def test_a_size_that_may_be_1_or_1000_is_refused(tmp_path, delimiter, size, other, note):
     with (path := tmp_path / "r.csv").open("w", newline="") as file:
-        rows = [["node_id", "examples", "notes"], [7, size, "a"], [8, other.format(size[1]), note]]
+        rows = [["node_id", "examples", "notes"], [7, size, "a"], [8, other.format(size[1]), note.format(size[1])]]
         csv.writer(file, delimiter=delimiter).writerows(rows)
     with pytest.raises(ConfigurationError) as raised:
         load_roster(path)
@@ -110,6 +111,9 @@ def test_a_size_is_not_cut_at_its_thousands_separator(tmp_path, name, text, caus
         ("node_id,examples\n7,1000.0\n8,300.0", [1000, 300]),
         ("examples,node_id\n1,101\n300,102", [1, 300]),
         ("node_id;examples;name\n7;1;101", [1]),
+        ("node_id,examples,name\n7,300,101\n8,200,102", [300, 200]),
+        ('node_id,examples\n7,"1,000"\n8,300', [1000, 300]),
+        ("node_id;examples;notes\n7;1.000;0,5\n8;300;", [1000, 300]),
     ],
 )
 def test_sizes_with_one_reading_are_accepted(tmp_path, text, sizes):

@@ -97,8 +97,8 @@ class Table:
         """Return a column as finite numbers, with None for missing values.
 
         The decimal mark is inferred from the column, or else from the whole file; a comma-separated file defaults to the point.
-        ``whole`` allows only integers, so "1.250" and "1,250" both mean 1250. "1.000" is then never 1: it is 1000 if the
-        column shows that its mark separates thousands, and is refused otherwise. ``bare`` first strips currency and percent
+        ``whole`` allows only integers, so "1.250" and "1,250" both mean 1250. "1.000" is then never 1: it is 1000 if its
+        mark is known to separate thousands, and is refused otherwise. ``bare`` first strips currency and percent
         signs, and treats markers such as "unknown" as missing.
 
         Raises
@@ -108,7 +108,7 @@ class Table:
         """
         name, cells = self.columns[self.index(column)], self.texts(column)
         cells = bare_numbers(cells) if bare else cells
-        marks = _proven_mark(cells, whole=whole) or (".," if whole else self._decimal_marks)
+        marks = _proven_mark(cells, whole=whole) or self._decimal_marks
         numbers: dict[str, float | None] = {}
         for row, cell in enumerate(cells):
             if cell in numbers:
@@ -129,14 +129,16 @@ class Table:
     def check_unsplit(self, column: str | int, *, key: str | int) -> None:
         """Raise `ConfigurationError` if the delimiter may have cut a number of ``column`` in two, as in an unquoted 1,000.
 
-        The row still fits the header if its next cell was left out, which the required column ``key`` cannot be.
+        The row still fits the header if its next cell was left out, which the required column ``key`` cannot be. A next
+        column that every row fills, as with site codes, is taken as it is, except for 000.
         """
         index = self.index(column)
         if self.delimiter not in ", " or index + 1 in (self.index(key), len(self.columns)):
             return
         name, following = self.columns[index : index + 2]
+        rest = "000" if all(cells[index + 1] for cells in self.rows) else r"\d{3}"
         for row, cells in enumerate(self.rows):
-            if re.fullmatch(r"[1-9]\d{0,2}[, ]\d{3}", number := self.delimiter.join(cells[index : index + 2])):
+            if re.fullmatch(r"[1-9]\d{0,2}[, ]" + rest, number := self.delimiter.join(cells[index : index + 2])):
                 advice = f"if these are two cells, put the column {following} first"
                 raise self.error(row, f"{name} must be written without a thousands separator, got {number!r}; {advice}")
 
