@@ -6,7 +6,7 @@ import gc
 import re
 from collections.abc import Iterable
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, stdev
 
 from benchmarks.harness.defences import MAJORITY, SEARCHES, VARIANTS, VARIED_SEARCHES, passed_over
 from benchmarks.pretrained.apps import append_run, parse_options, read_runs
@@ -29,10 +29,12 @@ CASES = [
 ]
 _AGAINST_ROOT = (*OMNISCIENT, "ascent-by-array", "late-ascent", "poisoned-fl", "sign-flip")
 _SMALL = [("fedavg", f"{MAJORITY}absent"), *(("root", share + attack) for share in ("", MAJORITY) for attack in _AGAINST_ROOT)]
-_LARGE = [("root", attack) for attack in (*SEARCHES, "hidden-by-coordinate", "poisoned-fl")]
+_LARGE = [("root", attack) for attack in ("none", *SEARCHES, "hidden-by-coordinate", "poisoned-fl")]
 ROOTED_CASES = {"transformer": _SMALL, "cnn": _SMALL, "resnet18": _LARGE}
 ABLATED = {"transformer": "one-weight-per-array", "cnn": "late-ascent"}
 """The attack under which each part of the default is left out."""
+
+ABLATED_SEEDS = 5
 
 
 def seeds_of(app: str, attack: str) -> range:
@@ -58,18 +60,28 @@ def costs(file: Path, app: str, server: str) -> dict[str, tuple[float, int]]:
     return {attack: (fmean(points), len(points)) for attack, points in gaps.items() if points}
 
 
+def show_ablation(file: Path, app: str, attack: str) -> None:
+    """Print the points that leaving out each part of the default gains on the same seeds, with their standard error."""
+    default = {run["seed"]: run["accuracy"][-1] for run in read_runs(file, app=app, server="default", attack=attack)}
+    for server in VARIANTS:
+        runs = read_runs(file, app=app, server=server, attack=attack)
+        if len(gaps := [run["accuracy"][-1] - default[run["seed"]] for run in runs if run["seed"] in default]) > 1:
+            print(f"{app:12}{server:30}{fmean(gaps):+.1f} ± {stdev(gaps) / len(gaps) ** 0.5:.1f} ({len(gaps)} seeds)")
+
+
 def main() -> None:
     """Measure the missing runs, and print each server's attacks, the worst first."""
     options = parse_options("attacks", __doc__)
     prepare_process()
-    for index in range(max(SEEDS.values())):
+    for index in range(max(*SEEDS.values(), ABLATED_SEEDS)):
         cases = [(app, *case) for app in SEEDS for case in CASES]
         for app, rooted in ROOTED_CASES.items():
             first = read_runs(options.out, app=app, server="root", seed=FIRST_SEED) if index and rooted is _SMALL else []
             left = passed_over({run["attack"]: run["accuracy"][-1] for run in first})
             cases += [(app, server, attack) for server, attack in rooted if attack not in left]
-        cases += [(app, server, attack) for app, attack in ABLATED.items() for server in VARIANTS]
-        for app, server, attack in (case for case in cases if FIRST_SEED + index in seeds_of(case[0], case[2])):
+        cases = [case for case in cases if FIRST_SEED + index in seeds_of(case[0], case[2])]
+        cases += [(app, server, attack) for app, attack in ABLATED.items() for server in ("default", *VARIANTS)]
+        for app, server, attack in cases:
             case = {"app": app, "server": server, "attack": attack, "seed": FIRST_SEED + index}
             if re.search(options.only, f"{app}/{server}/{attack}") and not read_runs(options.out, **case):
                 append_run(options.out, case | measure(options.data, **case))
@@ -81,6 +93,8 @@ def main() -> None:
         for server in COMPRESSORS:
             worst = sorted(costs(options.out, app, server).items(), key=lambda item: item[1], reverse=True)
             print(f"{app:12}{server:16}", ", ".join(f"{name} costs {cost:.1f} ({n} seeds)" for name, (cost, n) in worst))
+    for app, attack in ABLATED.items():
+        show_ablation(options.out, app, attack)
 
 
 if __name__ == "__main__":

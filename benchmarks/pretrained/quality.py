@@ -41,8 +41,7 @@ def main() -> None:
                 if re.search(options.only, f"{app}/{server}/none") and not read_runs(options.out, **case):
                     append_run(options.out, case | measure(options.data, **case))
                     gc.collect()
-        for server in ("default", "former"):
-            show(options.out, app, server)
+        show(options.out, app, "default")
 
 
 if __name__ == "__main__":
