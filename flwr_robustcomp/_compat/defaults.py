@@ -1,9 +1,4 @@
-"""Default settings of versions 0.1.0 and 0.2.0, for reading their run records and checkpoints, which did not store them.
-
-Two releases call themselves 0.2.0. A server of the later one, which has `robustcomp trial`, reads today's clients. The earlier
-one needs ``compressor = { name = "non-zeros", values = "drive" }`` everywhere, and that fails if the model has exact buffers,
-such as the BatchNorm statistics of Keras.
-"""
+"""Default settings of versions 0.1.0 and 0.2.0, for reading their run records and checkpoints, which did not store them."""
 
 from __future__ import annotations
 

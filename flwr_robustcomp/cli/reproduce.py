@@ -29,7 +29,7 @@ def reproduce_command(
     data_dir: Annotated[Path | None, typer.Option(help="Folder of MNIST's files, for figure4.")] = None,
     byzantine: Annotated[int | None, typer.Option(help="5, 10 or 20: figure4 with this count only.")] = None,
     panel: Annotated[str | None, typer.Option(help="a, b or c: figure4 with this panel only.")] = None,
-    recommended: Annotated[bool, typer.Option("--recommended", help="Add the clipping and spectral filters.")] = False,
+    recommended: Annotated[bool, typer.Option("--recommended", help="Add the plugin's default defence.")] = False,
     out: Annotated[Path, typer.Option(help="Folder for FIGURE.png, FIGURE.json and the record.")] = Path("out/figures"),
     quiet: Annotated[bool, QUIET] = False,
     verbose: Annotated[bool, VERBOSE] = False,

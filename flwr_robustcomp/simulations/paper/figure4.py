@@ -170,14 +170,14 @@ def reproduce_figure4(
 def _curves(panel: NetworkPanel, pairs: Sequence[tuple[int, int]], recommended: bool) -> list[NetworkCurve]:
     """Return the settings of a panel's curves: one without attack, then several per (Byzantine, trimmed) count in ``pairs``.
 
-    Each pair gets a curve for the plugin's filters (only if ``recommended``), for the paper's norm trimming and for no defence.
+    Each pair gets a curve for the default defence (only if ``recommended``), for the paper's norm trimming and for no defence.
     """
     feedback = panel.error_feedback
     # The run without Byzantine nodes has no attack, so panels share it.
     curves = [NetworkCurve("no Byzantine", "shifted-labels", feedback, 0, 0)]
     for byzantine, trim in pairs:
         if recommended:
-            label = f"{byzantine} Byzantine, recommended filters"
+            label = f"{byzantine} Byzantine, default defence"
             curves.append(NetworkCurve(label, panel.attack, feedback, byzantine, trim, RECOMMENDED))
         curves.append(NetworkCurve(f"{byzantine} Byzantine, {trim} trimmed", panel.attack, feedback, byzantine, trim))
         curves.append(NetworkCurve(f"{byzantine} Byzantine, no threshold", panel.attack, feedback, byzantine, 0))
@@ -241,7 +241,7 @@ def _verdict(
         f"{accuracy[clean]:.1%} without Byzantine nodes, {loss[vanilla]:.3g} and {accuracy[vanilla]:.1%} without the "
         f"threshold; {caught}."
         + "".join(
-            f" With the recommended filters: {loss[curve]:.3g} and {accuracy[curve]:.1%}."
+            f" With the default defence: {loss[curve]:.3g} and {accuracy[curve]:.1%}."
             for curve in shown
             if curve.strategy == RECOMMENDED
         )

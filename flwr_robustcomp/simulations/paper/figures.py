@@ -17,7 +17,6 @@ from flwr_robustcomp.simulations.comparison.summary import or_infinite
 from flwr_robustcomp.simulations.paper.step_size import best_step, inverse_smoothness
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.strategies.robust_compressed import RECIPE
 
 __all__ = ["FIGURES", "Curve", "Figure", "recommended_strategy", "reproduce"]
 
@@ -68,8 +67,8 @@ def _gradient(error_feedback: bool) -> tuple[Curve, ...]:
 
 
 def recommended_strategy(trim: int, step_size: float) -> dict[str, Any]:
-    """Return ``strategy`` settings for the recommended defence (clipping and spectral filters) against ``trim`` attackers."""
-    return {"name": RECOMMENDED, "filters": RECIPE, "trim": trim, "step_size": step_size}
+    """Return ``strategy`` settings for the default defence against ``trim`` attackers."""
+    return {"name": RECOMMENDED, "trim": trim, "step_size": step_size}
 
 
 def _verdict_1(errors: dict[Curve, float]) -> str:
@@ -146,7 +145,7 @@ def reproduce(
     jobs : int
         The number of parallel runs.
     recommended : bool
-        Whether to add curves for the clipping and spectral filters, which are not in the paper.
+        Whether to add curves for the plugin's default defence, which is not in the paper.
     advance : callable
         Progress callback, called with (rounds just finished, total rounds).
     finished : callable
@@ -206,13 +205,13 @@ def reproduce(
     title = f"{figure.title}: {NODES} nodes, scaled sign"
     draw(out / f"{name}.png", title, _panels(errors), metric="error", first_round=1)
     finals = {c: statistics.fmean(or_infinite(run[-1]) for run in values) for c, values in errors.items()}
-    beside = f" The recommended filters end at {_at(finals, RECOMMENDED, 20):.2g}." if recommended else ""
+    beside = f" The default defence ends at {_at(finals, RECOMMENDED, 20):.2g}." if recommended else ""
     return figure.verdict(finals) + beside
 
 
 def _recommended(figure: Figure) -> tuple[Curve, ...]:
     feedback = all(curve.error_feedback for curve in figure.curves)
-    return tuple(Curve("recommended filters", RECOMMENDED, "l1-sign", feedback, b, t) for b, t in PAIRS)
+    return tuple(Curve("default defence", RECOMMENDED, "l1-sign", feedback, b, t) for b, t in PAIRS)
 
 
 def _described(curve: Curve) -> dict[str, Any]:

@@ -64,7 +64,7 @@ def test_the_default_recipe_can_stand_beside_the_paper(tmp_path: Path) -> None:
     curves = json.loads((tmp_path / "figure4.json").read_text())["curves"]
     (ours,) = (curve for curve in curves if curve["strategy"] == "robust-compressed")
     (loss,), (accuracy,) = ours["runs"], ours["accuracy"]
-    assert verdict.endswith(f"With the recommended filters: {loss[-1]:.3g} and {accuracy[-1]:.1%}.")
+    assert verdict.endswith(f"With the default defence: {loss[-1]:.3g} and {accuracy[-1]:.1%}.")
 
 
 def _records(*trimmed: list[int]) -> list[dict[str, Any]]:

@@ -12,7 +12,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.simulations.comparison.plots import draw
 from flwr_robustcomp.simulations.paper import figures
-from flwr_robustcomp.simulations.paper.figures import FIGURES, PAIRS, reproduce
+from flwr_robustcomp.simulations.paper.figures import FIGURES, PAIRS, recommended_strategy, reproduce
 from flwr_robustcomp.simulations.paper.step_size import inverse_smoothness
 from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES
 from tests.support.command_line import Main
@@ -80,7 +80,8 @@ def test_the_default_recipe_can_stand_beside_the_paper(tmp_path: Path) -> None:
     ours = json.loads((tmp_path / "figure3.json").read_text())["curves"][known:]
     assert [(curve["byzantine"], curve["trim"], curve["error_feedback"]) for curve in ours] == [(*pair, True) for pair in PAIRS]
     assert {curve["strategy"] for curve in ours} == {"robust-compressed"}
-    assert verdict.endswith(f" The recommended filters end at {ours[-1]['runs'][0][-1]:.2g}.")
+    assert "filters" not in recommended_strategy(22, 0.4)
+    assert verdict.endswith(f" The default defence ends at {ours[-1]['runs'][0][-1]:.2g}.")
 
 
 def test_a_second_figure_reuses_the_rounds_of_the_first(main: Main, tmp_path: Path) -> None:
