@@ -31,8 +31,11 @@ from flwr_robustcomp.simulations.report.link_time import Saving, saving
 from flwr_robustcomp.simulations.trial.plan import plan
 from tests.deployment.deployment import Deployment, wait_for
 
-APP, NODES, TARGET = APPS["resnet18"], 3, 0.70
-_SCHEDULE = {"num-server-rounds": 4, "local-steps": 12, "min-nodes": NODES, "root-examples": 0}
+APP, NODES = APPS["resnet18"], 3
+_SCHEDULE = {"num-server-rounds": 8, "local-steps": 12, "min-nodes": NODES, "root-examples": 0}
+_LAST, _SHORTFALL = 3, 0.01
+"""A seed's target is FedAvg's mean accuracy in so many last rounds, less so much."""
+
 LATENCY = 0.05
 """Seconds, each way."""
 
@@ -123,27 +126,35 @@ def _overhead(record: dict[str, float]) -> float:
     return record["seconds"] - record["training"] - record["testing"]
 
 
-def _reached(run: dict[str, Any]) -> int | None:
-    return next((number for number, record in enumerate(run["rounds"], 1) if record["accuracy"] >= TARGET), None)
+def target_of(file: Path, mbit: float, seed: int) -> float:
+    """Return the accuracy at which FedAvg levels off, less a point; NaN if its run stopped before the schedule did."""
+    rounds = read_runs(file, recipe="fedavg", mbit=mbit, seed=seed)[0]["rounds"]
+    whole = len(rounds) == _SCHEDULE["num-server-rounds"]
+    return fmean(record["accuracy"] for record in rounds[-_LAST:]) - _SHORTFALL if whole else math.nan
 
 
-def _seconds_to_target(runs: list[dict[str, Any]]) -> float:
-    """Return the mean time to the target accuracy; NaN unless every run reaches it."""
-    return fmean(sum(r["seconds"] for r in run["rounds"][:count]) if (count := _reached(run)) else math.nan for run in runs)
+def _reached(run: dict[str, Any], target: float) -> int | None:
+    return next((number for number, record in enumerate(run["rounds"], 1) if record["accuracy"] >= target), None)
 
 
-def show(run: dict[str, Any]) -> None:
+def _seconds_to_target(file: Path, recipe: str, mbit: float) -> float:
+    """Return the mean time to each seed's target; NaN unless every run reaches it."""
+    counted = [(run, _reached(run, target_of(file, mbit, run["seed"]))) for run in read_runs(file, recipe=recipe, mbit=mbit)]
+    return fmean(sum(r["seconds"] for r in run["rounds"][:count]) if count else math.nan for run, count in counted)
+
+
+def show(run: dict[str, Any], target: float) -> None:
     """Print where the time went, until the target accuracy and in the whole run."""
-    rounds, reached = run["rounds"], _reached(run)
-    print(f"{run['recipe']} at {run['mbit']:g} Mbit/s, seed {run['seed']}, reaches {TARGET:.0%} in round {reached}")
+    rounds, reached = run["rounds"], _reached(run, target)
+    print(f"{run['recipe']} at {run['mbit']:g} Mbit/s, seed {run['seed']}, reaches {target:.1%} in round {reached}")
     for count in sorted({reached or len(rounds), len(rounds)}):
-        total = {field: sum(record[field] for record in rounds[:count]) for field in rounds[0]}
+        total = {field: sum(record[field] for record in rounds[:count]) for field in rounds[0].keys() - {"empty"}}
         transfer = 8 * (total["down"] + total["up"]) / (run["mbit"] * 1e6)
         print(
             f"  {count} rounds, {rounds[count - 1]['accuracy']:.1%}: {total['seconds']:.0f} s, "
             f"{_overhead(total):.0f} s outside training and testing, {transfer:.0f} s of these on the link"
         )
-    later = {field: fmean(record[field] for record in rounds[1:]) for field in rounds[0]}
+    later = {field: fmean(record[field] for record in rounds[1:] if field in record) for field in rounds[0]}
     reported = f", {later['reported'] / 1e6:.2f} MB reported" if "reported" in later else ""
     megabytes = (later["down"] + later["up"]) / 1e6
     print(f"  a later round: {_overhead(later):.1f} s outside training and testing, {megabytes:.2f} MB on a socket{reported}")
@@ -157,8 +168,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.pretrained.links", description=__doc__)
     parser.add_argument("--data", type=Path, default=Path("data"), help="holds the folder fashion-mnist")
     parser.add_argument("--out", type=Path, default=RESULTS / "links.jsonl")
-    parser.add_argument("--mbit", type=float, nargs="+", default=[10, 100], help="of each node, in each direction")
-    parser.add_argument("--seeds", type=int, nargs="+", default=[FIRST_SEED])
+    parser.add_argument("--mbit", type=float, nargs="+", default=[10], help="of each node, in each direction")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[FIRST_SEED, FIRST_SEED + 1])
     parser.add_argument("--rounds", type=int, default=_SCHEDULE["num-server-rounds"], help="stop the schedule early")
     options = parser.parse_args()
     for seed, mbit, recipe in itertools.product(options.seeds, options.mbit, RECIPES):
@@ -167,13 +178,14 @@ def main() -> None:
             config = APP.run_config(options.data) | _SCHEDULE | {"seed": seed, "timed-rounds": options.rounds}
             machine = {"machine": describe(), "load": round(os.getloadavg()[0], 1)}
             append_run(options.out, case | machine | {"rounds": measure(config, recipe, mbit)})
-        show(*read_runs(options.out, **case))
+        show(read_runs(options.out, **case)[0], target_of(options.out, mbit, seed))
     for mbit in options.mbit:
-        dense, packed = (_seconds_to_target(read_runs(options.out, recipe=recipe, mbit=mbit)) for recipe in RECIPES)
-        print(f"{mbit:g} Mbit/s, to {TARGET:.0%}: {packed:.0f} s against {dense:.0f} s, {dense / packed:.1f} times sooner")
-    if not read_runs(options.out, recipe="trial"):
-        append_run(options.out, {"recipe": "trial"} | estimate(options.data, options.rounds))
-    predicted = Saving(**read_runs(options.out, recipe="trial")[0]["saving"])
+        dense, packed = (_seconds_to_target(options.out, recipe, mbit) for recipe in RECIPES)
+        print(f"{mbit:g} Mbit/s, to the target: {packed:.0f} s against {dense:.0f} s, {dense / packed:.1f} times sooner")
+    trial = {"recipe": "trial", "rounds": options.rounds}
+    if not read_runs(options.out, **trial):
+        append_run(options.out, trial | estimate(options.data, options.rounds))
+    predicted = Saving(**read_runs(options.out, **trial)[0]["saving"])
     for mbit in options.mbit:
         runs = {recipe: read_runs(options.out, recipe=recipe, mbit=mbit) for recipe in RECIPES}
         seconds = {recipe: fmean(sum(map(_overhead, run["rounds"])) for run in runs[recipe]) for recipe in RECIPES}

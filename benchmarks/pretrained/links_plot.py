@@ -1,4 +1,4 @@
-"""Plot the runs of `links`: accuracy against minutes, for each speed of the link."""
+"""Plot the runs of `links`: accuracy against minutes, and the accuracy at which FedAvg levels off."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 from matplotlib.figure import Figure
 
 from benchmarks.pretrained.apps import RESULTS, read_runs
+from benchmarks.pretrained.links import target_of
 
 _LINES = {"fedavg": ("FedAvg", "#D55E00", "s"), "default": ("default", "#0072B2", "o")}
 
@@ -18,20 +19,23 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.pretrained.links_plot", description=__doc__)
     parser.add_argument("--runs", type=Path, default=RESULTS / "links.jsonl")
     parser.add_argument("--out", type=Path, default=Path("docs/images/links.png"))
+    parser.add_argument("--mbit", type=float, default=10)
     options = parser.parse_args()
-    speeds = sorted({run["mbit"] for run in read_runs(options.runs, recipe="default")})
-    figure = Figure(figsize=(8, 3.2), layout="constrained")
-    for axes, mbit in zip(figure.subplots(1, len(speeds), sharey=True, squeeze=False)[0], speeds, strict=True):
-        for recipe, (label, colour, marker) in _LINES.items():
-            for index, run in enumerate(read_runs(options.runs, recipe=recipe, mbit=mbit)):
-                minutes = [*accumulate(record["seconds"] / 60 for record in run["rounds"])]
-                accuracies = [100 * record["accuracy"] for record in run["rounds"]]
-                axes.plot(minutes, accuracies, color=colour, marker=marker, label=None if index else label)
-        axes.set(title=f"{mbit:g} Mbit/s", xlabel="minutes", xlim=(0, None))
-        axes.spines[["top", "right"]].set_visible(False)
-        axes.grid(alpha=0.25)
-    figure.axes[0].set_ylabel("test accuracy, %")
-    figure.axes[0].legend(frameon=False, loc="lower right")
+    figure = Figure(figsize=(8, 3), layout="constrained")
+    axes = figure.subplots()
+    for recipe, (label, colour, marker) in _LINES.items():
+        runs = read_runs(options.runs, recipe=recipe, mbit=options.mbit)
+        for index, run in enumerate(runs):
+            minutes = [*accumulate(record["seconds"] / 60 for record in run["rounds"])]
+            accuracies = [100 * record["accuracy"] for record in run["rounds"]]
+            axes.plot(minutes, accuracies, color=colour, marker=marker, label=None if index else label)
+    for index, run in enumerate(runs):
+        label = "" if index else "FedAvg's last three rounds, less a point"
+        axes.axhline(100 * target_of(options.runs, options.mbit, run["seed"]), color="0.4", linestyle=":", label=label)
+    axes.set(xlabel=f"minutes at {options.mbit:g} Mbit/s", ylabel="test accuracy, %", xlim=(0, None))
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.grid(alpha=0.25)
+    axes.legend(frameon=False, loc="lower right")
     figure.savefig(options.out, dpi=130)
 
 

@@ -15,7 +15,7 @@ from flwr.serverapp.strategy import Result, Strategy
 def timed_start(strategy: Strategy, file: str, evaluate_fn: Callable[..., MetricRecord], **arguments: Any) -> Result:
     """Start a strategy; write each round's end, accuracy, seconds of training and testing, and a node's reported bytes.
 
-    With the plugin, an exchange of empty messages is then timed for each round.
+    With the plugin, three exchanges of empty messages are then timed.
     """
     rounds: list[dict[str, Any]] = []
 
@@ -33,7 +33,7 @@ def timed_start(strategy: Strategy, file: str, evaluate_fn: Callable[..., Metric
         rounds[report.round_]["reported"] = (report.bytes_sent + report.bytes_received) // len(report.norms)
     if hasattr(strategy, "begin"):  # the floor: Flower's own cost, with the plugin's polling
         grid = strategy.begin(arguments["grid"])
-        for record in rounds[1:]:
+        for record in rounds[1:4]:
             start = time.monotonic()
             replies = grid.send_and_receive([Message(RecordDict(), node, "query") for node in grid.get_node_ids()])
             if not all(reply.has_content() for reply in replies):

@@ -28,6 +28,7 @@ from tests.deployment.warm import READY, Forked, fork, write_commands
 
 __all__ = ["Deployment", "Node", "Run", "wait_for"]
 
+_POLL = "FLWR_SUPEREXEC_TASK_POLL_INTERVAL"
 _TOKEN = "FLWR_DEPLOYMENT_TOKEN"
 _IMPORTED_FROM = (Path(__file__).parents[2], *os.environ.get("PYTHONPATH", "").split(os.pathsep))
 _ANSI = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
@@ -138,7 +139,7 @@ class Deployment:
         (self.port,) = free_ports(1)
         token = uuid.uuid4().hex
         self._family = Family(f"{_TOKEN}={token}")
-        kept = {name: value for name, value in os.environ.items() if not name.startswith("FLWR_")}
+        kept = {name: value for name, value in os.environ.items() if name == _POLL or not name.startswith("FLWR_")}
         self._environ = kept | {
             _TOKEN: token,
             "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]),
@@ -155,7 +156,7 @@ class Deployment:
         if warm:
             commands = write_commands(folder / "bin", self._warm)
             self._environ["PATH"] = os.pathsep.join([str(commands), self._environ["PATH"]])
-            self._environ["FLWR_SUPEREXEC_TASK_POLL_INTERVAL"] = "0.3"
+            self._environ[_POLL] = "0.3"
         (self.home / "config.toml").write_text(
             '[superlink]\ndefault = "deployment"\n\n[superlink.deployment]\n'
             f'address = "127.0.0.1:{self.port}"\nroot-certificates = "{self.certificates.authority}"\n',
