@@ -19,6 +19,7 @@ os.environ.update(
         "FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1",
         "FLWR_DISABLE_UPDATE_CHECK": "1",
         "RAY_USAGE_STATS_ENABLED": "0",
+        "RAY_worker_niceness": "0",  # at its default of 15, the other tests starve its workers
         "OMP_NUM_THREADS": "1",
     }
 )
