@@ -87,7 +87,7 @@ def test_a_size_that_may_be_1_or_1000_is_refused(tmp_path, delimiter, size, othe
     ("name", "text", "cause"),
     [
         ("r.csv", "node_id,examples,notes\n7,1,000,\n8,300,", "line 2: examples must be .* got '1,000'"),
-        ("r.csv", "node_id,examples,name\n8,300\n7,12,500", "line 3: examples must be .* got '12,500'"),
+        ("r.csv", "node_id,examples,name\n8,300\n7,12,000", "line 3: examples must be .* got '12,000'"),
         ("r.csv", "node_id examples name\n7 1 000\n8 300 b", "line 2: examples must be .* got '1 000'"),
         ("r.csv", "node_id examples\n7 1.000\n8 300", "line 2: examples must be .* got '1.000'"),
         ("r.csv", "node_id,examples\n7,1,000", "at most 2 cells"),
@@ -112,6 +112,8 @@ def test_a_size_is_not_cut_at_its_thousands_separator(tmp_path, name, text, caus
         ("examples,node_id\n1,101\n300,102", [1, 300]),
         ("node_id;examples;name\n7;1;101", [1]),
         ("node_id,examples,name\n7,300,101\n8,200,102", [300, 200]),
+        ("node_id,examples,name\n7,300,101\n8,200,", [300, 200]),
+        ("name,node_id,examples\n000,7,1", [1]),  # as the error advises
         ('node_id,examples\n7,"1,000"\n8,300', [1000, 300]),
         ("node_id;examples;notes\n7;1.000;0,5\n8;300;", [1000, 300]),
     ],

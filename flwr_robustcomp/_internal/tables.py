@@ -127,18 +127,17 @@ class Table:
         return [numbers[cell] for cell in cells]
 
     def check_unsplit(self, column: str | int, *, key: str | int) -> None:
-        """Raise `ConfigurationError` if the delimiter may have cut a number of ``column`` in two, as in an unquoted 1,000.
+        """Raise `ConfigurationError` if the delimiter has cut whole thousands of ``column`` in two, as in an unquoted 1,000.
 
-        The row still fits the header if its next cell was left out, which the required column ``key`` cannot be. A next
-        column that every row fills, as with site codes, is taken as it is, except for 000.
+        The row still fits the header if its next cell was left out, which the required column ``key`` cannot be. Digits
+        other than 000 may be a name, such as a site's code, and are taken as one.
         """
         index = self.index(column)
         if self.delimiter not in ", " or index + 1 in (self.index(key), len(self.columns)):
             return
         name, following = self.columns[index : index + 2]
-        rest = "000" if all(cells[index + 1] for cells in self.rows) else r"\d{3}"
         for row, cells in enumerate(self.rows):
-            if re.fullmatch(r"[1-9]\d{0,2}[, ]" + rest, number := self.delimiter.join(cells[index : index + 2])):
+            if re.fullmatch(r"[1-9]\d{0,2}[, ]000", number := self.delimiter.join(cells[index : index + 2])):
                 advice = f"if these are two cells, put the column {following} first"
                 raise self.error(row, f"{name} must be written without a thousands separator, got {number!r}; {advice}")
 
