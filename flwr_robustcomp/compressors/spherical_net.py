@@ -82,8 +82,8 @@ class SphericalNet(Compressor):
 
     Wire: the header is u16 b, u8 bits, u64 seed, and the scale c as f64. The body is n = ceil(d / b) codes 2 i + (inner product
     < 0) of ``bits`` bits, and a block decodes to +-c times direction i. The directions of a block of r coordinates are the r
-    unit vectors, then 2^(bits - 1) - r rows of integers, normalised in double precision. Integer j, row by row from 0, is twice
-    the sum of the four 16-bit fields of output j + 1 of splitmix64 at the seed, minus 262139.
+    unit vectors, then, if r > 1, 2^(bits - 1) - r rows of integers, normalised in double precision. Integer j, row by row from
+    0, is twice the sum of the four 16-bit fields of output j + 1 of splitmix64 at the seed, minus 262139.
 
     The decoder enforces the configured parameters, zero padding, a scale that is finite, non-negative and exact in the dtype,
     an index of zero in a last block of one coordinate, and zero codes for a zero scale. An honest client could send any such

@@ -95,8 +95,8 @@ class ByzFL(CompressedStrategy):
     not return d finite numbers, the round is skipped and the report says why. MDA and SMEA enumerate all subsets of m - f
     updates, and are refused above 100,000 subsets.
 
-    *Norm bound.* With a Byzantine minority and a rule that returns a convex combination, the aggregate's norm is at most
-    ``length_screen``, by default 100, times the largest honest norm.
+    *Norm bound.* With a Byzantine minority, a non-zero median norm and a rule that returns a convex combination, the
+    aggregate's norm is at most ``length_screen``, by default 100, times the largest honest norm.
 
     CenteredClipping starts from the previous round's centre, as its authors specify; checkpoints store that centre. MoNNA
     trusts one node, chosen by its position among the node ids. Some rules differ from this package's versions: ByzFL's Krum

@@ -32,8 +32,8 @@ class SignMajorityVote(CompressedStrategy):
 
     Notes
     -----
-    A tied coordinate does not move. No norm is computed and no update is trimmed. Whatever the clients send, a coordinate
-    moves by at most ``step_size`` in a round.
+    A tied coordinate does not move. No norm is computed and no update is trimmed. Whatever the clients send, the vote moves a
+    coordinate by at most ``step_size`` in a round. Buffers and running statistics sent exactly take the median instead.
 
     Examples
     --------

@@ -135,7 +135,7 @@ def error_floor(
     beta) / (1 - beta) in (4), ((1 + beta) s + alpha + beta) / (1 - beta) in (6), s + (alpha + beta) / (1 - beta) where sharp,
     and ((1 - alpha) s + alpha + beta) / (1 - beta) where drawn.
 
-    ``python -m benchmarks.accuracy.dimension`` compares measured floors with the lower bound.
+    ``python -m benchmarks.accuracy.dimension`` compares measured floors with the lower bound of Yin et al. (2018).
     """
     require(lambda0 > 0, "lambda0", lambda0, "positive: the floor grows like 1/lambda0")
     require(0 < delta <= 1, "delta", delta, "in (0, 1]")
