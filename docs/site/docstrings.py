@@ -8,7 +8,8 @@ from typing import Any
 from griffe import Extension, Object
 
 _CHOICES = re.compile(r"^(\s*[\w, ]+ : )\{(.+)\}", re.MULTILINE)
-_PRODUCT = re.compile(r"(`[^`]*`)|<(?=\w)")
+_CODE = r"``[^`]+``|`[^`]+`|(?<=\n\n)(?: {4}.*\n?)+"  # spans and indented blocks, which Markdown escapes itself
+_PRODUCT = re.compile(rf"({_CODE})|<(?=\w)")
 
 
 class Docstrings(Extension):
