@@ -29,9 +29,9 @@ import flwr_robustcomp as ours
 from flwr_robustcomp import clients, simulations
 
 if __package__:
-    from tests.releases.stored import fingerprint, run_config
+    from tests.releases.stored import BASE, curve, fingerprint, run_config
 else:
-    from stored import fingerprint, run_config
+    from stored import BASE, curve, fingerprint, run_config
 
 NODES = 7
 MEAN = 'compressor = "identity"\nstrategy = "norm-threshold"\n'
@@ -488,6 +488,13 @@ def taken_folder(out="first"):
             except SystemExit as end:
                 status = end.code
     return status or 0
+
+
+def recommended(**strategy):
+    """Return the errors of a small scenario with the strategy that `reproduce --recommended` runs."""
+    settings = importlib.import_module("flwr_robustcomp.simulations.paper.figures").recommended_strategy(2, 0.1)
+    fields = BASE | {"nodes": 10, "compressor": "l1-sign", "strategy": settings | strategy}
+    return curve(simulations.run_scenario(simulations.Scenario.parse(fields)))
 
 
 def sketch_seed(table=""):

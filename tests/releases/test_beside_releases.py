@@ -14,10 +14,13 @@ SAME, OTHER = 1e-5, 1e-3
 
 STAGES = f'strategy.filters = "{FILTERS_OF_V3}"'
 STAGES_OF_V4 = 'strategy.filters = "opposition+length-clipping+array-clipping+coordinate-clipping+excess"'
+SPARSE_STAGES_OF_V4 = STAGES_OF_V4.replace("+coordinate-clipping", "")
+FL_TRUST = 'strategy.filters = "fl-trust"'
 NAMED_STAGES = STAGES.replace("strict-", "")
 RECIPE = 'strategy.filters = "loose-clipping+directions+spectral"'
 EXACT, DENSE = "downlink.exact = true", 'downlink = "dense"'
 DRIVE, IDENTITY = 'compressor = "drive"', 'compressor = "identity"'
+TOP_K = 'compressor = { name = "top-k", ratio = 0.1 }'
 QSGD = 'compressor = { name = "qsgd", coding = "fixed" }'
 NON_ZEROS = 'compressor = { name = "non-zeros", values = "drive" }'
 EXAMPLES, TRIM = 'strategy.weighting = "examples"', "strategy.trim = 2"
@@ -52,6 +55,8 @@ def distance(ours, theirs):
     ("name", "lines", "steps", "options"),
     [
         case("sampling", V4, [DENSE], [STAGES_OF_V4], strategy="Sampling"),
+        case("root", V4, [], [FL_TRUST], root=0.4, faults=FAILING | LONG),
+        case("root and optimiser", V4, [DENSE], [FL_TRUST], root=0.4, strategy="FedAdam", rare=True),
         case("stages", V3, [], [EXACT, STAGES], faults=FAILING),
         case("six nodes", V3, [DENSE], [STAGES], nodes=6),
         case("idle nodes", V3, [], [EXACT, STAGES], faults={"idle": [ALWAYS[2:], [2]]}, rare=True),
@@ -62,7 +67,7 @@ def distance(ours, theirs):
         case("rounded zeros", V3, [QSGD, NAMED_STAGES], [STAGES]),
         case("first model", V3, [], [EXACT], strategy="FedMedian"),
         case("drive", V3, [DRIVE], [RECIPE], faults=FAILING),
-        case("top-k", V3, ['compressor = { name = "top-k", ratio = 0.1 }'], [RECIPE], faults=FAILING, rare=True),
+        case("top-k", V3, [TOP_K], [RECIPE], faults=FAILING, rare=True),
         case(
             "quarantine",
             V3,
@@ -113,6 +118,14 @@ def test_the_steps_give_the_former_model_and_the_last_is_needed(running, name, l
     former = then(running(name), lines, **options)
     assert distance(now(lines + steps, **options), former) < SAME
     assert distance(now(lines + steps[:-1], **options), former) > OTHER
+
+
+def test_a_sparse_compressor_needs_the_former_stages_without_coordinate_clipping(running):
+    lines, options = [DENSE, TOP_K], {"strategy": "Sampling"}
+    former = then(running(V4), lines, **options)
+    assert distance(now([*lines, SPARSE_STAGES_OF_V4], **options), former) < SAME
+    assert distance(now([*lines, STAGES_OF_V4], **options), former) > OTHER
+    assert distance(now(lines, **options), former) > OTHER
 
 
 def test_equal_weighting_gives_the_former_weights(running):

@@ -6,8 +6,11 @@ from pathlib import Path
 import pytest
 import torch
 from flwr.app import ConfigRecord
+from packaging.requirements import Requirement
 
 from flwr_robustcomp import Drive, Identity, LowRank, RobustCompressed, wire
+from flwr_robustcomp.cli.examples import shipped
+from flwr_robustcomp.cli.new import FRAMEWORKS
 from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario
 from tests.releases import stored
 
@@ -89,3 +92,10 @@ def test_low_rank_passes_vectors_through_identity():
     with pytest.deprecated_call():
         q = LowRank(2, vectors=Identity())
     assert q.decompress(q.compress(torch.arange(3.0))).tolist() == [0, 1, 2]
+
+
+@pytest.mark.parametrize("template", FRAMEWORKS.values())
+def test_a_new_app_allows_the_later_releases_of_flower(template):
+    project = tomllib.loads((shipped(template) / "pyproject.toml").read_text("utf-8"))["project"]
+    (allowed,) = (one.specifier for one in map(Requirement, project["dependencies"]) if one.name == "flwr")
+    assert "1.44" in allowed and "1.99" in allowed

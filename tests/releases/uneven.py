@@ -87,6 +87,18 @@ def _record(model):
     return ArrayRecord({name: Array(x) for name, x in model.items()})
 
 
+def _root(share):
+    """Return a trusted root whose loss is least after part of a step, so that steps are halved."""
+
+    def train(server_round, arrays):
+        return {name: arrays[name].numpy() - x for name, x in update(len(SIZES) - 1, server_round + 100).items()}
+
+    def loss(server_round, arrays):
+        return sum(np.sum((arrays[name].numpy() - w + 0.3 * _draw(0)[name]) ** 2) for name, w in INITIAL.items())
+
+    return ours.TrustedRoot(train, loss, share=share)
+
+
 def _app(faults):
     def has(fault, message, context):
         nodes, rounds = faults.get(fault, ((), ()))
@@ -115,14 +127,15 @@ def _app(faults):
     return app
 
 
-def run(config, strategy=None, rounds=2, nodes=None, faults=None, roster=None, checkpoint=None, pickled=None):
+def run(config, strategy=None, rounds=2, nodes=None, faults=None, roster=None, checkpoint=None, pickled=None, root=None):
     """Return how far the model has moved, as text for `moved`.
 
     ``faults`` gives each fault's partitions and rounds, and ``roster`` lists entries by partition. The strategy is loaded from
-    the file ``pickled``, or saved there if there is none.
+    the file ``pickled``, or saved there if there is none. ``root`` is the share of a trusted root.
     """
     with InProcessGrid(_app(faults or {}), nodes or len(SIZES), run_config=config) as grid:
         options = {"roster": {node: roster[partition] for node, partition in grid.partition_of.items()}} if roster else {}
+        options |= {} if root is None else {"root": _root(root)}
         if strategy is None:
             server = ours.Settings.from_run_config(config).make_strategy(fraction_evaluate=0.0, **options)
         else:
