@@ -6,8 +6,9 @@ import math
 import re
 import statistics
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
+from itertools import pairwise, takewhile
 
 from pydantic import BaseModel, Field, ValidationError
 
@@ -39,6 +40,9 @@ A node that never loads the model keeps pointing at one place, and looks sound u
 
 _MISPLACED = 0.2
 """Warn when a group of nodes' share of the data exceeds its share of the aggregation weight by at least this much."""
+
+_GROWTH = 1.25
+"""A model that diverges is spoilt before the alarm: no round counts as good since its steps began to grow by this factor."""
 
 _MOST_LINES = 8
 """The most findings that one round logs."""
@@ -76,11 +80,13 @@ class NodeWatch(BaseModel):
         believed: bool = False,
         learns: bool = False,
         takes_root: bool = False,
+        steps: Iterable[float] = (),
     ) -> RoundReport:
         """Record a round; return its report with the findings, warnings and alarm.
 
         ``roster`` is None for a strategy that takes none. ``believed`` says that nodes are weighted by their reported example
-        counts, ``learns`` that clean examples revise the weights, and ``takes_root`` that they could.
+        counts, ``learns`` that clean examples revise the weights, and ``takes_root`` that they could. ``steps`` are the norms
+        of the latest steps, this round's included.
         """
         evidence = evidence or Evidence()
         # Trust, sizes and a root would each void a privacy guarantee.
@@ -106,10 +112,10 @@ class NodeWatch(BaseModel):
             self.told.add("minority")
         standing = [self.findings.latest[node] for node in self.findings.calm]
         findings = tuple(ranked([*standing, *(finding for finding in changes if finding.cleared)]))
-        warning, alarm = "\n".join(lines) or sizes, self._alarm(report, roster, evidence)
+        warning, alarm = "\n".join(lines) or sizes, self._alarm(report, roster, evidence, steps)
         return replace(report, findings=findings, roster_warning=warning, minority_warning=rotating, alarm=alarm)
 
-    def _alarm(self, report: RoundReport, roster: Roster | None, evidence: Evidence) -> str | None:
+    def _alarm(self, report: RoundReport, roster: Roster | None, evidence: Evidence, steps: Iterable[float]) -> str | None:
         """Return an alarm if the model's step or statistics jumped, or if a huge update got through."""
         symptoms, seen = evidence.symptoms, report.alarm if report.step else None
         passed = [node for node, symptom in symptoms.items() if symptom.kind == "huge" and report.survived.get(node, 0) > 0.5]
@@ -118,12 +124,17 @@ class NodeWatch(BaseModel):
             passed = [node for node, symptom in symptoms.items() if symptom.kind in FAR_OUT]
         elif passed and report.step and not seen:
             seen = f"an update of {times(max(symptoms[node].ratio for node in passed))} times the usual norm entered the model"
-        return report.alarm if seen is None else self.alarm(seen, report, roster, passed)
+        return report.alarm if seen is None else self.alarm(seen, report, roster, steps, passed)
 
-    def alarm(self, seen: str, report: RoundReport, roster: Roster | None, suspects: Collection[int] = ()) -> str:
+    def alarm(
+        self, seen: str, report: RoundReport, roster: Roster | None, steps: Iterable[float], suspects: Collection[int] = ()
+    ) -> str:
         """Add the nodes and the last good round to what was ``seen``. Alarms within ten rounds are of one collapse."""
         good, latest = self.collapse or (0, -_ROUNDS)
-        good = good if 0 <= report.round_ - latest <= _ROUNDS else report.round_ - 1
+        if not 0 <= report.round_ - latest <= _ROUNDS:
+            earlier = reversed([*steps][: -1 if report.step else None])
+            growing = sum(1 for _ in takewhile(lambda pair: pair[0] > _GROWTH * pair[1], pairwise(earlier)))
+            good = max(0, report.round_ - 1 - growing)
         self.collapse = good, report.round_
         suspects = suspects or [*filter(self.findings.doubts, report.kept)]
         who = "These nodes stand out" if suspects else "No node stands out among those kept"

@@ -217,9 +217,8 @@ class RunHistory:
         notable = evidence.symptoms or evidence.collapse or report.alarm or report.trimmed or max(sizes) > 1.1 * min(sizes)
         if not notable and "node_watch" not in vars(self):
             return report
-        return self.node_watch.judge(
-            report, self.roster, evidence, believed=self.believed, learns=self.learns, takes_root=self.takes_root
-        )
+        setup = {"believed": self.believed, "learns": self.learns, "takes_root": self.takes_root}
+        return self.node_watch.judge(report, self.roster, evidence, steps=self._watch.norms, **setup)
 
     def log_findings(self) -> None:
         """Log the table of findings, as ``start`` does when it ends. Nothing is logged twice for one round."""
@@ -235,7 +234,9 @@ class RunHistory:
         before, self._accuracy = self._accuracy, now
         report = self.reports[-1] if self.reports and self.reports[-1].round_ == server_round else None
         if report and not report.alarm and now < min(before / 2, before - (30 if before > 1 else 0.3)):
-            alarm = self.node_watch.alarm(f"accuracy fell from {before:.3g} to {now:.3g}", report, self.roster)
+            alarm = self.node_watch.alarm(
+                f"accuracy fell from {before:.3g} to {now:.3g}", report, self.roster, self._watch.norms
+            )
             self.reports[-1] = replace(report, alarm=alarm)
             LOG.warning("\t> ALARM in round %d: %s", server_round, alarm)
 

@@ -67,6 +67,21 @@ def test_a_fall_in_accuracy_raises_the_alarm_in_the_log_the_report_and_the_recor
     assert records[-1]["alarm"] == report.alarm and caplog.text.count(report.alarm) == 1
 
 
+@pytest.mark.parametrize(
+    ("lengths", "good"),
+    [([1, 1, 1, 1, 1, 1, 1e6], 6), ([1, 1, 1, 2, 9, 90, 1e6], 3), ([1, 2, 4, 4, 3, 3, 1e6], 6), ([1, 3, 9, 90, 1e6, 1e9], 1)],
+    ids=["sudden", "gradual", "warm-up", "from the start"],
+)
+def test_the_last_good_round_is_before_the_steps_began_to_grow(lengths, good):
+    strategy, rows = strategy_of(trim=0), torch.from_numpy(similar(4)).float()
+    for round_, length in enumerate(lengths, 1):
+        requests = ask(strategy, 4, MODEL, round_)
+        strategy.aggregate_train(
+            round_, [answer(one, length * row, Identity()) for one, row in zip(requests, rows, strict=True)]
+        )
+    assert strategy.reports[-1].alarm.endswith(f"round is {good}")
+
+
 def test_a_simulation_records_a_fall_in_accuracy():
     attack = {"name": "scaling", "factor": -99.0, "start": 15}
     fields = {"problem": {"name": "digits", "hidden": 32}, "strategy": {"name": "robust-compressed", "trim": 0}}
