@@ -164,6 +164,10 @@ def _changed(**changes: Any) -> Any:
 FIRST = next(iter(MODEL))
 FAULTS = [
     (_raises, "the root raised RuntimeError: no GPU"),
+    (
+        lambda message, context: message.content,
+        "the root raised AttributeError: 'int' object has no attribute 'content' (called as",
+    ),
     (lambda round_, arrays: None, "the root must return an ArrayRecord or a mapping or list of all arrays, got NoneType"),
     (_changed(**{FIRST: None}), "the root must return the model's arrays "),
     (_changed(other=np.zeros(3)), "the root must return the model's arrays "),

@@ -55,7 +55,7 @@ def trained_update(root: Functions, round_: Round, arrays: ArrayRecord) -> tuple
     except ConfigurationError:
         raise
     except Exception as error:  # the user's function may raise anything, and that must not end the run
-        raise ConfigurationError(f"the root raised {_told(error)}") from error
+        raise ConfigurationError(f"the root raised {_told(error)} (called as train(server_round, arrays))") from error
     if root_arrays.keys() != layout.names:
         raise ConfigurationError(f"the root must return the model's arrays {sorted(layout.order)}, got {sorted(root_arrays)}")
     for slot in (*layout.compressed, *layout.uncompressed):
