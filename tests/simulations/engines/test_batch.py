@@ -31,6 +31,10 @@ from tests.support.parts.compressors import COMPONENTS
 
 ROUNDS = 3
 
+KEEP_STATE = {"poisoned-fl", "stale-model"}
+NEED_THE_NODE = {"gradient-ascent", "hidden-ascent", "overshoot", "faint-backdoor", "learning-rate", *KEEP_STATE}
+"""Attacks that call the node's training themselves or keep state, so that no batch can stand in for them."""
+
 WIDE: dict[str, Any] = {**SMALL, "problem": {"name": "least-squares", "samples": 80, "dimension": 64}}
 """Two changes of one bit are smaller than this model in eight."""
 
@@ -69,12 +73,11 @@ def _assert_same(scenario: Scenario) -> list[Any]:
     one_by_one, kept, calls = _play(scenario, batched=False)
     assert not any(calls)
     batched, kept_in_batch, calls = _play(scenario, batched=True)
-    needs_the_node = scenario.attack.name in ("gradient-ascent", "hidden-ascent", "overshoot", "poisoned-fl")
-    assert calls == [scenario.compressor.name != "arraywise" and not needs_the_node] * ROUNDS
+    assert calls == [scenario.compressor.name != "arraywise" and scenario.attack.name not in NEED_THE_NODE] * ROUNDS
     assert batched == one_by_one
     assert kept_in_batch == kept
     assert len(kept) == scenario.nodes
-    assert all(state == [] for state in kept) != (scenario.error_feedback or scenario.attack.name == "poisoned-fl")
+    assert all(state == [] for state in kept) != (scenario.error_feedback or scenario.attack.name in KEEP_STATE)
     assert not any("error" in reply for replies in batched for reply in replies)
     return batched
 
@@ -111,8 +114,9 @@ def test_every_attack(attack: str, feedback: bool) -> None:
     base = {**DIGITS, "compressor": COMPONENTS["qsgd"], "error_feedback": feedback}
     attacked = _assert_same(Scenario.parse({**base, "attack": attack}))
     clean = _without_attack(feedback)
-    # In the first round, before residuals mix, exactly the Byzantine nodes differ.
-    assert sum(a != c for a, c in zip(attacked[0], clean[0], strict=True)) == 2
+    # In the first round, before residuals mix, exactly the Byzantine nodes differ. A model is stale only from the second.
+    first = int(attack == "stale-model")
+    assert sum(a != c for a, c in zip(attacked[first], clean[first], strict=True)) == 2
 
 
 @pytest.mark.parametrize("order", [1, 2, float("inf")])
