@@ -8,8 +8,8 @@ DOCS_READY := $(VENV)/.docs-ready
 OUT ?= out
 # Installing the package also compiles its kernels.
 INPUTS := pyproject.toml constraints.txt $(wildcard flwr_robustcomp/kernels/*.[ch])
-INSTALL := $(BIN)/python -u -m pip install --disable-pip-version-check --constraint constraints.txt --editable
-# The demo installs without bytecode, since it imports few of the modules. Python must cache those.
+INSTALL := $(BIN)/python -u -m pip install --disable-pip-version-check --no-compile --constraint constraints.txt --editable
+# Packages are installed without bytecode, since few of their modules are ever imported. Python must cache those.
 unexport PYTHONDONTWRITEBYTECODE
 # Tests run on all cores, but those that start processes one after the other (tests/conftest.py).
 SPREAD := --numprocesses auto --maxprocesses 8 --dist loadgroup
@@ -34,7 +34,7 @@ $(BIN)/pip:
 	$(PYTHON) -m venv $(VENV)
 
 $(DEMO_READY): $(INPUTS) | $(BIN)/pip
-	$(INSTALL) '.[demo]' --no-compile
+	$(INSTALL) '.[demo]'
 	@touch $@
 
 $(READY): $(INPUTS) | $(BIN)/pip
@@ -55,7 +55,7 @@ pictures: $(READY) demo ## Photograph the demo's report and the live page for th
 looks: demo docs ## Photograph the report, the live page and the site into out/looks, and look for what some people could not use (needs Chromium)
 	@$(BIN)/python -m tests.looks --out $(OUT)
 
-test: $(READY) ## Run the quick tests: a sample of the cases, and none that starts processes (about five minutes)
+test: $(READY) ## Run the quick tests: a sample of the cases, without slow tests and those that start processes
 	@$(BIN)/python -m pytest $(SPREAD) --part quick -m "not deployment"
 
 test-fast: test
