@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 import flwr_robustcomp
 
 PACKAGE = Path(flwr_robustcomp.__file__).parent
@@ -100,6 +102,7 @@ def test_the_files_are_found() -> None:
     assert {"flower/__init__.py", "randomness.py", "wire/packed.py", "compressors/sign.py", "simulations/app.py"} <= set(FILES)
 
 
+@pytest.mark.slow
 def test_one_package_touches_flowers_internals() -> None:
     for file in (file for file in FILES if not file.startswith("flower/")):
         flower = [name for name in _imports(file) if _inside(name, ("flwr",))]
@@ -111,6 +114,7 @@ def test_that_package_does_touch_them() -> None:
     assert any(_inside(name, ("flwr.supercore",)) for name in _imports("flower/__init__.py"))
 
 
+@pytest.mark.slow
 def test_mathematics_does_not_import_flwr() -> None:
     for file in FILES:
         if file.startswith(FREE_OF_FLOWER):
@@ -130,6 +134,7 @@ def test_mathematics_does_not_import_flwr() -> None:
             }, file
 
 
+@pytest.mark.slow
 def test_only_randomness_py_makes_generators() -> None:
     for file in set(FILES) - {"randomness.py"}:
         assert [name for name in _imports(file) if _inside(name, RANDOM_MODULES)] == [], file
@@ -149,6 +154,7 @@ def test_bytes_are_read_where_they_may_be() -> None:
             assert file in READS_BYTES.get(call, {file}), f"{file}: {call}"
 
 
+@pytest.mark.slow
 def test_the_data_of_arrays_is_left_to_wire() -> None:
     for file in set(FILES) - TOUCHES_ARRAY_DATA:
         nodes = ast.walk(_tree(file))
@@ -162,6 +168,7 @@ def test_the_tables_above_are_not_stale() -> None:
             assert call in _calls(file), f"{file} no longer calls {call}"
 
 
+@pytest.mark.slow
 def test_no_asserts() -> None:
     found = [(file, node.lineno) for file in FILES for node in ast.walk(_tree(file)) if isinstance(node, ast.Assert)]
     assert found == []

@@ -199,6 +199,7 @@ def test_the_partitions_of_flowers_simulation_are_those_that_flower_assigns():
     assert resolved_on(roster, grid).keys == {node: f"partition-{partition}" for node, partition in assigned.items()}
 
 
+@pytest.mark.slow
 def test_the_old_api_knows_partitions():
     def make():
         strategy = OldFedAvg(initial_parameters=old_apps.parameters(old_apps.MODEL), fraction_evaluate=0.0)

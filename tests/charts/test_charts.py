@@ -33,6 +33,7 @@ def _texts(root: ElementTree.Element) -> list[str]:
     return [text.text or "" for text in root.iter(f"{SVG}text")]
 
 
+@pytest.mark.slow
 def test_a_line_has_its_values_its_band_and_its_name() -> None:
     series = Series("a.b[0] <c>", 1, range(5), [0.0, 0.25, 0.5, 0.75, 1.0], [0.0] * 5, [1.0] * 5)
     root = _drawn(Chart("n", "t", [series], ROUNDS, Axis("accuracy", 0, 1, percent=True)))

@@ -75,6 +75,8 @@ CASES: dict[str, tuple[Callable[[], Strategy], Compressor]] = {name: (make, Q) f
 }
 
 
+@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("stop_at", [1, 4, 6])
 @pytest.mark.parametrize(("make", "compressor"), CASES.values(), ids=CASES)
@@ -93,6 +95,7 @@ def test_a_stopped_run_goes_on_to_the_same_end(
     assert sorted(path.name for path in tmp_path.iterdir()) == [HISTORY_FILE, CHECKPOINT_FILE]
 
 
+@pytest.mark.slow
 def test_going_on_twice_is_going_on(tmp_path: Path) -> None:
     whole = told(play(_momentum()))
     for stop_at in (2, 3, 6):
@@ -101,6 +104,7 @@ def test_going_on_twice_is_going_on(tmp_path: Path) -> None:
     assert told(play(Checkpointed(_momentum(), tmp_path), seed=7)) == whole
 
 
+@pytest.mark.slow
 def test_the_object_that_was_stopped_can_itself_go_on(tmp_path: Path) -> None:
     whole, strategy = told(play(_momentum())), Checkpointed(_momentum(), tmp_path)
     grid = InProcessGrid(APP, NODES)
@@ -130,6 +134,7 @@ def test_a_sparser_checkpoint_repeats_the_rounds_since(tmp_path: Path) -> None:
     assert found is not None and found.round_ == 5  # the last round, though 5 is odd
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["strategy", "random", "nodes"])
 def test_everything_that_is_kept_matters(lost: str, tmp_path: Path) -> None:
     with pytest.raises(Stopped):

@@ -117,6 +117,7 @@ def test_every_truncation_is_refused(tmp_path: Path) -> None:
             read_snapshot(path)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=effort(40, 150))
 @given(data=st.data())
 def test_any_other_manifest_is_a_checkpoint_or_refused_with_nothing_changed(data: st.DataObject) -> None:

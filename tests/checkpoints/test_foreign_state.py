@@ -84,6 +84,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "name", "record"), CASES, ids=[f"{i}-{kind}" for i, (kind, *_) in enumerate(CASES)])
 def test_a_state_that_fits_no_run_of_the_model_is_refused(kind: str, name: str, record: Any, tmp_path: Path) -> None:
     play(Checkpointed(_make(kind), tmp_path), rounds=1)

@@ -39,6 +39,7 @@ def _three(path: Path) -> Mark:
     )
 
 
+@pytest.mark.slow
 @given(_ENTRIES, st.integers(0, 5), st.binary(max_size=30))
 def test_entries_come_back_exactly_up_to_each_mark(
     tmp_path_factory: pytest.TempPathFactory, entries: list[Entry], split: int, beyond: bytes
@@ -61,6 +62,7 @@ def test_every_line_is_json_of_its_own(tmp_path: Path) -> None:
     assert int(lines[-1]["crc32"], 16) == mark.crc32
 
 
+@pytest.mark.slow
 def test_every_flipped_byte_and_truncation_is_refused_in_one_line(tmp_path: Path) -> None:
     path = tmp_path / HISTORY_FILE
     mark, data = _three(path), path.read_bytes()
@@ -86,6 +88,7 @@ def test_the_history_of_another_run_is_refused(tmp_path: Path) -> None:
         play(Checkpointed(_threshold(), tmp_path / "b"), rounds=3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("left", [b'{"crc32": "0000', b"whatever\n" * 30])
 def test_what_a_killed_run_left_behind_is_cut_off_when_the_run_goes_on(left: bytes, tmp_path: Path) -> None:
     with pytest.raises(Stopped):
@@ -97,6 +100,7 @@ def test_what_a_killed_run_left_behind_is_cut_off_when_the_run_goes_on(left: byt
     assert told(play(Checkpointed(_momentum(), tmp_path), seed=9)) == told(play(_momentum()))
 
 
+@pytest.mark.slow
 def test_a_late_round_writes_as_much_as_an_early_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sizes: list[int] = []
     monkeypatch.setattr(os, "fsync", lambda number: sizes.append(os.fstat(number).st_size))
@@ -130,6 +134,7 @@ def test_notes_are_those_of_the_whole_run(tmp_path: Path) -> None:
         Checkpointed(_threshold(), tmp_path).note({1})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", ["history", "snapshot"])
 def test_a_full_disk_is_one_line_and_the_checkpoint_before_stays_whole(
     which: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

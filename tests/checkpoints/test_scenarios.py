@@ -33,6 +33,7 @@ def _stop(scenario: Scenario, folder: Path, at: int, **options: Any) -> None:
         run_scenario(scenario, checkpoint=folder, observe=observe, **options)
 
 
+@pytest.mark.slow
 def test_a_scenario_whose_nodes_keep_estimates_and_models_goes_on_too(tmp_path: Path) -> None:
     scenario = SCENARIO.varied(
         compressor={"name": "random-k", "ratio": 0.2, "unbiased": True},
@@ -46,6 +47,7 @@ def test_a_scenario_whose_nodes_keep_estimates_and_models_goes_on_too(tmp_path: 
     assert run_scenario(scenario, checkpoint=tmp_path) == run_scenario(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [0, 1, 5])
 def test_a_scenario_goes_on_to_the_same_records(at: int, tmp_path: Path) -> None:
     _stop(SCENARIO, tmp_path, at)
@@ -129,6 +131,7 @@ def test_a_killed_server_goes_on(step: str, tmp_path: Path) -> None:
     assert sorted(os.listdir(folder)) == [HISTORY_FILE, CHECKPOINT_FILE]
 
 
+@pytest.mark.slow
 def test_a_rarer_checkpoint_repeats_the_rounds_since(tmp_path: Path) -> None:
     _stop(SCENARIO, tmp_path, 5, checkpoint_every=2)
     found = read_snapshot(tmp_path / CHECKPOINT_FILE)
@@ -156,6 +159,7 @@ def test_the_server_app_keeps_its_run_where_the_run_config_says(tmp_path: Path) 
     assert list(read_records(path)) == [record | {"format": 2} for record in run_scenario(SCENARIO)[4:]]
 
 
+@pytest.mark.slow
 def test_the_command_line_goes_on_and_refuses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -258,6 +258,7 @@ def test_advise_says_where_a_configuration_stands(
         assert word in said or word in " ".join(said.split())  # tables are padded
 
 
+@pytest.mark.slow
 def test_compressors_prints_the_table_and_writes_it(main: Main, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(console, "out", Console(width=200))
     done = main("compressors", "--dimension", "200", "--markdown", tmp_path / "table.md")

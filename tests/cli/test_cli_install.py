@@ -26,6 +26,7 @@ for arguments in [["--version"], ["--help"], *([command, "--help"] for command i
 """
 
 
+@pytest.mark.slow
 def test_version_and_help_import_no_torch():
     subprocess.run([sys.executable, "-c", _HELP], cwd=ROOT, check=True)
 

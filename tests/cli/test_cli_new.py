@@ -13,6 +13,7 @@ from flwr_robustcomp.cli.new import FRAMEWORKS
 from tests.support.command_line import Main
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("digits_read_once")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # what Flower's command line calls deprecated is not ours to mend
 @pytest.mark.parametrize("framework", FRAMEWORKS)

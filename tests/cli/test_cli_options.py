@@ -54,6 +54,7 @@ def test_a_dry_run_says_what_would_run_and_what_to_know_before(main: Main, scena
     assert "warning" not in enough.stdout + enough.stderr
 
 
+@pytest.mark.slow
 def test_a_dry_run_of_a_suite_counts_what_is_there(main: Main, suite: Path) -> None:
     asked = ("compare", suite, "--jobs", "1", "--set", "seeds=[1, 2]")
     assert "suite: would run 2 of 2 runs of 3 rounds; 0 are in out/compare" in main(*asked, "--dry-run").stdout
@@ -69,6 +70,7 @@ def test_quiet_prints_errors_only_and_only_once(main: Main, scenario: Path) -> N
     assert "nodes" in main("run", scenario, "-q", "--set", "nodes=0").stderr
 
 
+@pytest.mark.slow
 def test_a_verbose_report_names_its_files(main: Main, scenario: Path, tmp_path: Path) -> None:
     assert main("run", scenario, "--out", "out", "--quiet").stdout == ""
     told = main("report", "out", "--csv", "tables", "--verbose").stdout.splitlines()

@@ -52,6 +52,7 @@ def _write(path: Path, text: str) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_run_refuses_a_folder_of_another_scenario_and_writes_nothing(main: Main, tmp_path: Path) -> None:
     path = _write(tmp_path / "mine.toml", SCENARIO)
     assert main("run", path)[0] == 0
@@ -103,6 +104,7 @@ def test_an_out_that_is_no_folder_is_one_line(main: Main, tmp_path: Path, comman
     assert "out must be a writable folder" in wrong
 
 
+@pytest.mark.slow
 def test_compare_prints_names_as_they_are(main: Main, tmp_path: Path) -> None:
     """Rich reads square brackets as markup."""
     status, said, _ = main("compare", _write(tmp_path / "tiny.toml", SUITE), "--out", tmp_path / "out", "--jobs", "1")

@@ -71,6 +71,7 @@ def _network(model: Model) -> Tensor:
     return functional.cross_entropy(functional.linear(hidden, model["head.weight"], model["head.bias"]), LABELS)
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(3, always="drive|l1-sign")
 @pytest.mark.each_value
 @every
@@ -89,6 +90,7 @@ def test_a_frozen_backbone_is_not_moved(name: str, granularity: Granularity, err
     assert not torch.equal(after["head.weight"], start["head.weight"])
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(3, always="drive|l1-sign")
 @pytest.mark.each_value
 @every
@@ -127,7 +129,8 @@ def test_adapters_alone_train_and_one_without_a_gradient_waits(
     assert not torch.equal(first["lora_B"], start["lora_B"])
 
 
-@pytest.mark.one_in(3, always="drive|l1-sign")
+@pytest.mark.slow
+@pytest.mark.one_in(6, always="drive|l1-sign")
 @every
 def test_tied_weights_stay_together(name: str, granularity: Granularity) -> None:
     """Both names of a tied array train as one; what separates them on the server is what error feedback still holds."""

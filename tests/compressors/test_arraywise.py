@@ -46,6 +46,7 @@ def test_each_array_arrives_whole_with_an_error_of_its_own_scale(bits, error, se
     assert 8 * len(payload.body) < (bits + 0.15) * len(x)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [1, 2, 3, 4])
 @pytest.mark.parametrize("spikes", [1, 2, 3, 4, 16, 2048])
 def test_delta_holds_for_vectors_that_rotate_badly(bits, spikes):

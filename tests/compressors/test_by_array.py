@@ -103,7 +103,8 @@ def test_norms_sums_and_clipped_sums_are_those_of_the_dense_vectors(compressor, 
         np.testing.assert_allclose(out[1], weights @ clipped, atol=tolerance)
 
 
-@pytest.mark.one_in(4, always="arraywise")
+@pytest.mark.slow
+@pytest.mark.one_in(8, always="arraywise")
 @pytest.mark.usefixtures("large")
 @pytest.mark.parametrize(("reader", "writer"), [*((q, q) for q in ONE_OF_EACH), (Arraywise(), Drive())], ids=lambda q: q.name)
 def test_clipping_coordinates_keeps_no_dense_vector(reader, writer, monkeypatch):
@@ -160,6 +161,8 @@ def test_exact_vectors_are_clipped_alike_in_both_forms():
     assert torch.equal(*outs)
 
 
+@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("bits", [1, 2, 3, 4])
 def test_blocks_that_stay_packed_are_clipped_to_the_same_bits(bits, dtype):

@@ -19,7 +19,8 @@ def test_every_compressor_keeps_every_promise(promise: str, compressor: Compress
     PROMISES[promise].search(compressor, effort(15, 40))
 
 
-@pytest.mark.one_in(4)  # they share most of their code with the first
+@pytest.mark.slow
+@pytest.mark.one_in(8)  # they share most of their code with the first
 @pytest.mark.parametrize(("promise", "compressor"), [(name, q) for name, q in KEPT if q is not SAMPLES[q.name][0]], ids=str)
 def test_its_further_configurations_do_too(promise: str, compressor: Compressor) -> None:
     PROMISES[promise].search(compressor, effort(5, 40))
@@ -34,6 +35,8 @@ UNBIASED = [
 """With a number of draws. Another coding has the same vectors, and takes longer."""
 
 
+@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.parametrize(("compressor", "draws"), UNBIASED, ids=repr)
 def test_the_mean_of_an_unbiased_compressor_is_the_vector(compressor: Compressor, draws: int) -> None:
     assert compressor.unbiased

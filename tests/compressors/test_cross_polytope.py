@@ -16,6 +16,7 @@ from tests.compressors.samples import gaussian, rng
 from tests.support.effort import effort
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("repetitions", [1, 7])
 def test_it_is_unbiased_with_exactly_its_variance(repetitions: int) -> None:
     x, q = gaussian(12, torch.float64), CrossPolytope(repetitions, contraction=False)

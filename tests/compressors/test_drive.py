@@ -47,6 +47,7 @@ def test_delta_is_what_the_l1_norms_of_the_rotated_blocks_say(d: int) -> None:
     assert q.measured_delta(x) == pytest.approx(kept / float(x.square().sum()), abs=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("x", [[1.0, 1.0], [3.0, 0, 0, 0], [1.0, 1, 0, 0], [2.0, 1, 1, 0.5, 0, 0, 0, 9], [1.0] * 64], ids=str)
 def test_half_is_guaranteed_in_expectation_and_attained(x: list[float]) -> None:
     vector = torch.tensor(x, dtype=torch.float64)

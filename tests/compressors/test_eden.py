@@ -97,6 +97,7 @@ def _errors(cells: Cells, y: np.ndarray) -> np.ndarray:
     return np.asarray(np.square(cells.levels[codes] * scales[:, None] - y).sum(axis=1) / np.square(y).sum(axis=1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8])
 @pytest.mark.parametrize("size", [2, 4, 8])
 def test_no_vector_is_worse_than_delta_over_all_signs(bits: int, size: int) -> None:

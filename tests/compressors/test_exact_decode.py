@@ -61,6 +61,7 @@ def test_another_order_of_additions_gives_the_same_bits(q: Compressor, monkeypat
     assert [values_to_bytes(q.decode(payload)) for payload in payloads] == here
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("q", [*(q for q in ALL if q.exact_decode), *SCALED], ids=repr)
 def test_whatever_does_the_work_gives_the_same_bits(q: Compressor) -> None:
     payloads = [q.compress(gaussian(9001, dtype), rng()) for dtype in DTYPE_LIST]

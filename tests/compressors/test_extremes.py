@@ -37,6 +37,7 @@ from tests.support.rounding import ROUNDING
 every = pytest.mark.parametrize("compressor", ALL, ids=repr)
 
 
+@pytest.mark.slow
 @every
 def test_every_honest_payload_passes_its_own_check(compressor: Compressor) -> None:
     for size, dtype in itertools.product(["subnormal", "tiny", "large"], DTYPE_LIST):
@@ -53,6 +54,7 @@ def test_every_honest_payload_passes_its_own_check(compressor: Compressor) -> No
             assert compressor.measured_delta(x) >= delta - (0.01 if dtype.itemsize == 2 else 1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("bucket", [None, 512])
 @pytest.mark.parametrize("norm", [1e-44, 1e-40, 1e-37, 1e-30, 1.0, 1e30])

@@ -52,6 +52,7 @@ def test_svd_attains_its_guarantee_on_orthogonal_matrices() -> None:
     assert LowRank(2).measured_delta(torch.eye(6, dtype=torch.float64)) == pytest.approx(2 / 6) == LowRank(2).delta_of((6, 6))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flat", [False, True], ids=["gaussian", "orthogonal"])
 @pytest.mark.parametrize("shape", [(9, 5), (5, 9)])
 def test_power_has_its_delta_in_expectation(shape: tuple[int, int], flat: bool) -> None:
@@ -70,6 +71,7 @@ def test_no_iteration_loses_what_an_earlier_one_had(seed: int, rank: int, tall: 
     assert captured[-1] <= float(torch.linalg.svdvals(x)[:rank].square().sum()) + 1e-9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rank", [1, 3])
 def test_atomo_is_unbiased_with_the_variance_of_its_probabilities(rank: int) -> None:
     x, q = _matrix((6, 4)), LowRank(rank, method="atomo")

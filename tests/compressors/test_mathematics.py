@@ -97,6 +97,7 @@ def test_random_k_and_its_unbiased_form() -> None:
     assert torch.allclose(unbiased.decompress(unbiased.compress(x, rng(1))), 4 * plain.decompress(plain.compress(x, rng(1))))
 
 
+@pytest.mark.slow
 def test_every_entry_is_equally_likely_to_be_kept() -> None:
     counts = sum((RandomK(k=3).decompress(RandomK(k=3).compress(torch.ones(12), rng(s))) for s in range(4000)), torch.zeros(12))
     assert bool(((counts / 4000 - 0.25).abs() < 4 * math.sqrt(0.25 * 0.75 / 4000)).all())

@@ -23,6 +23,8 @@ every = pytest.mark.parametrize("compressor", ALL, ids=repr)
 vectors_only = pytest.mark.parametrize("compressor", [q for q in ALL if not q.wants_matrices], ids=repr)
 
 
+@pytest.mark.one_in(3, always="Arraywise")
+@pytest.mark.slow
 @vectors_only
 @settings(max_examples=effort(8, 40))
 @given(

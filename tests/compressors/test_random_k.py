@@ -33,6 +33,7 @@ def test_they_are_the_first_distinct_places(seed: int, d: int, share: float) -> 
     assert drawn_positions(seed, k, d).tolist() == wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("k", [1, 2, 3, 4])
 def test_every_set_is_as_likely_as_any_other(k: int) -> None:
     draws = 6000

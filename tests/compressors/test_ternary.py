@@ -19,6 +19,7 @@ from tests.compressors.samples import gaussian, rng, vectors
 from tests.support.effort import effort
 
 
+@pytest.mark.slow
 def test_tern_grad_is_unbiased_and_within_its_variance() -> None:
     x, q = gaussian(30, torch.float64), TernGrad(contraction=False)
     draws = torch.stack([q.decompress(q.compress(x, rng(seed))) for seed in range(effort(1500, 4000))])
@@ -109,6 +110,7 @@ def test_a_scale_without_symbols_and_symbols_without_a_scale_are_refused() -> No
             q.check(replace(payload, scalars=(*payload.scalars[:2], scale), body=body))
 
 
+@pytest.mark.slow
 def test_chances_are_exact() -> None:
     chances = np.array([0.0, 1.0, 0.5, 1e-6, 1 / 65536 + 1e-7, 0.999999])
     drawn = sum((coin_flips(chances.copy(), 1.0, rng(s)).astype(int) for s in range(20_000)), np.zeros(len(chances), int))

@@ -46,6 +46,7 @@ def test_links_paths_and_names_of_a_page(page):
             pkgutil.resolve_name(f"flwr_robustcomp.{name}")
 
 
+@pytest.mark.slow
 def test_mentions_of_pages_outside_the_manual():
     sources = [path for folder in FOLDERS for path in (ROOT / folder).rglob("*") if path.suffix in SUFFIXES]
     broken = [

@@ -53,6 +53,7 @@ def _sent(change: dict[str, Added | Replaced], base: Held, target: Held, replica
     return replica.after({name: part_of(array, name, replica) for name, array in arrays.items()})
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32), st.lists(st.sampled_from(RUNGS), min_size=1, max_size=6))
 def test_a_node_holds_the_servers_bits(seed: int, rungs: list[Compressor]) -> None:
     server = node = Replica.empty()

@@ -70,6 +70,7 @@ def _majority(distances: np.ndarray) -> list[int]:
     raise AssertionError
 
 
+@pytest.mark.slow
 @crowds
 def test_flame_is_the_dense_one(m: int, d: int, liars: int, spread: float, seed: int) -> None:
     x = _crowd(m, d, liars, spread, seed)
@@ -77,6 +78,7 @@ def test_flame_is_the_dense_one(m: int, d: int, liars: int, spread: float, seed:
     assert np.allclose(chain([Flame()], of(x)) @ x, _shortened_mean(x, kept, _lower_median(x)))
 
 
+@pytest.mark.slow
 @crowds
 def test_its_clusters_are_those_of_hdbscan(m: int, d: int, liars: int, spread: float, seed: int) -> None:
     cluster = pytest.importorskip("sklearn.cluster")
@@ -143,6 +145,7 @@ def _guarded(x: np.ndarray) -> np.ndarray:
     return _shortened_mean(x, [i for i in plausible if clusters[i] == largest] or plausible, median)
 
 
+@pytest.mark.slow
 @crowds
 def test_sign_guard_is_the_dense_one(m: int, d: int, liars: int, spread: float, seed: int) -> None:
     x = _crowd(m, d, liars, spread, seed)
@@ -151,6 +154,7 @@ def test_sign_guard_is_the_dense_one(m: int, d: int, liars: int, spread: float, 
     assert np.allclose(chain([SignGuard()], of(x)) @ x, _guarded(x))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.2, 0.5])
 @settings(max_examples=effort(12, 40))
 @given(m=st.integers(2, 40), groups=st.integers(1, 4), seed=st.integers(0, 10_000))

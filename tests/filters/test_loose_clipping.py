@@ -37,6 +37,7 @@ def _vectors(seed: int) -> np.ndarray:
     return x
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 2**32 - 1), margin=st.floats(1, 10))
 @pytest.mark.parametrize("later", [[], [Directions(T), Spectral(T)], [MultiKrum(T)], [Spectral(T, slack=None)]], ids=str)
 def test_what_later_filters_keep_of_clipped_vectors_is_clipped_less(later: Sequence[Filter], seed: int, margin: float) -> None:

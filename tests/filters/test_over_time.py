@@ -45,6 +45,7 @@ def _rows(seed: int, m: int = 20, d: int = 30) -> Rows:
     return np.random.default_rng(seed).standard_normal((m, d))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inner", INNER, ids=repr)
 @settings(max_examples=effort(5, 40))
 @given(seed=st.integers(0, 100))

@@ -39,6 +39,8 @@ lengths = st.one_of(
 colluders = st.builds(Colluder, st.sampled_from(SHAPES), lengths, st.sampled_from([-1, 1]))
 
 
+@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CHAINS)
 def test_no_minority_moves_the_outcome_farther_than_promised(name: str) -> None:
     @settings(max_examples=effort(20, 150), suppress_health_check=[HealthCheck.too_slow])

@@ -77,6 +77,7 @@ def _wait(condition: Callable[[], object]) -> None:
         time.sleep(0.005)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("either_way")
 def test_replies_come_as_flower_reads_them(link: Superlink) -> None:
     requests = _ask(3)

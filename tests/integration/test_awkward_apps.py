@@ -95,6 +95,7 @@ def dense_accuracy() -> float:
     return accuracy(trained(FedAvg(**SAMPLING)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "error_feedback"), [("drive", True), ("l1-sign", False), ("top-k", True)])
 def test_a_frozen_backbone_stays_bit_for_bit_and_the_head_learns(name: str, error_feedback: bool) -> None:
     compressor = COMPRESSORS[name]()
@@ -160,6 +161,7 @@ STRATEGIES: dict[str, Callable[[], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_a_strategy_with_its_own_start_saves_its_best_model(name: str, tmp_path: Path) -> None:
     strategy = STRATEGIES[name]()

@@ -49,6 +49,7 @@ def _client(*outer: Mod, **options: Any) -> ClientApp:
     return app
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "options"),
     [

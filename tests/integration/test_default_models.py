@@ -8,6 +8,7 @@ from tests.support.federation import SHAPE, Federation, descend, noise
 norm = np.linalg.norm
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("table", [{}, {"granularity": "array"}, {"strategy": "fed-avg"}], ids=str)
 @pytest.mark.parametrize("seed", range(3))
@@ -37,12 +38,14 @@ def test_a_small_model_gets_fedavgs_weights():
     np.testing.assert_allclose(ours["coef"], Federation(fit, mod=None).run(start)["coef"], rtol=1e-8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", [{}, {"error_feedback": True}, {"compressor": {"bits": 1}}], ids=str)
 def test_rounding_errors_shrink_where_nodes_solve_their_problem_in_one_round(table):
     final = Federation(lambda *_: {"w": noise(1)}, nodes=2, **table).run(rounds=25)
     assert norm(final["w"] - noise(1)) < (0.5 if "compressor" in table else 0.03) * norm(noise(1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", [{}, {"strategy": "fed-avg"}, {"granularity": "array"}], ids=str)
 def test_adams_moments_stay_usable_in_a_large_model(table):
     def fit(model, node, round_):
@@ -58,6 +61,7 @@ def test_adams_moments_stay_usable_in_a_large_model(table):
     np.testing.assert_allclose(ours["a"], theirs["a"], atol=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 3000])
 @pytest.mark.parametrize("cause", ["rounding", "momentum", "attacker"])
 def test_a_variance_stays_positive(cause, size):
@@ -79,6 +83,7 @@ def test_a_weight_that_begins_positive_can_turn_negative():
 FEEDBACK = [{"error_feedback": True}, {"compressor": "drive"}, {"compressor": {"name": "top-k", "ratio": 0.1}}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", [{}, *FEEDBACK], ids=str)
 def test_a_second_training_runs_as_if_it_were_the_first(table):
     used, fresh = Federation(**table), {"w": noise(5)}
@@ -93,6 +98,7 @@ def test_a_start_from_the_latest_model_keeps_the_residual():
     np.testing.assert_array_equal(stepwise.run(stepwise.run(rounds=2), rounds=2)["w"], Federation(**FEEDBACK[-1]).run()["w"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", [{}, *FEEDBACK], ids=str)
 def test_a_layer_that_is_frozen_later_stops_and_reaches_the_nodes_exactly(table):
     def fit(model, node, round_):

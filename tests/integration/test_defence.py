@@ -25,6 +25,7 @@ def dropped(federation):
     return [sorted(federation.grid.partition_of[node] for node in report.trimmed) for report in federation.strategy.reports]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", [{}, {"compressor": "identity"}, {"strategy.weighting": "examples"}], ids=str)
 @pytest.mark.parametrize(("nodes", "attackers"), [(3, 1), (5, 1), (10, 2), (5, 0), (3, 0)])
 def test_a_node_that_opposes_nearly_orthogonal_ones_is_dropped_and_nobody_else(nodes, attackers, table):
@@ -35,6 +36,7 @@ def test_a_node_that_opposes_nearly_orthogonal_ones_is_dropped_and_nobody_else(n
     assert all(report.filtered[node].filter == "opposition" for node in report.trimmed) and not report.weakened
 
 
+@pytest.mark.slow
 def test_sampled_attackers_are_dropped_and_the_history_stays_small():
     federation = Federation(drifting(4), nodes=100)
     federation.run(rounds=30, fraction_train=0.05)
@@ -49,6 +51,7 @@ def test_a_site_whose_data_are_unrelated_to_the_others_stays():
     assert not any(dropped(federation))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["abstain", "fail"])
 @pytest.mark.parametrize("absent", [3, 5, 6])
 def test_absent_nodes_do_not_lower_the_trim_or_the_report_says_so(how, absent):
@@ -77,6 +80,7 @@ def test_a_checkpoint_keeps_who_has_opposed(tmp_path):
     assert dropped(federation)[-1] == [0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "later", "drops"), [(0.3, -0.4, False), (0.3, -2.0, True), (1.0, -0.4, True)])
 def test_an_unusual_site_may_come_to_oppose_a_little_and_an_ordinary_one_not_suddenly(first, later, drops):
     def fit(model, node, round_):
@@ -93,6 +97,7 @@ def test_a_second_training_forgets_who_has_opposed():
     assert not first.strategy.reports[-1].trimmed
 
 
+@pytest.mark.slow
 def test_a_checkpoint_from_before_this_default_goes_on_with_its_filters(tmp_path):
     for rounds, table in ((2, {"strategy.filters": RECIPE}), (3, {}), (4, {})):
         final = Federation(drifting(1), **table).run(rounds=rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
@@ -108,6 +113,7 @@ def test_a_damaged_history_is_refused(text):
         strategy.restore(state)
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("model", ["transformer", "batch-norm-cnn"])
 def test_gradient_ascent_ruins_a_mean_of_five_and_not_the_default(model):

@@ -42,6 +42,7 @@ def test_only_sparse_updates_leave_out_a_stage_and_the_log_says_so(compressor, s
     assert ("Left out: coordinate-clipping" in caplog.text) == sparse
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("granularity", ["model", "array"])
 @pytest.mark.parametrize("name", sorted(COMPRESSORS.keys() - {"arraywise"}))
 def test_no_array_moves_much_further_than_an_honest_node_moves_it(name, granularity):
@@ -99,6 +100,7 @@ def test_a_node_that_turns_over_a_few_rounds_is_dropped_at_once():
     assert dropped(federation) == [[], [], [], [0]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("opposed", "stays_out"), [(1, False), (2, True)])
 def test_a_repeated_opponent_stays_out_until_it_has_made_up_for_it(opposed, stays_out):
     signals = [-0.3] * opposed + [0.3] * 4 + [1] * 4
@@ -106,6 +108,7 @@ def test_a_repeated_opponent_stays_out_until_it_has_made_up_for_it(opposed, stay
     assert dropped(federation)[opposed + 3] == [0] * stays_out and not dropped(federation)[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", ["qsgd", {"name": "random-k", "ratio": 0.4, "unbiased": True}], ids=["dense", "sparse"])
 @pytest.mark.parametrize("began_with", [{}, {"strategy.filters": RECIPE}], ids=["default", "former default"])
 def test_a_checkpoint_goes_on_with_its_filters_and_its_opponents(compressor, began_with, tmp_path):

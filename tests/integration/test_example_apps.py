@@ -49,6 +49,8 @@ def test_its_table_can_be_read(app: App) -> None:
     assert not any(key.startswith("robustcomp") for key in run_config_of(app.plain))
 
 
+@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.usefixtures("digits_read_once")
 @pytest.mark.parametrize("app", OF_ANOTHER_FRAMEWORK, ids=lambda app: app.package)
 @frameworks_may_warn
@@ -62,6 +64,7 @@ def test_it_learns_plain_and_robust(app: App, capsys: pytest.CaptureFixture[str]
     assert max(packed) < min(dense) / (1 if min(dense) < 2**16 else 4)  # small models and arrays travel exactly
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("digits_read_once")
 @pytest.mark.parametrize("name", ["NumPy", pytest.param("scikit-learn", marks=pytest.mark.exhaustive)])
 def test_a_node_that_attacks_ruins_the_plain_one_only(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -102,6 +102,7 @@ def test_what_must_be_exact_is_so_in_the_first_model():
     assert [name for name, x in {"w": noise(0), **exact}.items() if x.tobytes() != received[name].tobytes()] == ["w"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
 @pytest.mark.parametrize("evaluating", [0.0, 0.5])
 def test_a_frozen_array_is_exact_from_the_second_round_on_if_all_nodes_train(dtype, evaluating):
@@ -119,6 +120,7 @@ def train_head(model, node, round_):
     return model | {"head": model["head"] + 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "evaluating"), [(np.float32, 0.0), (np.float32, 0.2), (np.float16, 0.0), (np.float64, 0.0)])
 def test_a_sampled_node_downloads_a_frozen_backbone_once_and_rounded(dtype, evaluating):
     start, federation = {"w": noise(0).astype(dtype), "head": np.zeros(10, dtype)}, Federation(train_head, nodes=20)
@@ -147,6 +149,7 @@ def test_a_restarted_node_joins_the_replica_without_a_dense_model():
     assert sizes(federation) == [10, 2, 12, 10, 2] and sizes(federation, 1) == [10, 2, 2, 2, 2]
 
 
+@pytest.mark.slow
 def test_one_node_cannot_keep_the_others_rounded():
     def silent(message, context, call_next):
         reply = configured_mod(message, context, call_next)
@@ -158,6 +161,7 @@ def test_one_node_cannot_keep_the_others_rounded():
     assert [t for t in range(1, 12) if not federation.received["train", t, 1]["w"].view(np.uint16)[:, ::2].any()] == [1, 2, 10]
 
 
+@pytest.mark.slow
 def test_a_resumed_run_rounds_as_the_uninterrupted_one(tmp_path):
     start = {"w": noise(0), "frozen": noise(8).T}
     for rounds in (2, 5):

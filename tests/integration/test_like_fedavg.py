@@ -173,6 +173,7 @@ def run(app, strategy, compressor=None):
     return result, received
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(2)
 @pytest.mark.parametrize("seed", range(effort(7, 15)))
 def test_without_compression_model_and_metrics_equal_fedavgs(seed):
@@ -196,6 +197,7 @@ def test_without_compression_model_and_metrics_equal_fedavgs(seed):
                 assert ours == {name: pytest.approx(x, abs=1e-5) for name, x in getattr(expected, kind)[server_round].items()}
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(2)
 @pytest.mark.parametrize("seed", range(100, effort(109, 120)))
 def test_drive_keeps_statistics_constants_and_ties(seed):
@@ -210,6 +212,7 @@ def test_drive_keeps_statistics_constants_and_ties(seed):
     assert not np.array_equal(final["clone"], final["kernel"])
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(2)
 @pytest.mark.parametrize("seed", range(300, effort(310, 330)))
 def test_the_default_follows_fedavg_in_every_array(seed):
@@ -227,6 +230,7 @@ def test_the_default_follows_fedavg_in_every_array(seed):
             np.testing.assert_allclose(final[role], array, rtol=1e-5, atol=0 if role == "variance" else 1e-6, err_msg=role)
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(2)
 @pytest.mark.parametrize("seed", range(200, 206))
 def test_so_does_the_old_api(seed):

@@ -99,6 +99,7 @@ def test_an_outer_mod_that_reads_the_model_gets_it_dense():
     assert [(len(r.rejected), len(r.resent)) for r in federation.strategy.reports] == [(0, 1), (0, 1), (0, 0), (0, 0)]
 
 
+@pytest.mark.slow
 def test_rarely_sampled_nodes_keep_pace_and_never_receive_more_than_the_model():
     federation, sampling = Federation(nodes=40), {"rounds": 25, "fraction_train": 0.08}
     ours, theirs = federation.run(**sampling)["w"], Federation(nodes=40, mod=None).run(**sampling)["w"]
@@ -107,6 +108,7 @@ def test_rarely_sampled_nodes_keep_pace_and_never_receive_more_than_the_model():
     assert not federation.faults and max(sizes) < DENSE / 3 and min(sizes) < DENSE / 15
 
 
+@pytest.mark.slow
 def test_a_node_that_keeps_losing_its_state_is_rarely_sent_changes():
     def forgetful(message, context, call_next):
         context.state.clear()
@@ -117,6 +119,7 @@ def test_a_node_that_keeps_losing_its_state_is_rarely_sent_changes():
     assert len(federation.faults) == 3 and not any(report.rejected for report in federation.faults)
 
 
+@pytest.mark.slow
 def test_a_lost_acknowledgement_costs_no_second_exchange():
     def unheard(message, context, call_next):
         reply = configured_mod(message, context, call_next)
@@ -171,6 +174,7 @@ def test_a_malformed_payload_rejects_its_sender_alone(damage):
         assert len(report.kept) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begun_with", [{}, {"compressor": "drive"}], ids=str)
 def test_a_checkpoint_resumes_in_the_forms_that_it_began_with(begun_with, tmp_path):
     for rounds, table in ((2, begun_with), (3, {}), (5, {})):

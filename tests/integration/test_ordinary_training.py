@@ -30,6 +30,7 @@ def pace(penalty, own_rows, nodes=5, **table):
     return np.vecdot(ours, theirs) / np.vecdot(theirs, theirs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", [{}, {"compressor": "identity"}], ids=str)
 @pytest.mark.parametrize("nodes", [5, 20])
 @pytest.mark.parametrize("interleaved", [False, True])
@@ -75,6 +76,7 @@ def summed(attack=None, shape=SHAPE, **table):
     return federation.run(start, 8, strategy=strategy)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [SHAPE, (10, 20)], ids=str)
 @pytest.mark.parametrize(("table", "tolerance"), [({"strategy": {"trim": 0}}, 1e-5), ({}, 0.02)], ids=str)
 def test_a_sum_of_changes_does_not_drift(table, tolerance, shape):
@@ -93,6 +95,8 @@ ATTACKS = {
 }
 
 
+@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_changes_pass_the_defence(attack):
     assert abs(summed(ATTACKS[attack])["c"] - summed()["c"]).max() < 0.1

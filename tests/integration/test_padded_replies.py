@@ -51,6 +51,7 @@ def run(fit, strategy=None, /, *, mod=configured_mod, rounds=1, **table):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks", "reads", "table"),
     [

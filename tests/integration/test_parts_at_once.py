@@ -54,6 +54,7 @@ def test_parts_tile_the_vector(sizes: list[int], at_once: int, whole: bool) -> N
     assert len(parts) == 1 or not whole
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=25)
 @given(
     st.lists(st.integers(1, 9), min_size=2, max_size=5),

@@ -33,6 +33,7 @@ def test_ten_lines_make_it_robust() -> None:
     assert sum(map(len, changed.values())) <= 10
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("digits_read_once")
 @pytest.mark.parametrize("folder", [PLAIN, ROBUST], ids=lambda folder: folder.name)
 def test_it_learns_in_this_process(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -64,6 +64,7 @@ def test_paths_and_warnings_are_printed_literally(main, tmp_path):
     assert r"\x1b[31m\nx" in main("run", "[red]a.toml", "--set", "\x1b[31m\nx=1").stderr
 
 
+@pytest.mark.slow
 def test_compare_takes_a_tilde_any_label_and_a_legacy_code_page(main, home, monkeypatch):
     strategies = r'strategies = [{ name = "fed-avg", label = "[/x] :smile: λ \u001b[31m" }]'
     (home / "a.toml").write_text(f'title = "T"\n{strategies}\n[base]\n{SMALL}attack = "zero"', encoding="utf-8")

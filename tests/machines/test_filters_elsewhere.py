@@ -32,6 +32,7 @@ def with_colluders(m: int, d: int, seed: int) -> Matrix:
     return x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", KEEPS, ids=repr)
 @given(m=st.integers(9, 30), d=st.integers(20, 60), seed=st.integers(0, 1000))
 def test_the_same_vectors_are_kept(rule: Filter, m: int, d: int, seed: int) -> None:
@@ -42,6 +43,7 @@ def test_the_same_vectors_are_kept(rule: Filter, m: int, d: int, seed: int) -> N
     assert here[2:].tolist() == there[2:].tolist() and here[:2].sum() == there[:2].sum()
 
 
+@pytest.mark.slow
 @every
 @settings(max_examples=effort(8, 40))
 @given(m=st.integers(9, 30), d=st.integers(20, 60), seed=st.integers(0, 1000))

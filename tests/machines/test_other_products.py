@@ -73,6 +73,7 @@ def test_a_sum_of_signs_in_another_order_is_within_its_tolerance(m: int, dtype: 
         assert np.abs(out - exact).max() <= 3 * m * np.finfo(dtype).eps * weights.sum()
 
 
+@pytest.mark.slow
 def test_the_sum_of_every_compressor_in_another_order_is_within_rounding() -> None:
     for compressor in ALL:
         payloads = [compressor.compress(gaussian(1003, seed=seed), rng(seed)) for seed in range(9)]

@@ -28,6 +28,7 @@ def test_golden_bytes_hold_for_every_order_of_additions(name: str, monkeypatch: 
     assert bool(calls) == (name != "drive-plain")
 
 
+@pytest.mark.slow
 @given(exponent=st.integers(0, 12), seed=st.integers(0, 9))
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 def test_vectors_of_few_bits_are_rotated_alike(dtype: type[np.floating], exponent: int, seed: int) -> None:

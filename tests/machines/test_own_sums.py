@@ -40,6 +40,7 @@ def loop(row: npt.NDArray[np.floating], of: Callable[[Any], Any], dtype: type[np
     return float(halves(parts + [of(np.float64(v)) for v in row[whole:]]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("d", [1, 2, 3, 63, 64, 65, 513, 640, 1003, 5000, (1 << 16) + 1000])
 @pytest.mark.parametrize(
     ("fast", "of", "single"),

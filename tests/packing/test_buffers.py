@@ -77,6 +77,7 @@ def test_a_mask_has_two_values():
     assert not is_mask(torch.diag(torch.arange(300.0)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -123,6 +124,7 @@ def test_a_minority_can_neither_set_statistics_nor_tie_arrays():
     assert torch.equal(after["0"], after["5"]) and not torch.equal(after["0"], after["6"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "array"),
     [

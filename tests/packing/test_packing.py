@@ -129,6 +129,7 @@ def _choices(branches: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     )
 
 
+@pytest.mark.slow
 @given(choice=st.recursive(_COMPRESSORS, _choices, max_leaves=4), seed=st.integers(0, 3))
 def test_whatever_is_chosen_the_server_reads_what_the_clients_sent(choice: Compressor | Choice, seed: int) -> None:
     packing = Packing(choice, "array")

@@ -121,6 +121,7 @@ def test_every_method_of_every_released_class_serves_its_former_overrides(releas
     assert {path: names for path, names in unfit.items() if path not in NEVER_CALLED} == {}
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_the_overrides_that_a_release_called_are_still_called(kept):
     lost, seen = set(), set()

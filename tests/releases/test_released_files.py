@@ -25,6 +25,7 @@ def edit(path, old, new):
     path.write_text(path.read_text().replace(old, new, 1))
 
 
+@pytest.mark.slow
 def test_checkpoints_resume_on_their_curve_even_after_a_second_stop(release, tmp_path):
     for name, case in release.scenarios.items():
         scenario, folder, seen = Scenario.parse(case["fields"]), tmp_path / "checkpoints" / name, []
@@ -34,6 +35,7 @@ def test_checkpoints_resume_on_their_curve_even_after_a_second_stop(release, tmp
         assert stored.curve(records) == pytest.approx(case["curve"], rel=1e-5), name
 
 
+@pytest.mark.slow
 def test_an_app_is_told_which_settings_differ_from_its_checkpoint(release, tmp_path, caplog):
     def resume(table, rounds, **settings):
         caplog.clear()
@@ -59,6 +61,7 @@ def test_a_run_that_keeps_its_former_filters_is_not_told_that_they_differ(tmp_pa
     assert "goes on with them" in caplog.text and "(now " not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost_rounds", [0, 2, 5], ids=["finished", "stopped", "not begun"])
 def test_a_comparison_ends_as_it_would_have(release, tmp_path, caplog, lost_rounds):
     out = tmp_path / "comparison"

@@ -33,6 +33,7 @@ def replay(federation, nodes):
     return mod
 
 
+@pytest.mark.slow
 def test_every_codec_decodes_under_the_same_configuration(release):
     for compressor, array, decoded in payloads(release):
         x = compressor.decompress(read(array, compressor))
@@ -84,6 +85,7 @@ def test_only_the_former_defaults_of_the_older_version_are_tolerated(server, cli
         read(Array(array.dtype, array.shape, wire.stype_of(client, version), array.data), server)
 
 
+@pytest.mark.slow
 def test_a_new_server_makes_the_same_model_of_old_clients(release):
     for name, federation in release.federations.items():
         model, reports = stored.federate(federation["table"], replay(federation, range(stored.NODES)))
@@ -91,6 +93,7 @@ def test_a_new_server_makes_the_same_model_of_old_clients(release):
         assert model == pytest.approx(federation["model"], abs=1e-4), name
 
 
+@pytest.mark.slow
 def test_old_and_new_clients_train_in_one_round(release):
     for name, federation in release.federations.items():
         if "downlink" not in federation["table"]:  # stored replies name the replica of the stored run

@@ -17,6 +17,7 @@ def load(folder, name):
     return pickle.loads((folder / f"{name}.pickle").read_bytes())
 
 
+@pytest.mark.slow
 def test_every_loaded_object_has_the_attributes_of_a_new_one(kept, tmp_path):
     """A new attribute needs a default in its class, or an entry in `_compat.pickles.UPGRADES`."""
     builders, missing = objects.builders(), set()
@@ -29,6 +30,7 @@ def test_every_loaded_object_has_the_attributes_of_a_new_one(kept, tmp_path):
     assert not missing
 
 
+@pytest.mark.slow
 def test_a_strategy_and_a_mod_train_to_the_model_that_they_did(kept, tmp_path):
     for name, model in kept.models.items():
         strategy, mod = load(tmp_path, name)

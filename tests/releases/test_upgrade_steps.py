@@ -15,6 +15,7 @@ from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario
 from tests.releases import stored
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("release", "name", "step"),
     [

@@ -46,6 +46,7 @@ def _outcome(rule: Rule, compressor: Compressor, dtype: torch.dtype, coefficient
     return out.numpy(), wanted.numpy(), mass
 
 
+@pytest.mark.slow
 @pytest.mark.pairwise
 @pytest.mark.parametrize("coefficients", [_mixed(K, K), _scaled(K - 1, K)], ids=["mixed", "scaled"])
 @pytest.mark.parametrize("compressor", SERVED, ids=repr)
@@ -80,6 +81,7 @@ def test_one_vector_is_the_outcome(name: str) -> None:
     torch.testing.assert_close(out, x)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RULES)
 def test_colluders_move_a_rule_no_further_than_it_promises(name: str) -> None:
     rule = RULES[name]()

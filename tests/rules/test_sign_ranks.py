@@ -88,6 +88,7 @@ def test_every_sum_is_the_loops(case: tuple[Signs, Rows, int], dtype: type[np.fl
         assert out.tobytes() == wanted.tobytes(), target
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("zeros", [False, True])
 def test_threads_and_targets_agree_on_many_vectors(zeros: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = np.random.default_rng(0)

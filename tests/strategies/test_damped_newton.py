@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -23,6 +24,7 @@ def _losses(a: Tensor, w: Tensor, step: ServerStep, rounds: int = 12) -> list[fl
     return losses
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 2**32), st.integers(1, 4), st.floats(0.1, 8))
 def test_the_loss_of_a_logistic_model_never_rises(seed: int, d: int, distance: float) -> None:

@@ -49,6 +49,7 @@ def _run(strategy: NormThreshold, model: Model, mod: CompressionMod, rounds: int
     return model
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(2)
 @pytest.mark.each_value
 @pytest.mark.parametrize(("dtype", "order"), list(zip(DTYPE_LIST, (2, 1, 2, math.inf), strict=True)), ids=str)
@@ -66,6 +67,7 @@ def test_an_honest_norm_is_believed(compressor: Compressor, granularity: Any, er
     assert all(bool(torch.isfinite(t).all()) for t in after.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [L1Sign(), pytest.param(TopK(ratio=0.2), marks=pytest.mark.exhaustive)], ids=repr)
 @pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.float64, marks=pytest.mark.exhaustive)], ids=str)
 def test_error_feedback_goes_where_uncompressed_training_goes(compressor: Compressor, dtype: torch.dtype) -> None:

@@ -22,7 +22,8 @@ rounds = st.lists(st.lists(steps, max_size=5), min_size=HOSTILE, max_size=HOSTIL
 arena_of = functools.cache(Arena)
 
 
-@pytest.mark.one_in(3, always="RobustCompressed")
+@pytest.mark.slow
+@pytest.mark.one_in(6, always="RobustCompressed")
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")  # numpy's, from Flower's strategies on large numbers
 @pytest.mark.parametrize("name", SUBJECTS)
 def test_no_reply_stops_a_round_or_changes_what_honest_ones_do(name: str) -> None:
@@ -36,6 +37,8 @@ def test_no_reply_stops_a_round_or_changes_what_honest_ones_do(name: str) -> Non
     play()
 
 
+@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("name", PATHS)
 def test_no_reply_gets_round_the_defence_on_a_path(name: str) -> None:

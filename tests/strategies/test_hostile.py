@@ -99,6 +99,7 @@ def test_norms_that_no_update_has_are_rejected(kind: str) -> None:
     assert [rejection.reason for rejection in strategy.reports[-1].rejected] == [Reason.NORM]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if "megabyte" not in kind])
 def test_memory_is_bounded(kind: str) -> None:
     strategy = OURS["NormThreshold"]()

@@ -47,6 +47,7 @@ def _skipped(nodes: int, spoilt: int, trim: int | float, fault: str) -> list[str
     return [report.skipped for report in strategy.reports if report.skipped is not None]
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("fault", ["garbage", "error"])
 @pytest.mark.parametrize(("nodes", "spoilt"), [(3, 1), (5, 1), (6, 1), (7, 1), (7, 2), (8, 2), (10, 2)])
@@ -148,6 +149,7 @@ def test_weakened_filters_are_a_warning_once(caplog: pytest.LogCaptureFixture) -
     assert [one.levelname for one in caplog.records if "too few replies" in one.getMessage()] == ["WARNING", "INFO", "WARNING"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trim", [4, 0.2], ids=["count", "share"])
 @settings(max_examples=effort(15, 30), deadline=None)
 @given(

@@ -30,6 +30,7 @@ def _mean(xs: list[torch.Tensor]) -> torch.Tensor:
     return torch.stack(xs).double().mean(dim=0).float()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("compressor", "granularity"), PACKINGS, ids=repr)
 def test_nothing_trimmed_equals_the_mean(compressor: Compressor, granularity: Granularity) -> None:
     strategy = NormThreshold(compressor=compressor, step_size=0.5, granularity=granularity, **SAMPLING)

@@ -82,6 +82,7 @@ def test_a_chain_that_leaves_too_few_in_every_round_is_refused_before_the_run(fi
     RobustCompressed(compressor=L1Sign(), trim=2, filters="directions+spectral").check_nodes(7)  # one budget
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [c for c in SOME if not c.wants_matrices], ids=repr)
 def test_every_compressor_can_be_filtered_by_inner_products(compressor: Compressor) -> None:
     strategy = RobustCompressed(compressor=compressor, trim=2, filters="multi-krum", **SAMPLING)

@@ -100,6 +100,7 @@ CASES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(3)
 @pytest.mark.parametrize(
     "options", CASES, ids=lambda case: f"{case['compressor'].name}-{case.get('rule', case.get('filters'))}"
@@ -112,6 +113,7 @@ def test_an_odd_reply_costs_its_own_decoding_and_no_more(decoded, options):
             assert play(RobustCompressed(**options), decoded, odd, ODD[zeros], earlier)[0] <= clean + 4 * odd
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("q", [entry.configurations[0] for entry in CATALOGUE.values()], ids=lambda q: q.name)
 def test_the_stages_by_array_decode_a_whole_reply_twice_at_most(decoded, q):
     options = {"compressor": q, "granularity": "array"}
@@ -148,6 +150,7 @@ def test_replies_that_wait_on_disk_are_expanded_once(decoded):
     assert in_memory[0] == on_disk[0] > 0 and np.array_equal(in_memory[1], on_disk[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("downlink", ["replica", "quantised"])
 def test_nodes_that_forget_the_model_share_one_packing_of_it(monkeypatch, downlink):
     packed, encode = [], Eden.encode

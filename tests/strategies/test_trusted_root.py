@@ -40,6 +40,7 @@ def test_three_honest_nodes_outweigh_twenty_seven(filters: str) -> None:
     assert strategy.reports[-1].kept == (1000, 1001, 1002)
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(
     lengths=st.lists(st.integers(-40, 37).map(lambda e: 10.0**e), min_size=18, max_size=18),
@@ -78,6 +79,7 @@ def test_a_step_that_raises_the_loss_on_the_sample_is_halved_until_it_does_not()
     assert lengths == pytest.approx([0.25, 1.0], rel=1e-5)  # s^2 < 2 s cos, first at s = 1/4
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(before=st.floats(-1e3, 1e3), losses=st.lists(st.floats(), min_size=4, max_size=4))
 def test_a_step_is_halved_until_the_loss_is_no_higher_and_never_beyond_a_sixteenth(before: float, losses: list[float]) -> None:

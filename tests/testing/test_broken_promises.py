@@ -58,6 +58,7 @@ def test_a_delta_that_does_not_hold_is_shown_on_the_shortest_vector() -> None:
     assert example.startswith("  smallest example: x = tensor([0., 1.]")
 
 
+@pytest.mark.slow
 def test_a_decoder_that_lets_nan_in_is_found() -> None:
     with pytest.raises(
         BrokenPromise, match=r"refused with a WireError, or are what encode writes\n  but .* stands for tensor\(\[nan"
@@ -77,6 +78,7 @@ class First(Filter):
         return 1.0
 
 
+@pytest.mark.slow
 def test_a_filter_that_trusts_a_place_is_found() -> None:
     with pytest.raises(
         BrokenPromise, match=r"First.*: the order of the nodes does not matter\n.* has weight .* in another order"
@@ -112,6 +114,7 @@ def test_a_strategy_with_a_memory_of_its_own_is_found() -> None:
         check_strategy(Remembering(compressor=L1Sign()), examples=2)
 
 
+@pytest.mark.slow
 def test_a_strategy_that_one_liar_moves_far_is_found() -> None:
     with pytest.raises(
         BrokenPromise, match=r"Mean: as many .* as trim says .*\n.*\n  smallest example: seed = 0, exponent = 4"

@@ -18,6 +18,7 @@ from tests.support.claims.adversarial import projected, share_of
 Claim = Callable[[np.random.Generator], float]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("claim", CLAIMS, ids=lambda claim: claim.__name__)
 @settings(max_examples=15)
 @given(seed=st.integers(0, 2**32 - 1))
@@ -64,6 +65,7 @@ def test_many_rows_at_once_are_what_the_compressor_sends(name: str) -> None:
     assert rows == pytest.approx(torch.stack(sent).numpy())
 
 
+@pytest.mark.slow
 def test_remark_2_is_false_for_a_biased_compressor_and_true_with_error_feedback() -> None:
     few, many = NODES[0], 20 * NODES[0]
     ratios = {name: floor_of(METHODS[name], few, 0) / floor_of(METHODS[name], many, 0) for name in METHODS}

@@ -48,6 +48,7 @@ def test_the_sum_behind_the_drawn_form_holds_on_every_draw(seed: int, trim: int,
         assert deviation * (20 - trim) <= errors[kept].sum() + honest * epsilon2 + trim * epsilon1 + 1e-9
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("theorem", THEOREMS)
 @pytest.mark.parametrize("compressor", [CrossPolytope(repetitions=40), QSGD(levels=8), RandomK(ratio=0.8)], ids=repr)

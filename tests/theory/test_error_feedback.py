@@ -76,6 +76,7 @@ def test_a_small_delta_needs_rounds_like_its_inverse() -> None:
         assert before.bound(before.remark_10) > 9 > after.bound(after.remark_10)  # L^2, which holds without any theorem
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["stated", "exact"])
 def test_a_run_obeys_the_bound(form: Literal["stated", "exact"]) -> None:
     # F_i(w) = sum_k log cosh(w_k - c_ik): gradients tanh, so L = sqrt(d) and L_F = 1; top-1 of eight coordinates.

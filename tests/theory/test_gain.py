@@ -73,6 +73,7 @@ def _longest_forged(compressor: Compressor, shape: tuple[int, ...]) -> float:
     return longest(compressor, forge(compressor, shape))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [c for c in ALL if not isinstance(getattr(c, "values", c), RotatedQuantizer)], ids=repr)
 @settings(max_examples=effort(8, 40))
 @given(seed=st.integers(0, 2**32 - 1), power=st.sampled_from([1, 5, 15]), upward=st.booleans())
@@ -108,6 +109,7 @@ def test_a_typical_length_is_measured_alike_every_time() -> None:
     assert typical_length(RandomK(ratio=0.25), (2000,)) == pytest.approx(0.5, rel=0.05)
 
 
+@pytest.mark.slow
 def test_the_table_has_the_catalogue() -> None:
     text = table()
     assert all(f"`{label(entry.configurations[0])}`" in text for entry in CATALOGUE.values())

@@ -46,6 +46,7 @@ def _crowd(m: int, b: int, d: int, length: float, seed: int) -> tuple[np.ndarray
     return honest, crafted
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(instance=instances, slack=st.floats(1.2, 6), extra=st.integers(0, 3))
 def test_where_the_filter_stops_by_its_rule_the_mean_is_within_the_bound(

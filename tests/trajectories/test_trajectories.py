@@ -60,17 +60,20 @@ def fed_nl(run: dict[str, Any], rounds: int, *, late: bool) -> list[Tensor]:
     return played(strategy, [CompressionMod(packing, reply="update")], train, model, rounds, still=D)
 
 
+@pytest.mark.slow
 def test_fed_nl_with_the_hessians_of_the_round_before() -> None:
     run, theirs = recorded("fed-nl")
     assert away(fed_nl(run, len(theirs) - 1, late=True), theirs, run["mu"]) < NEAR
 
 
+@pytest.mark.slow
 def test_with_those_of_this_round_fed_nl_is_ahead_of_its_authors() -> None:
     run, theirs = recorded("fed-nl")
     ours = distances(fed_nl(run, 15, late=False), minimum(run["mu"]))
     assert bool((ours[2:] < 0.75 * theirs[2:16]).all())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["byz-ef21", "compressed-momentum"])
 def test_estimates_of_updates_and_of_momenta(name: str) -> None:
     run, theirs = recorded(name)
@@ -107,6 +110,7 @@ def test_byz_dasha_page() -> None:
     assert away(ours, theirs, run["mu"]) < NEAR
 
 
+@pytest.mark.slow
 def test_rosdhb_with_a_liar() -> None:
     run, theirs = recorded("rosdhb")
     compressor = RandomK(k=run["k"], unbiased=True, shared=True)

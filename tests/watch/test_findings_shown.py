@@ -46,6 +46,7 @@ def test_the_record_holds_the_findings_and_the_terminal_shows_each_once(run):
     assert printed(folder).count(finding.seen) == 1 and f"{NAME}, {finding.status}" in printed(folder)
 
 
+@pytest.mark.slow
 def test_the_summary_quotes_one_finding_and_counts_the_others(tmp_path):
     sites = Sites(dict.fromkeys((1, 2), BUGS["input scale"]), sizes=(80,) * 10, rounds=1)
     sites.run(sites.strategy(on_round=Recorder(tmp_path)))

@@ -90,6 +90,7 @@ def test_without_error_feedback_nothing_is_kept() -> None:
     assert not context.state
 
 
+@pytest.mark.slow
 def test_error_feedback_sends_everything_in_the_end() -> None:
     client, context = app(lambda w: STEP, [CompressionMod(TopK(k=1), error_feedback=True, reply="update")]), node()
     total = sum((_sent(client(request(MODEL, round_=r), context)) for r in range(1, 400)), torch.zeros(23, dtype=torch.float64))

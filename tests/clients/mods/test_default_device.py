@@ -32,6 +32,7 @@ def play(config, device, when):
     return bundle.entries_of(result.arrays)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["import", "training"])
 @pytest.mark.parametrize("compressor", ["arraywise", "drive", "l1-sign"])
 def test_the_model_is_the_same_and_the_app_keeps_its_device(compressor, when):

@@ -96,6 +96,7 @@ def test_it_is_the_recursion(draw: Callable[[], int], weights: bool) -> None:
     assert kinds == {True, False}
 
 
+@pytest.mark.slow
 @given(events=st.lists(st.sampled_from(["round", "restart", "backup", "not finite"]), max_size=12))
 def test_h_belongs_to_its_model_whatever_happens(events: list[str]) -> None:
     """With one example, h is exact wherever the difference is taken from the model that h belongs to."""

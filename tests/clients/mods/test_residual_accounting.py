@@ -106,6 +106,7 @@ class _Lossy(InProcessGrid):
 _TABLES = st.lists(st.lists(st.sampled_from(FATES), min_size=NODES, max_size=NODES), min_size=ROUNDS, max_size=ROUNDS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [TopK(k=2), L1Sign(), QSGD(levels=2)], ids=repr)
 @given(fates=_TABLES)
 @settings(max_examples=effort(6, 15))

@@ -27,6 +27,7 @@ def _assert_global_minimiser(p: Tensor, g: Tensor, hessian: Tensor, smoothness: 
     assert float(torch.linalg.eigvalsh(shifted)[0]) >= -1e-11 * size
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(
     seed=st.integers(0, 2**32),
@@ -84,6 +85,7 @@ def _value(p: Tensor, g: Tensor, hessian: Tensor, smoothness: float) -> float:
     return float(-g @ p + p @ hessian @ p / 2 + smoothness * p.norm() ** 3 / 6)
 
 
+@pytest.mark.slow
 @settings(max_examples=effort(40, 200), deadline=None)
 @given(
     seed=st.integers(0, 2**32),
@@ -127,6 +129,7 @@ def test_nodes_with_products_leave_a_saddle_point_to_the_same_side() -> None:
     assert (found @ found[0] > 0.9 * found[0] @ found[0]).all()
 
 
+@pytest.mark.slow
 def test_a_network_leaves_a_saddle_point() -> None:
     module = nn.Sequential(nn.Linear(4, 3), nn.Tanh(), nn.Linear(3, 1))
     x = _gaussian(0, 50, 4).float()

@@ -76,6 +76,7 @@ def kept_bytes(state: RecordDict) -> int:
     return sum(len(array.data) for record in state.array_records.values() for array in record.values())
 
 
+@pytest.mark.slow
 @settings(max_examples=effort(15, 30), deadline=None)
 @given(events=st.lists(st.tuples(st.sampled_from(["train", "evaluate"]), st.booleans(), st.booleans()), max_size=8))
 def test_replies_are_the_same_whenever_the_process_ends(events: list[tuple[str, bool, bool]]) -> None:

@@ -25,6 +25,8 @@ def successor(run, table, **options):
     return following
 
 
+@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("table", TABLES, ids=["residual", "momentum"])
 @pytest.mark.parametrize("start", [0, 7], ids=["the same start", "another start"])
 @pytest.mark.parametrize("fraction", [1.0, 0.4])
@@ -47,6 +49,7 @@ def test_a_new_run_that_resumes_a_checkpoint_goes_on(table, tmp_path):
     np.testing.assert_array_equal(resumed["w"], Federation(**table).run()["w"])
 
 
+@pytest.mark.slow
 def test_each_run_numbers_its_own_trainings():
     first = Federation(**FEEDBACK)
     first.run(), first.run()

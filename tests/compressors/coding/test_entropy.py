@@ -68,6 +68,7 @@ def test_symbols_come_back_and_their_counts_without_decoding(symbols: list[int],
     assert counts.tolist() == np.bincount(np.array(symbols) - low).tolist()
 
 
+@pytest.mark.slow
 @settings(max_examples=effort(60, 200))
 @given(symbols=st.lists(st.integers(0, 4), min_size=1, max_size=60), place=st.integers(0, 10**6), flip=st.integers(1, 255))
 def test_what_is_accepted_is_the_one_encoding(symbols: list[int], place: int, flip: int) -> None:
@@ -112,6 +113,7 @@ def _decoded(body, n):
         return str(error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 3, 40, 1000, 70_000])
 @pytest.mark.parametrize("p", [0.999, 0.5, 0.001])
 def test_without_constriction_bytes_and_rejections_are_the_same(n, p, monkeypatch):

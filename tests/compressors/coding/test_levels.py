@@ -90,6 +90,7 @@ def everywhere() -> Iterator[str]:
             yield target
 
 
+@pytest.mark.slow
 @given(levels=vectors)
 @example(levels=LONG)
 def test_every_target_writes_and_reads_what_the_specification_says(levels: Levels) -> None:
@@ -108,6 +109,8 @@ def test_every_target_writes_and_reads_what_the_specification_says(levels: Level
         assert read_words(body[7:], levels.size) == levels.tolist()
 
 
+@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.pairwise
 @pytest.mark.parametrize("bucket", [8, 512, 1 << 15, None])
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])

@@ -87,6 +87,7 @@ def test_entries_between_two_levels_attain_omega() -> None:
     assert np.mean(lost) == pytest.approx((4 / 4 + 0.6458 * 0.3542) / 16, rel=0.02) and q.omega(5) == 5 / 64
 
 
+@pytest.mark.slow
 @both
 def test_the_unbiased_forms_stay_within_their_variance(kind: Kind) -> None:
     # The last of three buckets is shorter; the scales differ by 10,000, which one scale for all would drown.
@@ -100,6 +101,7 @@ def test_the_unbiased_forms_stay_within_their_variance(kind: Kind) -> None:
         assert variance <= q.omega(n) * float(x[part].square().sum()) * 1.15
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("q", [QSGD(levels=2, contraction=True, bucket=16), TernGrad(contraction=True, bucket=16)], ids=repr)
 def test_contractions_divide_each_bucket_by_its_own_factor(q: QSGD | TernGrad) -> None:
     x = torch.cat([gaussian(16, torch.float64), gaussian(3, torch.float64, 1)])
@@ -111,6 +113,7 @@ def test_contractions_divide_each_bucket_by_its_own_factor(q: QSGD | TernGrad) -
         assert share == pytest.approx(1 / c, rel=0.08)
 
 
+@pytest.mark.slow
 @both
 @pytest.mark.parametrize("bucket", [8, 512, None])
 @given(x=vectors())

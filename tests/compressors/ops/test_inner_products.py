@@ -21,6 +21,7 @@ def _payloads(compressor: Compressor, d: int, dtype: torch.dtype = torch.float32
     return payloads, torch.stack([compressor.decompress(p).double() for p in payloads]).numpy()
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @every
 @pytest.mark.parametrize("dtype", DTYPE_LIST, ids=str)

@@ -16,6 +16,8 @@ from tests.support.effort import effort
 NORMAL = torch.finfo(torch.float64).smallest_normal
 
 
+@pytest.mark.one_in(3, always="Arraywise")
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", ALL, ids=repr)
 @settings(max_examples=effort(8, 40))
 @given(exponent=st.integers(-300, 150), seed=st.integers(0, 99), shape=st.sampled_from([(40,), (5, 8)]))

@@ -85,6 +85,7 @@ def _loop(block: np.ndarray) -> np.ndarray:
     return np.array([value * kind(np.sqrt(2.0) if exponent % 2 else 1.0) for value in values])
 
 
+@pytest.mark.slow
 @given(
     d=sizes,
     dtype=st.sampled_from([np.float32, np.float64]),

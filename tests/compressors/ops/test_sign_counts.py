@@ -39,6 +39,7 @@ def assert_counts(compressor: Compressor, payload: Payload) -> None:
     assert all(type(count) is int for count in found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", SOME, ids=repr)
 @settings(max_examples=effort(6, 40))
 @given(x=vectors(), zeros=st.sampled_from([0.0, -0.0]), share=st.sampled_from([0.0, 0.3, 0.9, 1.0]), seed=st.integers(0, 99))
@@ -47,6 +48,8 @@ def test_they_are_those_of_the_vector(compressor: Compressor, x: Tensor, zeros: 
     assert_counts(compressor, compressor.compress(x, rng(seed)))
 
 
+@pytest.mark.one_in(3, always="Arraywise")
+@pytest.mark.slow
 @every
 def test_so_they_are_in_every_dtype_and_size(compressor: Compressor) -> None:
     for d, dtype in itertools.product([1, 8, 63, 1003], DTYPE_LIST):

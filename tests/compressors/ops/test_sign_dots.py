@@ -32,6 +32,7 @@ def _looped(signed: npt.NDArray[np.float64]) -> float:
     return float(total(np.array(pieces)))
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.sampled_from([1, 2, 4, 7, 8, 64, 100, 4096, 9000]), min_size=1, max_size=4),
     st.integers(1, 9),

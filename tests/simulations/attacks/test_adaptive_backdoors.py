@@ -56,6 +56,7 @@ def test_a_boxed_update_keeps_the_honest_ranges_and_norms(seed):
         assert array.norm() <= others.norm(dim=1).median() + 1e-9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["faint-backdoor", "boxed-backdoor"])
 def test_it_plants_the_trigger(name):
     problem = {"name": "classification", "hidden": 16, "training": "local", "partition": "dirichlet", "learning_rate": 0.5}

@@ -57,6 +57,7 @@ def _replies(scenario: Scenario, attack: Any, **options: Any) -> tuple[list[Mess
     return found[0], found[1], liars
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(3)
 @pytest.mark.each_value
 @pytest.mark.parametrize("adversary", ["restricted", "arbitrary"])
@@ -71,6 +72,7 @@ def test_every_attack_runs_in_both_forms_and_only_byzantine_replies_differ(name:
     assert ("backdoor" in records[0]) == name.endswith("backdoor")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", sorted(name for name in COMPONENTS if not COMPRESSORS[name].wants_matrices))
 @pytest.mark.parametrize("granularity", ["model", "array"])
 def test_what_is_crafted_goes_through_the_compressor(compressor: str, granularity: str) -> None:
@@ -244,6 +246,7 @@ def _errors(attack: Any, **changes: Any) -> tuple[Scenario, list[dict[str, Any]]
     return scenario, run_scenario(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("adversary", ["restricted", "arbitrary"])
 @pytest.mark.parametrize("compressor", ["identity", "l1-sign", {"name": "top-k", "k": 10}, {"name": "qsgd"}])
@@ -254,6 +257,7 @@ def test_under_the_threshold_nobody_is_ever_trimmed(compressor: Any, adversary: 
         assert record["rejected"] == {}
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("adversary", ["restricted", "arbitrary"])
 @pytest.mark.parametrize(
@@ -285,6 +289,7 @@ def test_noise_is_withstood_and_what_stays_under_the_threshold_is_not(seed: int)
     assert final["under-threshold"] > final["inner-product"]
 
 
+@pytest.mark.slow
 def test_the_backdoor_opens() -> None:
     fields: dict[str, Any] = {
         "problem": {"name": "digits", "hidden": 16},

@@ -74,6 +74,7 @@ def test_axes_are_orthogonal_to_each_other_and_to_the_mean(count: int, d: int, r
         assert torch.allclose(different @ different.T, torch.eye(rank, dtype=torch.float64), atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(3)
 @pytest.mark.each_value
 @aimed

@@ -65,6 +65,7 @@ def test_where_it_has_grown_it_is_the_drift() -> None:
     assert SlowDrift().craft(zero, None)[1] == (0, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["bounce", "slow-drift"])
 def test_with_error_feedback_a_run_under_it_is_the_same_again(attack: str) -> None:
     scenario = small(attack=attack, compressor="drive", error_feedback=True, rounds=6)

@@ -156,6 +156,8 @@ SERVERS = {
 }
 
 
+@pytest.mark.one_in(3, always="default")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SERVERS)
 def test_trials_foresee_the_round_and_leave_no_trace(name, tmp_path, monkeypatch, capsys, caplog):
     (stock, config), traces = SERVERS[name], []
@@ -177,6 +179,7 @@ def test_trials_foresee_the_round_and_leave_no_trace(name, tmp_path, monkeypatch
         assert torch.allclose(foreseen, models[number], atol=1e-6) == (name != "private"), "all but the noise is known"
 
 
+@pytest.mark.slow
 def test_the_record_and_the_checkpoints_hold_only_real_rounds(tmp_path):
     def checkpointed(strategy):
         return Checkpointed(strategy, tmp_path / "saved")
@@ -195,6 +198,7 @@ def test_a_callback_hears_only_of_real_rounds():
     assert heard.getvalue() == "12"
 
 
+@pytest.mark.slow
 def test_the_copy_has_the_stand_ins_of_busy_nodes():
     config, reports = {"robustcomp.arrivals.asynchronous": True}, []
     options = {"rounds": 4, "seconds": lambda partition, size: 100.0 if partition == 4 else 1.0}
@@ -242,6 +246,7 @@ def test_the_round_ends_at_the_chosen_trial(stock, attack, choice):
     assert DATA.loss({"w": model}) == pytest.approx(choice(losses), rel=1e-5)
 
 
+@pytest.mark.slow
 def test_a_smaller_share_and_rarer_strikes_do_less_to_a_mean():
     attacks = (Search(every=3), Search(share=0.1), Search(share=0.5), Search(every=2), Search())
     losses = [DATA.loss({"w": run(FedAvg(**ALL), attack, rounds=2)[2]}) for attack in attacks]
@@ -261,6 +266,7 @@ SKEWED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", effort(["robust-compressed"], ["robust-compressed", "fed-trimmed-avg", "fed-avg"]))
 def test_it_harms_more_than_the_fixed_attacks(strategy):
     scenario = Scenario.parse(SKEWED | {"strategy": strategy})
@@ -278,6 +284,7 @@ def test_a_single_logit_is_refused():
         AttackerData.of_classifier(torch.nn.Linear(4, 1), torch.eye(4), torch.tensor([0, 1, 1, 0])).loss({})
 
 
+@pytest.mark.slow
 def test_a_resumed_search_continues_its_curve(tmp_path):
     scenario = Scenario.parse(SKEWED | {"strategy": "robust-compressed", "rounds": 3, "attack": {"name": "search", "every": 3}})
 

@@ -30,6 +30,8 @@ def errors(**fields: Any) -> list[float]:
         return [float(record["error"]) for record in run_scenario(Scenario.parse({**BASE, **fields}))]
 
 
+@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("recipe", RECIPES, ids=str)
 @pytest.mark.parametrize("attack", ["rod", "rod-with-residuals", {"name": "cancelling-pairs", "length": 1e12}], ids=str)
@@ -40,6 +42,7 @@ def test_colluders_of_any_length_do_not_hold_up_the_default(attack: Any, recipe:
     assert curve[-1] < 0.05 * curve[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "filters", ["geometric-median", "nearest-neighbor-mixing+spectral", "nearest-neighbor-mixing+geometric-median"]
 )

@@ -22,6 +22,7 @@ def _suite(base: dict[str, Any], **fields: Any) -> Suite:
     return Suite.model_validate({**fields, "base": {key: base[key] for key in ("problem", "nodes", "rounds")}})
 
 
+@pytest.mark.slow
 def test_suites_are_compared_together(tmp_path: Path) -> None:
     suites = {
         "squares": _suite(SMALL, seeds=[0, 1], compressors=["l1-sign", "qsgd"]),
@@ -53,6 +54,7 @@ def test_suites_are_compared_together(tmp_path: Path) -> None:
     assert findings[0].rows[0].final == pytest.approx(sum(final) / 2)
 
 
+@pytest.mark.slow
 def test_a_second_comparison_takes_what_is_there(tmp_path: Path) -> None:
     (first,) = compare({"a": _suite(SMALL)}, tmp_path, jobs=1)
     before = (tmp_path / ROUNDS_FILE).read_bytes()
@@ -61,6 +63,7 @@ def test_a_second_comparison_takes_what_is_there(tmp_path: Path) -> None:
     assert (tmp_path / ROUNDS_FILE).read_bytes() == before
 
 
+@pytest.mark.slow
 def test_runs_that_diverge_are_told_as_such(tmp_path: Path) -> None:
     strategies = [{"name": "norm-threshold", "step_size": 1e38, "label": "bold"}]
     (finding,) = compare({"a": _suite({**SMALL, "rounds": 6}, strategies=strategies)}, tmp_path, jobs=1)

@@ -76,6 +76,7 @@ def test_matrices_are_as_square_as_they_can_be(monkeypatch: pytest.MonkeyPatch) 
     assert set(shapes) == {(30, 40), (16, 64)}  # the gradient is that of a hidden layer of 16
 
 
+@pytest.mark.slow
 def test_threads_are_given_back() -> None:
     before = torch.get_num_threads()
     measure(100)

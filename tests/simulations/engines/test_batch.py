@@ -90,6 +90,7 @@ PACKED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(3, always="drive")
 @pytest.mark.each_value
 @pytest.mark.parametrize("feedback", [False, True], ids=["plain", "feedback"])
@@ -106,6 +107,7 @@ def _without_attack(feedback: bool) -> list[Any]:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(3)
 @pytest.mark.each_value
 @pytest.mark.parametrize("attack", ATTACKS)
@@ -229,6 +231,7 @@ def test_messages_that_share_a_content_are_a_batch() -> None:
     assert replies == _play(scenario, batched=True)[0][0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("base", [WIDE, DIGITS], ids=["squares", "digits"])
 @pytest.mark.parametrize("downlink", ["replica", "quantised"])
 def test_a_packed_model(downlink: str, base: dict[str, Any]) -> None:

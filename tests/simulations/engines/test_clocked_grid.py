@@ -64,6 +64,7 @@ def test_a_wrong_time_or_link_is_one_line(field, value):
         SCENARIO.varied(**{field: value})
 
 
+@pytest.mark.slow
 def test_a_suite_gives_asynchronous_rounds_more_rounds_and_its_report_names_the_times(tmp_path):
     base = {key: SCENARIO.model_dump()[key] for key in ("problem", "nodes", "node_seconds", "rounds")}
     strategy = SCENARIO.strategy.model_dump()

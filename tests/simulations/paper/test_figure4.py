@@ -22,6 +22,7 @@ TINY: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow
 def test_the_figure_is_a_picture_and_a_record(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     write_idx(tmp_path / "data")
@@ -56,6 +57,7 @@ def test_the_figure_is_a_picture_and_a_record(tmp_path: Path) -> None:
     assert (tmp_path / ROUNDS_FILE).read_bytes() == before  # nothing is run twice
 
 
+@pytest.mark.slow
 def test_the_default_recipe_can_stand_beside_the_paper(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     write_idx(tmp_path / "data")

@@ -44,6 +44,7 @@ def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(figures, "DIMENSION", 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", effort(["figure2"], FIGURES))
 def test_a_figure_is_a_picture_and_a_record(name: str, tmp_path: Path) -> None:
     progress: list[tuple[int, int]] = []
@@ -74,6 +75,7 @@ def test_a_figure_is_a_picture_and_a_record(name: str, tmp_path: Path) -> None:
         assert all(math.isfinite(error) for error in entry["runs"][0])
 
 
+@pytest.mark.slow
 def test_the_default_recipe_can_stand_beside_the_paper(tmp_path: Path) -> None:
     verdict = reproduce("figure3", tmp_path, runs=1, rounds=2, recommended=True)
     known = len(FIGURES["figure3"].curves)
@@ -84,6 +86,7 @@ def test_the_default_recipe_can_stand_beside_the_paper(tmp_path: Path) -> None:
     assert verdict.endswith(f" The default defence ends at {ours[-1]['runs'][0][-1]:.2g}.")
 
 
+@pytest.mark.slow
 def test_a_second_figure_reuses_the_rounds_of_the_first(main: Main, tmp_path: Path) -> None:
     done = main("reproduce", "figure1", "--runs", "1", "--rounds", "2", "--jobs", "1", "--out", ".", "--verbose")
     known = read_curves(tmp_path)
@@ -121,6 +124,7 @@ def test_bad_arguments_are_refused(change: dict[str, Any], words: list[str], tmp
         assert word in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("metric", ["error", "accuracy", "loss"])
 @pytest.mark.parametrize("value", [0.5, math.inf, 0.0])

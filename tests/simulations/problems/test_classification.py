@@ -60,6 +60,7 @@ def test_the_gradient_is_autograd_of_the_mean_cross_entropy() -> None:
         torch.testing.assert_close(found[name], tensor.grad, rtol=1e-5, atol=1e-7)
 
 
+@pytest.mark.slow
 def test_batch_statistics_travel_aside_and_in_rounds(colour: Path) -> None:
     changes = {"data": "cifar10", "data_dir": str(colour), "model": "resnet", "width": 2, "blocks": 1, "device": "cpu"}
     scenario = _scenario(changes, nodes=3, byzantine=0, strategy={"name": "norm-threshold", "trim": 1, "step_size": 0.1})
@@ -96,6 +97,7 @@ def test_the_cnn_learns_from_a_folder(colour: Path) -> None:
     assert losses[-1] < losses[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("feedback", [False, True])
 @pytest.mark.parametrize("beta", [0.0, 0.9])
 def test_one_by_one_and_batched_curves_agree(feedback: bool, beta: float, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,6 +135,7 @@ def test_minibatches_are_the_same_one_by_one_and_batched(monkeypatch: pytest.Mon
     assert any(not torch.equal(first[name], second[name]) for name in first)
 
 
+@pytest.mark.slow
 def test_page_with_all_images_is_the_full_gradient() -> None:
     everything = _scenario({**MINIBATCHES, "batch_size": 10_000}, compressor="identity", page_probability=0.01, rounds=6)
     plain = _scenario({**MINIBATCHES, "training": "gradient"}, compressor="identity", rounds=6)
@@ -140,6 +143,7 @@ def test_page_with_all_images_is_the_full_gradient() -> None:
     assert losses[0] == pytest.approx(losses[1], rel=1e-5)
 
 
+@pytest.mark.slow
 def test_page_takes_the_noise_out_of_minibatches() -> None:
     """Where minibatches go astray under a sparse unbiased compressor, Byz-DASHA-PAGE does not."""
     options: dict[str, Any] = {
@@ -187,6 +191,7 @@ def test_minibatches_follow_from_seed_round_and_partition() -> None:
     assert not torch.equal(first, later)
 
 
+@pytest.mark.slow
 def test_local_training_learns_through_the_whole_stack() -> None:
     scenario = _scenario(
         {"training": "local", "epochs": 1, "learning_rate": 0.1, "momentum": 0.5, "hidden": 32},
@@ -262,6 +267,7 @@ def test_what_cannot_work_is_one_line(problem: dict[str, Any], words: list[str])
         assert word in line
 
 
+@pytest.mark.slow
 def test_a_partition_that_leaves_a_node_empty_is_one_line() -> None:
     with pytest.raises(ConfigurationError, match=r"problem\.partition 'dirichlet'") as caught:
         Classification(1000, 0, hidden=4, partition="dirichlet", alpha=0.01)

@@ -48,6 +48,7 @@ def colour(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("training", ["gradient", "local"])
 @pytest.mark.parametrize("model", ["logistic", "cnn", "resnet"])
@@ -106,6 +107,7 @@ def _without_liars(momentum: float) -> list[RoundRecord]:
     return run_scenario(_scenario(TWO_STEPS, byzantine=0, client_momentum=momentum, error_feedback=True))
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(2)
 @pytest.mark.each_value
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
@@ -132,6 +134,7 @@ def test_colluders_against_momentum_are_the_same_batched_and_one_by_one(attack: 
     assert together == pytest.approx([record["loss"] for record in run_scenario(scenario)], rel=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("training", ["gradient", "local"])
 def test_a_run_with_momentum_goes_on_to_the_same_records(training: str, tmp_path: Path) -> None:
     """The momenta lie in the nodes' states, which a checkpoint must hold."""

@@ -10,6 +10,7 @@ import pytest
 from flwr_robustcomp.simulations.problems import Classification
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "partition", [{"partition": "iid"}, {"partition": "dirichlet", "alpha": 0.3}, {"partition": "shards", "shards": 2}]
 )

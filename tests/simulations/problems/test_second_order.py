@@ -48,6 +48,7 @@ def test_gradients_of_equal_shares_add_up_to_that_of_the_metric() -> None:
     assert sum(map(shared.num_examples, range(20))) == LogisticRegression(20, 0, replicated=True).num_examples(3) == 569
 
 
+@pytest.mark.slow
 def test_minibatches_are_a_fair_sample_of_a_node() -> None:
     problem, w = LogisticRegression(20, 0, batch_size=7), {"w": torch.full((31,), 0.1, dtype=torch.float64)}
     drawn = torch.stack([problem.train(3, w, true_labels, round_)["w"] for round_ in range(2000)])
@@ -72,6 +73,7 @@ def test_libsvm_files_come_from_a_folder(tmp_path: Path) -> None:
         LogisticRegression(2, 0, data="a9a")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["shifted-labels", pytest.param("sign-flip", marks=pytest.mark.exhaustive)])
 def test_comrade_reaches_in_few_rounds_what_gradients_do_not(attack: str) -> None:
     problem = {"name": "logistic-regression", "regularization": 0.03, "replicated": True}
@@ -91,6 +93,7 @@ def test_comrade_reaches_in_few_rounds_what_gradients_do_not(attack: str) -> Non
     assert newton < 1e-6 < 1e-3 < gradient
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["sign-flip", pytest.param("gaussian-noise", marks=pytest.mark.exhaustive)])
 def test_only_cubic_steps_leave_a_point_without_gradient(attack: str) -> None:
     def errors(training: str) -> list[float]:

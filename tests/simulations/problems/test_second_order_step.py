@@ -39,6 +39,7 @@ def test_batch_statistics_are_those_of_a_forward_pass() -> None:
     assert aside and all(torch.equal(after[name], passed[name]) for name in aside)
 
 
+@pytest.mark.slow
 def test_the_server_withstands_liars_among_cubic_steps() -> None:
     fields = {
         "nodes": 5,

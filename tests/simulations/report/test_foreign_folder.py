@@ -45,6 +45,7 @@ FIELDS: dict[str, Any] = {
 PLACES = {"filters": "strategy", "values": "compressor"}
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(3)
 @pytest.mark.parametrize("name", FIELDS)
 @pytest.mark.parametrize("noted", [True, False])
@@ -65,6 +66,7 @@ def test_no_module_that_a_run_names_is_imported(tmp_path: Path, marker: Path, na
     assert "size" in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FIELDS)
 @pytest.mark.parametrize("where", [RUNS_FILE, "mine.json"])
 def test_no_module_that_a_suite_names_is_imported(tmp_path: Path, marker: Path, name: str, where: str) -> None:
@@ -155,6 +157,7 @@ def test_older_records_are_known_by_what_they_measured(tmp_path: Path, measured:
 HOSTILE = "<script>alert(1)</script>\n\x1b[31m\x9b\u202e[/red]:smile: $\\frac{"
 
 
+@pytest.mark.slow
 def test_names_are_escaped_on_the_page_and_printed_as_text(tmp_path: Path) -> None:
     suite = {
         "title": HOSTILE,

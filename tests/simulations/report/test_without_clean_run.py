@@ -42,6 +42,7 @@ def _section(finals: dict[tuple[str, str], float | None], *, byzantine: list[int
     return Section("t", "T", suite.cells(), runs, {}, metric, better, 12, {})
 
 
+@pytest.mark.slow
 def test_a_lone_run_under_attack_has_no_verdict(tmp_path: Path) -> None:
     run_cells([small(attack="sign-flip")], tmp_path)
     page, words, _ = report(tmp_path, csv=tmp_path / "csv")

@@ -28,6 +28,7 @@ def _scenario(downlink: str, sampled: int, **changes: Any) -> Scenario:
 RUNS = [_scenario("replica", 0), _scenario("quantised", 0), _scenario("replica", 5), _scenario("dense", 5)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", RUNS, ids=lambda one: f"{one.downlink.name}-{one.sampled}")
 def test_a_resumed_run_gives_the_same_records(scenario: Scenario, tmp_path: Path) -> None:
     whole = run_scenario(scenario)
@@ -90,6 +91,7 @@ def test_exactly_so_many_are_drawn(sampled: int) -> None:
     assert run_scenario(scenario)[1]["kept"] == sampled
 
 
+@pytest.mark.slow
 def test_a_network_learns_from_a_packed_model() -> None:
     base = {"rounds": 12, "error_feedback": True, "byzantine": 0, "strategy": {"name": "fed-avg", "step_size": 1.0}}
     ends = {name: run_scenario(digits(**base, downlink=name))[-1]["loss"] for name in ("dense", "replica", "quantised")}

@@ -103,6 +103,7 @@ def test_the_threshold_converges_where_the_mean_stalls(feedback: bool, adversary
     assert _found(scenario, ours[1:]) > 0.98  # measured: 0.997 to 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_algorithm_1_runs_with_plain_signs(seed: int) -> None:
     strategy = _threshold(8, norm="reported", step_size=0.05)
@@ -164,6 +165,7 @@ def test_the_server_app_refuses_a_scenario_that_cannot_be_run_before_it_asks_a_n
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(3, always="l1-sign")
 @pytest.mark.parametrize(
     ("strategy", "compressor"),

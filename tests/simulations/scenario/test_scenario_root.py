@@ -36,6 +36,7 @@ OWN_ROWS = ("ill-conditioned", "least-squares", "phase-retrieval")
 """Problems whose root is drawn as a node's rows are, and is no sample of them."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROBLEMS)
 @pytest.mark.parametrize("filters", ["fl-trust", "zeno"])
 def test_it_works_for_every_problem_with_a_majority_of_liars(name: str, filters: str) -> None:

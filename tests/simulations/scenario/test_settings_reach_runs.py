@@ -88,6 +88,7 @@ PREREQUISITES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", sorted(Scenario.model_fields.keys() - {"app"}))  # see tests/simulations/trial
 def test_every_field_changes_the_run(field):
     small = {"name": "least-squares", "samples": 48, "dimension": 40}

@@ -32,6 +32,7 @@ def calls(monkeypatch):
     return noted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("old", "reply"), [(False, "weights"), (True, "weights"), (False, "update")])
 def test_the_root_trains_on_its_partition_with_the_rounds_config_even_if_not_sampled(tmp_path, calls, old, reply):
     changes = {"FedAvg(": f"FedProx(proximal_mu=2.0, fraction_{'fit' if old else 'train'}=0.4,", " + STEPS[node]": ""}
@@ -46,6 +47,7 @@ def test_the_root_trains_on_its_partition_with_the_rounds_config_even_if_not_sam
         assert (result if reply == "update" else model - result) == pytest.approx((model - optimum) / 3)
 
 
+@pytest.mark.slow
 @both_apis
 def test_the_nodes_and_the_meters_do_not_notice_the_root(tmp_path, calls, monkeypatch, old):
     folder = write_app(tmp_path, UNTIDY, old=old)
@@ -56,6 +58,7 @@ def test_the_nodes_and_the_meters_do_not_notice_the_root(tmp_path, calls, monkey
     assert [record.get("bytes") for record in replayed] == [record.get("bytes") for record in trained]
 
 
+@pytest.mark.slow
 @both_apis
 def test_the_root_does_not_notice_the_attackers_calls(tmp_path, calls, monkeypatch, old):
     def attacked(tries):

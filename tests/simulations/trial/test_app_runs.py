@@ -17,7 +17,8 @@ DEFAULT = {"strategy": "robust-compressed", "compressor": "drive"}
 both_apis = pytest.mark.parametrize("old", [False, True])
 
 
-@pytest.mark.one_in(3)
+@pytest.mark.slow
+@pytest.mark.one_in(6)
 @both_apis
 @pytest.mark.parametrize(
     "call",
@@ -53,6 +54,7 @@ OWN_LOOP = """class Mine(FedAvg):
 app = ServerApp()"""
 
 
+@pytest.mark.slow
 def test_an_app_may_have_a_loop_of_its_own(tmp_path):
     plain, folder = (
         run(write_app(tmp_path / "plain")),
@@ -62,6 +64,7 @@ def test_an_app_may_have_a_loop_of_its_own(tmp_path):
     assert losses(run(folder, **LOSSLESS)) == pytest.approx(losses(plain), rel=1e-6)
 
 
+@pytest.mark.slow
 @both_apis
 def test_the_peer_is_flowers_trimmed_mean(tmp_path, old):
     peer = run(write_app(tmp_path, old=old), strategy={"name": "app", "rule": "fed-trimmed-avg"})
@@ -84,6 +87,7 @@ def test_a_training_loss_hides_no_broken_evaluation(tmp_path):
         run(write_app(tmp_path, changes | {'metrics = {"loss": ': 'metrics = {"loss": 1 / 0 + '}))
 
 
+@pytest.mark.slow
 def test_each_node_gets_its_config(tmp_path):
     folder = write_app(tmp_path, {'context.node_config["partition-id"]': 'int(context.node_config["site"])'})
     expected = losses(run(write_app(tmp_path / "plain")))
@@ -93,11 +97,13 @@ def test_each_node_gets_its_config(tmp_path):
         run(folder, app={"path": str(folder), "node_config": configs[:2]})
 
 
+@pytest.mark.slow
 def test_the_roster_knows_nodes_that_the_first_round_did_not_sample(tmp_path):
     folder = write_app(tmp_path, {"FedAvg(": "FedAvg(fraction_train=0.3,"})
     assert losses(run(folder, nodes=10, **LOSSLESS)) == pytest.approx(losses(run(folder, nodes=10)), rel=1e-6)
 
 
+@pytest.mark.slow
 @both_apis
 @pytest.mark.parametrize("attack", [{"name": "scaling", "factor": -10.0}, {"name": "inner-product", "epsilon": 10.0}])
 def test_attacks_reach_both_strategies(tmp_path, attack, old):
@@ -107,6 +113,7 @@ def test_attacks_reach_both_strategies(tmp_path, attack, old):
     assert [record["trimmed"] for record in defended[1:]] == [[], [2], [2]]
 
 
+@pytest.mark.slow
 def test_a_run_follows_from_its_seed(tmp_path):
     folder = write_app(tmp_path, {"default_rng(node).": ""})
     assert losses(run(folder)) == losses(run(folder)) != losses(run(folder, seed=1))
@@ -118,6 +125,7 @@ def test_traffic_counts_evaluation(tmp_path):
     assert record["link_objects"] == 3 * 2
 
 
+@pytest.mark.slow
 def test_a_bundle_counts_as_one_array(tmp_path):
     folder = write_app(tmp_path, {"[0 * task.TARGET]": "[0 * task.TARGET] * 9", "(1 + mu + STEPS[node])]": "2] * 9"})
     plain, bundled = (run(folder, **fields)[-1]["link_objects"] for fields in ({}, {**DEFAULT, "compressor": "arraywise"}))
@@ -133,6 +141,7 @@ def test_data_may_lie_beside_the_app(tmp_path):
     assert (tmp_path / "data/target.txt").exists()
 
 
+@pytest.mark.slow
 def test_a_shipped_app_needs_no_folder(tmp_path):
     folder = write_app(tmp_path)
     scenario = Scenario.parse(resolve({"app": str(folder), **DEFAULT}))
@@ -154,6 +163,7 @@ def test_an_app_may_evaluate_every_few_rounds(tmp_path):
     assert [record["accuracy"] for record in run(folder)] == [None, None, 0.5, 0.5]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "fields", "words"),
     [

@@ -18,6 +18,7 @@ SERVERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(2)
 @pytest.mark.each_value
 @pytest.mark.parametrize("old", [False, True], ids=["messages", "old"])

@@ -48,6 +48,7 @@ def test_an_attacker_is_among_the_nodes_that_the_strategy_chooses(tmp_path):
     assert all(scenario.byzantine_partitions & {1, 3, 5} for scenario in attacked)
 
 
+@pytest.mark.slow
 def test_a_suite_resumes_until_its_app_changes(tmp_path, monkeypatch, capsys):
     folder, main = write_app(tmp_path), caller(tmp_path, monkeypatch, capsys)
 

@@ -16,6 +16,7 @@ from tests.simulations.trial.tiny_app import losses, write_app
 REQUIREMENT = "flwr-robustcomp @ file:///plugin"
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(3)
 @pytest.mark.parametrize(
     ("recipe", "old", "changes"),

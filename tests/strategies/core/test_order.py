@@ -10,6 +10,7 @@ from tests.strategies.rounds import SAMPLING, answers, moved, updates
 LARGE = {"w": torch.zeros(200, 100), "b": torch.zeros(9)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [Arraywise(), Drive(), Identity()], ids=lambda q: q.name)
 @pytest.mark.parametrize("kind", [RobustCompressed, NormThreshold])
 @pytest.mark.parametrize("alike", [False, True])
@@ -25,6 +26,7 @@ def test_other_node_ids_give_the_same_bits(kind, compressor, alike):
     assert len(steps) == 1
 
 
+@pytest.mark.slow
 def test_neither_an_id_nor_a_reply_wins_every_tie():
     own, trimmed = updates(1, seed=999), 0
     for seed in range(60):  # all signs have the same norm, and two of five are trimmed

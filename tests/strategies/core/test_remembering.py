@@ -112,6 +112,7 @@ def test_a_node_that_nobody_knows_is_seen_by_its_own_round(seen: list[Matrix]) -
     assert seen[1][0, 0] == pytest.approx(float(xs[0].double().square().sum()))
 
 
+@pytest.mark.slow
 def test_colluders_that_hide_in_each_round_are_dropped_after_some() -> None:
     rng = np.random.default_rng(0)
     model = {"w": torch.zeros(300)}

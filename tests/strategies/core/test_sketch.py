@@ -46,6 +46,7 @@ def test_who_knows_the_seed_can_hide_nothing_where_nobody_looks(filters: str, ti
     assert set(strategy.reports[-1].trimmed) == {1016, 1017, 1018, 1019}
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(
     seed=st.integers(0, 10_000),

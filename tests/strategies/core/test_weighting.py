@@ -172,6 +172,7 @@ def check_guarantee(seed):
     return True
 
 
+@pytest.mark.slow
 def test_no_counterexample_to_the_guarantee_by_weight():
     cases = effort(90, 300)
     assert sum(map(check_guarantee, range(cases))) > cases * 5 / 6

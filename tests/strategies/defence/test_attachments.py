@@ -95,6 +95,7 @@ class Weighing(new.FedAvg):
         return super().aggregate_train(server_round, replies)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [1, 3], ids=["at once", "after packed rounds"])
 @pytest.mark.parametrize("lie", [0, 0.0, -1 / 9 + 1e-12, math.nan])
 def test_a_metric_that_is_used_as_a_weight_is_bounded(first, lie):

@@ -46,6 +46,8 @@ def play(rows, form="arraywise", attackers=0, rounds=1, **options):
     return strategy, step, decoded
 
 
+@pytest.mark.one_in(3, always="arraywise")
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("seed", range(effort(12, 400)))
 def test_no_array_and_no_coordinate_moves_much_further_than_an_honest_node_moves_it(form, seed):
@@ -182,6 +184,7 @@ def test_no_attacker_shortens_the_clipped_sum_by_more_than_15_percent(seed, monk
     assert 0.8499 <= np.linalg.norm(step) / np.linalg.norm(clipped) <= 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("heavy_tails", [False, True])
 def test_a_large_array_is_decoded_about_once_from_a_wide_margin_on_any_number_of_threads(heavy_tails, monkeypatch):
     rng, shapes, written = np.random.default_rng(0), ((600, 1000), (300, 1000)), []
@@ -209,6 +212,8 @@ def test_an_attacker_cannot_widen_the_range_of_iid_nodes_through_the_sampled_blo
     assert torch.equal(*outs)
 
 
+@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [1, 2, 3, 4])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 def test_every_kernel_gives_the_clipped_sum_of_the_decoded_vectors(bits, dtype):

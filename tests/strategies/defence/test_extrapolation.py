@@ -44,6 +44,7 @@ def travelled(strategy, rounds, **options):
     return np.linalg.norm(sum(play(strategy, *round_, **options)[0] for round_ in rounds))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_sampled_nodes_of_skewed_sizes_keep_the_pace_of_fedavg(seed):
     rounds = [*sampled(20, seed=seed)]
@@ -51,6 +52,7 @@ def test_sampled_nodes_of_skewed_sizes_keep_the_pace_of_fedavg(seed):
     assert travelled(strategy_of(filters=WITHOUT), rounds) < 0.9 * plain < travelled(strategy_of(), rounds) < 2 * plain
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "federation", "nodes"),
     [
@@ -72,6 +74,7 @@ def test_other_federations_are_left_alone(options, federation, nodes):
     assert first == second
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(25, 600)))
 def test_no_history_gives_attackers_more_than_the_stated_weight_pull_or_norm(seed):
     rng, strategy, longest = np.random.default_rng(seed), strategy_of(), 0.0
@@ -102,6 +105,7 @@ def test_surplus_attackers_in_one_sample_are_capped_by_the_pool_and_the_median(s
     assert step[0] / weights[0] <= (step[4:10] / weights[4:]).max() * (1 + 1e-5)
 
 
+@pytest.mark.slow
 def test_false_sizes_and_lengths_cannot_make_the_step_overshoot_for_long():
     strategy, error = strategy_of(), similar(1)[0]
     for round_, _, claims in sampled(30):
@@ -111,6 +115,7 @@ def test_false_sizes_and_lengths_cannot_make_the_step_overshoot_for_long():
     assert np.linalg.norm(error) < 1e-3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_flat_directions_speed_up_and_steep_ones_do_not_swing(seed):
     def errors(strategy):
@@ -133,6 +138,7 @@ def test_a_server_optimiser_gets_no_second_momentum():
     assert [configured_strategy(cls(0.1), {}).norm_bound(10) for cls in (FedAvg, FedAvgM)] == [5, 1.5]
 
 
+@pytest.mark.slow
 def test_a_strategy_that_averages_the_replies_itself_takes_the_same_step():
     class Averaging(FedAvg):
         def aggregate_train(self, server_round, replies):

@@ -45,6 +45,7 @@ def played(compressor, rooted, m, **options):
     return from_arrays(arrays)["w"], strategy.reports[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rooted", [False, True])
 @pytest.mark.parametrize("compressor", [Arraywise(), Drive(), L1Sign(), TopK(ratio=0.3)], ids=lambda q: q.name)
 def test_the_decisions_are_those_of_the_gram_matrix(compressor, rooted, monkeypatch):
@@ -62,6 +63,7 @@ def test_the_decisions_are_those_of_the_gram_matrix(compressor, rooted, monkeypa
     assert model.dist(exact) <= 1e-4 * exact.norm()
 
 
+@pytest.mark.slow
 def test_a_sample_of_pairs_sets_the_clipping_range_about_as_all_do(monkeypatch):
     model, report = played(Arraywise(), False, 140)
     monkeypatch.setattr(vectors, "_SAMPLE", 140)
@@ -75,6 +77,7 @@ def test_a_filter_that_needs_the_gram_matrix_gets_it(monkeypatch):
     assert torch.equal(played(Arraywise(), False, 20, filters="multi-krum")[0], exact)
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("rooted", [False, True])
 @pytest.mark.parametrize("sizes", [1, 7])

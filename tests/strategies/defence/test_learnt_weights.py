@@ -107,6 +107,8 @@ SETUPS = {
 }
 
 
+@pytest.mark.one_in(3, always="default")
+@pytest.mark.slow
 @pytest.mark.parametrize("setup", SETUPS)
 def test_two_honest_nodes_outweigh_three(setup):
     model, strategy = run(3, **SETUPS[setup]())
@@ -115,6 +117,7 @@ def test_two_honest_nodes_outweigh_three(setup):
     assert {strategy.reports[-1].filtered[node].filter for node in strategy.reports[-1].trimmed} == {"learnt-weights"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attackers", [1, 3])
 def test_the_log_tells_of_excluded_nodes_and_suggests_no_setting_that_readmits_them(attackers, caplog):
     reports = run(attackers)[1].reports
@@ -135,10 +138,12 @@ def test_honest_nodes_keep_their_weights_and_the_root_runs_once_a_round_outside_
     assert error(model) == pytest.approx(0.7**6, abs=0.02) and np.array_equal(model["frozen"], START["frozen"])
 
 
+@pytest.mark.slow
 def test_a_trusted_node_keeps_its_weight():
     assert weights(run(2, claim=100, roster={"partition-0": {"trusted": True}})[1])[:2] == pytest.approx([0.25, 0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [1, 6])
 def test_a_large_site_sets_the_pace_from_the_first_round(rounds):
     slow = {"attackers": 4, "attack": lambda model, *seed: fit(model, *seed, rate=0.03), "claim": 5, "rounds": rounds}
@@ -180,6 +185,7 @@ def steady(update):
     return RobustCompressed(compressor=Identity(), root=TrustedRoot(lambda *_: {"w": update}, reply="update"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(16, 1000)))
 def test_the_step_is_bounded_against_a_minority_and_against_a_majority(seed):
     rng, majority = np.random.default_rng(seed), seed % 2
@@ -271,6 +277,8 @@ def _raises(server_round, arrays):
     raise OSError("the disk is gone")
 
 
+@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "broken",
     [_raises, lambda _, arrays: values(arrays) | {"w": np.full(SHAPE, np.nan)}, lambda _, arrays: arrays, lambda *_: None],
@@ -291,6 +299,7 @@ def test_a_root_that_never_works_leaves_the_defence_without_one(rate):
     assert models[0]["w"] == pytest.approx(models[1]["w"])
 
 
+@pytest.mark.slow
 def test_a_mended_node_wins_its_weight_back():
     def mended(model, server_round, node):
         return (uphill if server_round < 4 else fit)(model, server_round, node)
@@ -327,6 +336,7 @@ def test_a_damaged_state_is_refused(damage):
         defence.restore(state)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", [{"sampled": 6}, {"asynchronous": True, "node_seconds": [1] * 7 + [4] * 3}], ids=str)
 def test_sampled_and_late_nodes_are_judged_too(fields):
     problem = {"name": "least-squares", "samples": 1000, "dimension": 20}

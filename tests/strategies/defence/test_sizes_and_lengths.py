@@ -72,6 +72,7 @@ def test_attackers_hold_a_bounded_share_of_the_pull_and_cannot_stretch_or_stop_t
     assert step[:t].sum() <= most_share(m) * step.sum()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(70, 500)))
 @pytest.mark.parametrize("weighting", ["vouched", "examples"])
 def test_attackers_cannot_have_a_node_screened_out_whose_size_explains_its_norm(weighting, seed):
@@ -164,6 +165,7 @@ def test_where_updates_cancel_a_long_one_loses_the_margin_but_is_not_dropped():
     assert not report.trimmed and step == pytest.approx(np.zeros(D), abs=1e-6)
 
 
+@pytest.mark.slow
 def test_sizes_count_again_only_some_rounds_after_updates_have_cancelled_even_across_checkpoints():
     play(strategy := strategy_of(), cancelling(10), SIZES)
     ratios = []
@@ -221,6 +223,7 @@ def test_under_examples_a_claim_grows_slowly_even_across_checkpoints_unless_ther
     assert found == pytest.approx(counted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [0.1, 0])
 @pytest.mark.parametrize("stopped", [3, 6, 8, 9])
 def test_nodes_that_train_on_keep_their_step_when_others_stop(stopped, factor):
@@ -233,6 +236,7 @@ def test_nodes_that_train_on_keep_their_step_when_others_stop(stopped, factor):
         assert not report.trimmed and step @ mean == pytest.approx(mean @ mean, rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [0.01, 0])
 def test_nodes_that_go_on_alone_cannot_grow_or_move_a_frozen_array(factor):
     strategy = strategy_of()

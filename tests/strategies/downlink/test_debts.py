@@ -46,6 +46,7 @@ def test_a_node_that_came_late_gets_a_replica_once_and_changes_from_then_on() ->
     assert set(forms[bought + 1 :]) == {Form.REPLICA}
 
 
+@pytest.mark.slow
 def test_a_node_that_is_rarely_asked_goes_on_without() -> None:
     outgoing, party = _outgoing(), Party(2)
     forms = []

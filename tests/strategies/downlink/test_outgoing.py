@@ -43,6 +43,7 @@ DOWNLINKS = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=effort(60, 200))
 @given(DOWNLINKS, st.data())
 def test_whoever_answers_has_trained_from_what_was_meant(downlink: Downlink, data: st.DataObject) -> None:

@@ -86,6 +86,8 @@ def assert_close(model, expected, names=START):
         np.testing.assert_allclose(model[name], expected[name], rtol=0, atol=1e-5, err_msg=name)
 
 
+@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.pairwise
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("wrapper", WRAPPERS)
@@ -160,6 +162,7 @@ def test_an_overridden_check_of_the_replies_counts():
     assert_close(values(result.arrays), {"w": 0.1 * noise(3, 3, shape=9)}, "w")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", [new, old])
 @pytest.mark.parametrize(("name", "options"), [("FedAvg", {}), ("FedAdam", {}), ("FedAvgM", {"server_learning_rate": 3.0})])
 def test_what_an_override_saves_is_the_finished_model(api, name, options):
@@ -173,6 +176,7 @@ def test_what_an_override_saves_is_the_finished_model(api, name, options):
     assert api is old or mine.kept == record(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("base", [new.FedAvg, new.FedAdam])
 def test_frozen_rows_stay_exact_unless_the_strategy_moves_them(base):
     class Decaying(base):
@@ -187,6 +191,7 @@ def test_frozen_rows_stay_exact_unless_the_strategy_moves_them(base):
     np.testing.assert_allclose(model["decayed"][50:], 0.999**2 * start["decayed"][50:], rtol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", [new, old])
 @pytest.mark.parametrize("name", ["FedAvg", "FedMedian", "FedTrimmedAvg", "Krum", "Client", "Server"])
 def test_flowers_aggregate_of_updates_is_subtracted(api, name):
@@ -243,6 +248,7 @@ def test_a_step_from_zeros_is_not_taken_for_an_update():
         assert_close(values(result.arrays), {"w": expected}, "w")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", [new, old])
 @pytest.mark.parametrize(
     "table", [{"strategy": {"rule": "median"}}, {"step": "momentum"}, {"step": "adam", "reply": "update"}, {}]
@@ -254,6 +260,7 @@ def test_an_override_works_with_a_rule_a_step_and_a_root(api, table):
     assert_close(*(one_round(cls, table, root=None if table else halve)[0] for cls in (passing_on(api.FedAvg), api.FedAvg)))
 
 
+@pytest.mark.slow
 @pytest.mark.pairwise
 @pytest.mark.parametrize("compressor", ["arraywise", "drive", "l1-sign", "qsgd", "identity", {"name": "top-k", "ratio": 0.1}])
 @pytest.mark.parametrize("granularity", ["model", "array"])
@@ -272,6 +279,7 @@ def test_replies_of_a_deep_model_average_to_the_clipped_sum(compressor, granular
     assert_close(*models, start)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("wrapper", "base"), [("configured", new.FedAvg), ("decompressed", new.FedMedian)])
 def test_a_subclass_holds_no_dense_model_for_each_reply(wrapper, base):
     model, nodes = record({str(i): noise(i, shape=(128, 128)) for i in range(20)}), 30

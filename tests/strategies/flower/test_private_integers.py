@@ -68,6 +68,7 @@ def _train(strategy, model=MODEL, *, forged=0, length=1.0, mods=()):
         return from_arrays(configured_strategy(strategy, {}).start(grid, to_arrays(model), ROUNDS).arrays)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("skipping")
 @pytest.mark.parametrize("inner", [FedAvg, Subclass])
 @pytest.mark.parametrize("wrapper", [fixed, adaptive])

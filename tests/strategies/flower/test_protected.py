@@ -127,6 +127,7 @@ PAIRS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", PAIRS)
 @pytest.mark.parametrize(("table", "rounds"), [({}, 1), ({"compressor": "identity"}, 2)])
 def test_a_subclass_that_calls_the_inherited_mean_gets_the_defended_mean(api, table, rounds):
@@ -139,6 +140,7 @@ def test_a_subclass_that_calls_the_inherited_mean_gets_the_defended_mean(api, ta
     assert not {"aggregate_train", "configure_train"} & vars(saving).keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("base", [new.FedAvg, new.FedProx, new.FedAdam, new.FedAvgM])
 def test_a_subclass_that_leaves_the_aggregation_alone_stays_packed(base, monkeypatch):
     monkeypatch.setattr(defended.Defended, "_decode", None)
@@ -146,6 +148,7 @@ def test_a_subclass_that_leaves_the_aggregation_alone_stays_packed(base, monkeyp
     assert [len(report.kept) for report in strategy.reports] == [5, 5]
 
 
+@pytest.mark.slow
 @pytest.mark.pairwise
 @pytest.mark.parametrize("api", PAIRS)
 @pytest.mark.parametrize("factors", [{}, {0: -10}, {1: 2.5, 2: 0.3}])
@@ -165,6 +168,7 @@ def test_the_mean_of_the_dense_replies_is_the_defended_mean_whatever_is_claimed(
     assert_close(model, run(stock, table, factors=factors, rounds=1)[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", [{"strategy": {"rule": "median"}}, {"step": "momentum"}])
 def test_a_strategy_that_reads_the_replies_gets_the_step_of_a_rule_or_an_optimiser_and_is_told(table, caplog):
     assert_close(*(run(cls(), table, factors={0: -10})[0] for cls in (Reading, new.FedAvg)))
@@ -199,6 +203,7 @@ def write_into_an_array(replies):
         reply.content["arrays"]["bias"].data = record(START)["bias"].data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [drop_one, weigh_by_loss, replace_an_array, write_into_an_array])
 def test_what_a_subclass_does_to_the_replies_counts(change):
     class Changing(new.FedAdam):
@@ -255,6 +260,7 @@ def test_a_reply_on_which_the_users_code_raises_is_rejected():
     assert [(len(report.kept), len(report.rejected), report.skipped) for report in strategy.reports] == [(4, 1, None)]
 
 
+@pytest.mark.slow
 def test_a_subclass_resumes_with_its_optimiser(tmp_path):
     class Mine(new.FedAvgM):
         pass
@@ -277,6 +283,8 @@ RULES = [
 ]
 
 
+@pytest.mark.one_in(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("make", RULES)
 def test_a_robust_rule_withstands_as_many_attackers_as_before(make):
     attacked = {"factors": dict.fromkeys(range(4), -4), "nodes": 11, "rounds": 4}
@@ -297,6 +305,8 @@ STOCK = [getattr(new, name) for name in (*NAMES, "MultiKrum", "QFedAvg")]
 STOCK += [getattr(old, name) for name in (*NAMES, "FaultTolerantFedAvg")]
 
 
+@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", STOCK, ids=lambda cls: f"{cls.__module__.split('.')[1]}.{cls.__name__}")
 def test_every_stock_strategy_keeps_its_options(cls):
     options = {name: value for name, value in NOT_DEFAULT.items() if name in inspect.signature(cls).parameters}
@@ -322,6 +332,7 @@ PRIVATE = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", PRIVATE)
 @pytest.mark.parametrize("norm", [5.0, 60.0])
 def test_one_node_moves_a_private_mean_by_no_more_than_the_noise_allows_for(make, norm):
@@ -335,6 +346,7 @@ def test_one_node_moves_a_private_mean_by_no_more_than_the_noise_allows_for(make
         assert np.linalg.norm(flat({0: factor}) - without) <= 1.001 * norm / 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", PRIVATE)
 def test_a_private_strategy_is_defended(make, caplog):
     assert distance(run(make(1e6), {}, factors={0: -10})[0]) < 0.8
@@ -405,6 +417,7 @@ def private_mean(sent, table=None, wrapper=new.DifferentialPrivacyClientSideFixe
     return np.concatenate([array.ravel() for array in values(model).values()]), strategy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "moves",
     [

@@ -35,6 +35,7 @@ def named(strategy):
     return [(finding.node - FIRST, finding.kind) for finding in changes(strategy)]
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("cause", BUGS)
 @pytest.mark.parametrize("sampled", [0, 5])
@@ -77,6 +78,7 @@ def test_a_site_whose_training_diverges_is_named_although_its_replies_are_reject
     assert named(Sites({2: Site(rate=1e30)}, rounds=3).run()[0]) == [(2, "diverged")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(1, 10)))
 def test_findings_change_no_weight(seed, monkeypatch):
     sites = Sites(dict(enumerate(BUGS.values())), sizes=(80,) * 15, sampled=7, rounds=effort(3, 8), seed=seed)
@@ -99,6 +101,7 @@ def private(strategy):
     return DifferentialPrivacyServerSideFixedClipping(strategy, 0.001, 5.0, 6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -115,6 +118,7 @@ def test_any_strategy_names_the_site_and_ends_with_one_table(make, caplog):
     assert caplog.text.count("Findings (") == 1
 
 
+@pytest.mark.slow
 def test_under_a_root_a_large_site_that_never_loads_the_model_is_named():
     strategy, _ = Sites({0: BUGS["model not loaded"]}, sizes=(800, *[48] * 6), root=(HONEST,), rounds=12).run()
     assert any(finding.node == FIRST and "model not loaded" in finding.causes for finding in changes(strategy))
@@ -152,6 +156,7 @@ def test_the_old_api_names_a_site_by_its_nameless_running_variance():
     assert named(strategy) == [(2, "statistics")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("site", "expected"), [(HONEST, []), (BUGS["no training"], [(2, "unchanged")])])
 def test_a_slow_site_is_judged_by_its_replies_and_not_by_their_stand_ins(site, expected):
     sites = Sites({2: site}, table={"arrivals": {"asynchronous": True}}, seconds=(10, 10, 35, 10, 10, 10), rounds=11)
@@ -162,6 +167,7 @@ def test_a_slow_site_is_judged_by_its_replies_and_not_by_their_stand_ins(site, e
     assert all(finding.round_ == replies[2] for finding in changes(strategy))
 
 
+@pytest.mark.slow
 def test_a_resumed_or_pickled_run_goes_on_with_its_findings(tmp_path):
     sites = Sites({1: Site(scale=255, rounds=range(1, 3)), 2: BUGS["no training"]}, rounds=7)
     parts = []

@@ -70,6 +70,7 @@ def unequal_loads():
     return net, 8, lambda node: epoch(windows[node]), lambda: epoch(mixed), lambda: loss(windows[:, 400:]).item() ** 0.5
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("problem", [new_site, unequal_loads])
 def test_the_advised_root_gives_fedavgs_error_and_so_does_trust(problem, caplog):
@@ -106,6 +107,7 @@ def test_the_advised_root_gives_fedavgs_error_and_so_does_trust(problem, caplog)
         assert error_after(15, {"root": root}) < limit and error_after(15, strategy={"roster": roster}) < limit
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(6, 60)))
 def test_equal_iid_nodes_get_no_warning(seed):
     rng = np.random.default_rng(seed)

@@ -52,6 +52,8 @@ def outage(fault, down, rounds, *, nodes=5, fraction=1.0, **table):
     return federation, federation.run(model, rounds.stop + 2, fraction_train=fraction)
 
 
+@pytest.mark.one_in(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(12, 120)))
 def test_a_node_that_recovers_counts_in_the_next_round_that_samples_it(seed):
     rng, fault = np.random.default_rng(seed), FAULTS[seed % len(FAULTS)]
@@ -68,6 +70,7 @@ def test_a_node_that_recovers_counts_in_the_next_round_that_samples_it(seed):
     assert all(np.isfinite(array).all() for array in final.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", [2, 3])
 @pytest.mark.parametrize("table", [{}, {"compressor": "drive", "error_feedback": True}], ids=["default", "feedback"])
 def test_an_outage_of_all_nodes_costs_its_rounds_and_nothing_else(start, table):
@@ -79,6 +82,7 @@ def test_an_outage_of_all_nodes_costs_its_rounds_and_nothing_else(start, table):
     assert failed.strategy.reports[-1].bytes_sent <= 1.1 * healthy.strategy.reports[-1].bytes_sent
 
 
+@pytest.mark.slow
 def test_errors_put_no_node_in_quarantine():
     federation, _ = outage("error", {0, 1}, range(2, 6), nodes=9, policy={"quarantine_after": 1})
     assert len(federation.strategy.reports[5].survived) == 9
@@ -105,6 +109,7 @@ def test_a_checkpoint_keeps_no_node_out_once_quarantine_is_off():
     assert [len(strategy.ledger.available(2, range(FIRST, FIRST + 9), 0)) for strategy in strategies] == [8, 9]
 
 
+@pytest.mark.slow
 def test_quarantine_never_lowers_the_trim():
     shrunk = 0
     for seed in range(effort(60, 600)):

@@ -92,7 +92,8 @@ CASES = [
 ]
 
 
-@pytest.mark.one_in(100, always="given|^sizes-(tiny inputs|model not loaded)|^root-input scale")
+@pytest.mark.slow
+@pytest.mark.one_in(200, always="given|^sizes-(tiny inputs|model not loaded)|^root-input scale")
 @pytest.mark.parametrize(("line", "site"), CASES)
 def test_following_a_line_makes_the_run_no_worse(line, site, caplog):
     caplog.set_level(logging.INFO, "flwr")
@@ -109,6 +110,7 @@ def test_following_a_line_makes_the_run_no_worse(line, site, caplog):
             assert advised.run()[1] > before - NOISE
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(6)
 @pytest.mark.parametrize("site", SITES)
 def test_an_array_may_be_listed_as_uncompressed(site):

@@ -56,6 +56,7 @@ INNER: dict[str, Callable[[], Strategy]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", INNER.values(), ids=INNER)
 def test_without_loss_the_inner_strategy_gives_what_it_gives_alone(make: Callable[[], Strategy]) -> None:
     alone = run(client_app(), make, rounds=3)
@@ -67,6 +68,7 @@ def test_without_loss_the_inner_strategy_gives_what_it_gives_alone(make: Callabl
     assert [len(report.kept) for report in wrapped.reports] == [4, 4, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(3)
 @pytest.mark.each_value
 @pytest.mark.parametrize("granularity", ["model", "array"])

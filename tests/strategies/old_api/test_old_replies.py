@@ -55,6 +55,7 @@ def test_a_hostile_reply_costs_itself(name: str) -> None:
     assert metrics["robustcomp.rejected"] == 1 and len(strategy.failures) == 1
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.binary(max_size=12), max_size=4),
     st.sampled_from(["", "numpy.ndarray", "robustcomp/l1-sign/1", "robustcomp//1", "robustcomp/x/y/z"]),

@@ -21,6 +21,7 @@ from tests.strategies.old_api.old_rounds import OURS, evaluated, manager, told
 from tests.support.old_apps import MODEL, client_app, in_old_api, parameters, run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", OURS.values(), ids=OURS)
 def test_ours_give_in_the_old_api_what_they_give_in_the_new_one(make: Callable[[], Any]) -> None:
     mod = CompressionMod(L1Sign(), report_norm=2)

@@ -45,6 +45,7 @@ def _answers(q: Compressor, payloads: list[Payload]) -> list[bytes]:
     return [one.tobytes() for one in (*numbers, mean.numpy())]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", ALL, ids=repr)
 def test_payloads_in_a_file_answer_as_those_in_memory_do(compressor: Compressor) -> None:
     payloads = [compressor.compress(gaussian(300, seed=seed), rng(seed)) for seed in range(3)]

@@ -140,6 +140,7 @@ def test_a_rejections_detail_is_one_short_printable_line(detail: str, reason: Re
     assert shown == Rejection(2, reason, shown).detail
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("kind", HOSTILE)
 @pytest.mark.parametrize("name", STRATEGIES)
@@ -183,6 +184,7 @@ def _counting(record: ArrayRecord | ConfigRecord | MetricRecord, entries: dict[s
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("make", [ConfigRecord, MetricRecord, ArrayRecord])
 @pytest.mark.parametrize("name", STRATEGIES)

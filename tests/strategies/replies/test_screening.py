@@ -28,6 +28,7 @@ def _strategy(kind: str) -> NormThreshold | Decompressed:
     return Decompressed(FedMedian(**SAMPLING), compressor=L1Sign())
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("name", HOSTILE)
 @pytest.mark.parametrize("kind", ["norm-threshold", "decompressed"])
@@ -70,6 +71,7 @@ def test_all_hostile_replies_at_once() -> None:
     assert len(strategy.reports[-1].rejected) == len(HOSTILE)
 
 
+@pytest.mark.slow
 def test_a_hostile_reply_costs_no_more_memory_than_an_honest_one() -> None:
     strategy = NormThreshold(compressor=L1Sign(), **SAMPLING)
     honest = answers(strategy, XS, L1Sign())

@@ -108,6 +108,7 @@ def _foreign(compressor: Compressor, data: st.DataObject) -> Payload:
     return payload
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(3)
 @pytest.mark.parametrize("compressor", EMBEDDING, ids=repr)
 @settings(max_examples=effort(10, 20))
@@ -124,6 +125,7 @@ def test_no_report_makes_a_payload_sort_below_its_own_length(
         assert by == (length if reported is None else max(length, reported))
 
 
+@pytest.mark.slow
 @pytest.mark.one_in(3)
 @pytest.mark.parametrize("compressor", EMBEDDING, ids=repr)
 @settings(max_examples=8)
@@ -190,6 +192,7 @@ def _descend(larger: bool, *, rounds: int = 40) -> float:
     return float(w.norm())
 
 
+@pytest.mark.slow
 def test_chosen_draws_turn_descent_around_by_the_reported_norm_alone() -> None:
     assert _descend(larger=False) > 20 * 10
     assert _descend(larger=True) < 20 / 4

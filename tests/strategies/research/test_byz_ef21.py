@@ -88,6 +88,7 @@ EVENTS = st.lists(
 LOSSY = [L1Sign(), Drive(), TopK(k=3), RandomK(k=3, shared=True), RandomK(k=3, unbiased=True)]
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("precision", ["full", "half"])
 @pytest.mark.parametrize("compressor", LOSSY, ids=str)
@@ -122,6 +123,7 @@ def test_a_lost_reply_costs_nobody_the_estimate(precision: str) -> None:
     assert all(one is not None and one.digest and not one.anew for one in named)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arrivals", [Arrivals(deadline=60.0, late="next"), Arrivals(asynchronous=True)])
 def test_a_node_that_is_always_late_keeps_its_estimate(arrivals: Arrivals) -> None:
     party, stood_in = Party(L1Sign()), []
@@ -146,6 +148,7 @@ def test_so_it_is_in_every_dtype_and_with_a_packed_model(dtype: torch.dtype) -> 
     assert all(bool(named.digest) and not named.anew for reply in came.values() if (named := Estimate.told_by(reply)))
 
 
+@pytest.mark.slow
 def test_what_settles_is_known_in_the_end() -> None:
     party = Party(L1Sign(), drawn=False)
     for _ in range(60):
@@ -156,6 +159,7 @@ def test_what_settles_is_known_in_the_end() -> None:
         assert estimate is not None and (estimate - layout.flatten(party.x)).abs().max() < 1e-2
 
 
+@pytest.mark.slow
 def test_in_half_precision_errors_do_not_add_up() -> None:
     party = Party(TopK(ratio=0.3), drawn=False, precision="half")
     for _ in range(30):
@@ -185,6 +189,7 @@ def test_half_precision_is_the_nearest_number(values: list[float]) -> None:
     assert torch.equal(halved(x.double()), halved(x))
 
 
+@pytest.mark.slow
 def test_with_an_unbiased_compressor_it_is_dasha() -> None:
     party = Party(RandomK(k=3, unbiased=True), drawn=False)
     layout = party.strategy.packing.layout(MODEL)
@@ -312,12 +317,14 @@ def _scenario(**changes: Any) -> Scenario:
     return Scenario.parse({**fields, **changes})
 
 
+@pytest.mark.slow
 def test_what_compression_drops_is_not_lost() -> None:
     estimates = run_scenario(_scenario())
     updates = run_scenario(_scenario(strategy={"name": "robust-compressed", "trim": 2, "step_size": 0.3}))
     assert estimates[-1]["gradient_norm"] < 0.4 * updates[-1]["gradient_norm"]
 
 
+@pytest.mark.slow
 def test_a_rule_by_coordinates_sees_estimates_and_not_the_sparse_differences() -> None:
     outvoted, mean = (
         run_scenario(_scenario(strategy={"name": "byz-ef21", "trim": 2, "step_size": 0.3, "filters": "", "rule": rule}))
@@ -347,6 +354,7 @@ def test_double_momentum_is_the_momentum_of_the_momentum() -> None:
         assert torch.allclose(rows[0], two)
 
 
+@pytest.mark.slow
 def test_colluders_know_the_estimates() -> None:
     """Where liars send what honest nodes send, their estimates are an honest node's, not their own last difference."""
     last = run_scenario(_scenario(attack="mimic"))[-1]

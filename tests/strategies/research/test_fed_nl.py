@@ -31,12 +31,14 @@ def _scenario(**changes: Any) -> Scenario:
     return Scenario.parse({**fields, **changes})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("condition", [1.0, 1000.0])
 def test_the_condition_number_does_not_matter(condition: float) -> None:
     problem = {"name": "ill-conditioned", "dimension": 8, "samples": 700, "condition": condition, "training": "hessian"}
     assert run_scenario(_scenario(problem=problem))[-1]["error"] < 1e-6
 
 
+@pytest.mark.slow
 def test_liars_who_reverse_both_are_outvoted() -> None:
     logistic = {"name": "logistic-regression", "regularization": 0.03, "replicated": True, "training": "hessian"}
     strategy = {"name": "fed-nl", "trim": 2, "filters": "norm", "curvature": 0.03}
@@ -44,6 +46,7 @@ def test_liars_who_reverse_both_are_outvoted() -> None:
     assert run_scenario(scenario)[-1]["gradient_norm"] < 1e-4
 
 
+@pytest.mark.slow
 def test_a_run_that_was_stopped_goes_on_to_the_same_records(tmp_path: Path) -> None:
     scenario = _scenario(rounds=5)
 

@@ -14,6 +14,7 @@ from flwr_robustcomp.strategies import NodeMomentum
 from tests.strategies.rounds import SAMPLING, answer, answers, ask, moved, updates
 
 
+@pytest.mark.slow
 def test_a_shared_choice_follows_from_seed_and_round_alone() -> None:
     shared, x = RandomK(k=4, shared=True, seed=3), torch.arange(1.0, 41.0)
     first, again, next_ = (shared.for_round(r).decompress(shared.for_round(r).compress(x)) for r in (1, 1, 2))
@@ -48,6 +49,7 @@ def _scenario(**changes: object) -> Scenario:
     return Scenario.parse({**fields, **changes})
 
 
+@pytest.mark.slow
 def test_honest_nodes_alike_send_alike_so_that_liars_stand_out() -> None:
     shared = run_scenario(_scenario())
     apart = run_scenario(_scenario(compressor={"name": "random-k", "ratio": 0.2, "unbiased": True}).varied(rounds=5))
@@ -57,6 +59,7 @@ def test_honest_nodes_alike_send_alike_so_that_liars_stand_out() -> None:
     assert shared[-1]["gradient_norm"] < 0.1 * shared[0]["gradient_norm"]
 
 
+@pytest.mark.slow
 def test_without_momentum_it_is_robust_compressed() -> None:
     own = {"trim": 2, "filters": "spectral", "step_size": 0.1}
     runs = [

@@ -37,6 +37,7 @@ def _kept(state: RecordDict) -> dict[str, Tensor]:
     return from_arrays(state.array_records["robustcomp.step"])
 
 
+@pytest.mark.slow
 @KEPT
 @pytest.mark.parametrize("precision", ["full", "half"])
 def test_a_limit_changes_no_bit(

@@ -69,6 +69,7 @@ def _bytes(arrays: ArrayRecord | None) -> Any:
     return None if arrays is None else {name: array.data for name, array in arrays.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MAKE)
 @given(data=st.data(), fates=st.lists(st.sampled_from(FATES), min_size=NODES, max_size=NODES))
 @settings(max_examples=effort(10, 40), deadline=None)

@@ -184,6 +184,7 @@ def _liars_first(strategy: CompressedStrategy, clock: Clock, nodes: int, liars: 
     return _run(strategy, clock, lambda _, i: 0.0 if i < liars else float(i), nodes, app=_app(steps))
 
 
+@pytest.mark.slow
 @given(nodes=st.integers(3, 24), surplus=st.integers(0, 8), share=st.sampled_from([0.1, 0.2, 0.3, 0.45]))
 @settings(max_examples=60, deadline=None)
 def test_being_first_does_not_raise_a_liars_weight(nodes: int, surplus: int, share: float) -> None:

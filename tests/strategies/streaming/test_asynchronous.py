@@ -87,6 +87,7 @@ DENSE = (CompressionMod(Identity()),)
 # -- the pace ---------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_rounds_go_at_the_pace_of_the_fast_nodes_and_the_slow_one_counts_in_each():
     run = Run(default(), [6, 1, 1, 1, 1], 16)
     assert np.diff(run.ends).tolist() == [6, 1.5, *[1] * 14]  # the first waits for all, the second for a node that kept up
@@ -106,12 +107,14 @@ def test_nodes_of_about_one_speed_give_the_synchronous_run():
     assert torch.equal(Run(default(), seconds, 3).models[-1], synchronous.models[-1])
 
 
+@pytest.mark.slow
 def test_a_slow_node_gets_only_the_changes_that_it_missed():
     reports = Run(default(), [2, 1, 1, 1, 1], 10, lambda w, i: {name: 0.99 * array for name, array in w.items()}).reports
     change = reports[1].bytes_sent / 5
     assert all(report.forms.keys() == {"replica"} and report.bytes_sent < 6.5 * change for report in reports[1:])
 
 
+@pytest.mark.slow
 def test_evaluation_does_not_wait_for_a_slow_node_or_keep_it_from_training():
     run = Run(configured_strategy(FedAvg(), CONFIG), [6, 1, 1, 1, 1], 9)
     assert np.diff(run.ends)[2:].tolist() == [2] * 7
@@ -119,18 +122,21 @@ def test_evaluation_does_not_wait_for_a_slow_node_or_keep_it_from_training():
     assert run.result.evaluate_metrics_clientapp[9]["robustcomp.evaluated"] == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("factor", "holds_up"), [(16, False), (18, True)])
 def test_a_node_may_be_sixteen_times_as_slow(factor, holds_up):
     run = Run(mean(), [factor, 1, 1], 70, mods=DENSE)
     assert (max(np.diff(run.ends)[1:]) > 1.5) == holds_up
 
 
+@pytest.mark.slow
 def test_a_round_waits_for_a_node_whose_update_is_too_old():
     run = Run(mean(arrivals=Arrivals(asynchronous=True, straggler_factor=None)), [100, 1, 1], 40, mods=DENSE)
     assert all(len(counted(report)) == 3 for report in run.reports)
     assert max(age for report in run.reports for age in report.staleness.values()) == 32
 
 
+@pytest.mark.slow
 def test_a_node_that_hangs_stands_in_up_to_the_limit_and_costs_two_waits():
     run = Run(mean(), [[1, 1e9], 1, 1], 40, mods=DENSE)
     assert [1000 in counted(report) for report in run.reports] == [True] * 33 + [False] * 7
@@ -160,6 +166,7 @@ def test_a_synchronous_run_names_the_setting_when_it_waits_long_or_leaves_a_node
 # -- what stands in ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_slow_node_with_most_of_the_data_does_not_make_the_run_diverge():
     run = Run(mean(), [8, 1, 1, 1], 40, lambda w, i: {name: 0.2 * x for name, x in w.items()}, DENSE, [97, 1, 1, 1])
     assert run.models[-1].norm() < 0.05 * run.models[0].norm()
@@ -170,6 +177,7 @@ def test_a_late_update_does_not_take_the_model_past_the_point_where_its_node_end
     assert all(after @ MODEL_VECTOR > 0 for after in run.models)
 
 
+@pytest.mark.slow
 def test_a_stand_in_keeps_its_weight_where_the_others_pull_against_it():
     def train(w, partition):
         return {name: array + 0.5 * ((4.0 if partition == 0 else 0.0) - array) for name, array in w.items()}
@@ -200,6 +208,7 @@ def test_a_stand_in_is_read_under_the_rotation_of_its_own_round(granularity):
     assert run.reports[1].stand_ins == (1000,) and (step - wanted).norm() < 0.2 * wanted.norm()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(COMPRESSORS))
 def test_every_compressor_works_or_is_refused(name):
     try:
@@ -243,6 +252,7 @@ def test_rounds_wait_for_all_if_the_nodes_get_different_models():
     assert Run(default(Personal), [3, 1, 1, 1, 1], 3).ends == [0, 3, 6, 9]
 
 
+@pytest.mark.slow
 def test_under_a_memory_limit_kept_updates_wait_in_files(monkeypatch):
     files, mapped = [], inbox.mapped
     monkeypatch.setattr(inbox, "mapped", lambda parts: files.append(parts) or mapped(parts))
@@ -250,6 +260,7 @@ def test_under_a_memory_limit_kept_updates_wait_in_files(monkeypatch):
     assert len(files) >= 25 and torch.equal(limited.models[-1], Run(default(), [3, 1, 1, 1, 1], 5).models[-1])
 
 
+@pytest.mark.slow
 def test_a_resumed_run_waits_for_all_nodes_once(tmp_path):
     Run(Checkpointed(strategy := default(), tmp_path), [6, 1, 1, 1, 1], 4)
     assert pickle.loads(pickle.dumps(strategy)).reports == strategy.reports

@@ -58,6 +58,7 @@ def on_first_node(mod):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("downlink", ["auto", "dense", "replica"])
 def test_after_the_first_round_every_message_is_a_handful_of_objects_and_the_model_is_the_same(downlink, monkeypatch):
     link, config = Link(), {"robustcomp.downlink": downlink}
@@ -71,6 +72,7 @@ def test_after_the_first_round_every_message_is_a_handful_of_objects_and_the_mod
     assert min(link.objects[0, "train"]) > 50
 
 
+@pytest.mark.slow
 def test_the_app_and_the_mods_around_ours_see_arrays():
     def outer(message, context, call_next):
         reply = call_next(message, context)
@@ -96,6 +98,7 @@ def test_a_malformed_bundle_rejects_its_sender_alone(key):
     assert play([Link(), on_first_node(spoiling), configured_mod], rounds=1)[1] == [[(0, Reason.WIRE)]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("downlink", ["dense", "auto"])
 def test_a_node_that_fails_on_its_first_bundle_misses_no_round_and_is_tried_once_more(downlink, caplog):
     def reading(message, context, call_next):
@@ -107,6 +110,7 @@ def test_a_node_that_fails_on_its_first_bundle_misses_no_round_and_is_tried_once
     assert caplog.text.count("(train): it fails on its first packed message") == 2
 
 
+@pytest.mark.slow
 def test_a_node_that_fails_once_gets_bundles_again():
     def failing(message, context, call_next):
         assert (message.metadata.message_type, message.content["config"]["server-round"]) != ("train", 3)
@@ -139,6 +143,7 @@ def test_per_node_models_with_one_backbone_upload_it_once():
     assert size(1, 2, 3, 4) < 1.5 * size(1)
 
 
+@pytest.mark.slow
 def test_flower_sees_no_record_change_its_type(caplog):
     play([configured_mod])
     strategy, client = (

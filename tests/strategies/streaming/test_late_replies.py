@@ -58,6 +58,7 @@ def test_a_bad_late_reply_is_rejected_once(fault, monkeypatch):
     assert sum(len(played.report.rejected) for played in rounds) == 1 and 1000 in rounds[-1].counted
 
 
+@pytest.mark.slow
 def test_a_late_request_for_the_whole_model_is_heeded_with_the_next_message():
     run = federation([3, 1, 1], ASYNCHRONOUS | {"arrivals.deadline": 2.0})
     run.rounds(4)
@@ -108,6 +109,7 @@ def test_a_request_stays_marked_as_delivered(how):
 # -- evaluation -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_attackers_who_answer_first_do_not_decide_the_median_and_slow_nodes_still_train():
     run = evaluating([0, 0, 1, 1.6, 4, 5, 6])
     assert [played.evaluated["accuracy"] for played in run.rounds(6)] == [0.9] * 6

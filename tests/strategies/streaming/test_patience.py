@@ -33,6 +33,7 @@ def _rounds(
     return strategy.reports
 
 
+@pytest.mark.slow
 @given(
     honest=st.lists(st.floats(1.0, 9.0), min_size=3, max_size=12),
     liars=st.lists(st.sampled_from([0.0, 1.0, 50.0, math.inf]), max_size=12),
@@ -74,6 +75,7 @@ class NoQueue(SlowGrid):
         return ids
 
 
+@pytest.mark.slow
 @given(
     seconds=st.lists(st.sampled_from([10.0, 10.0, 30.0, 70.0, 600.0]), min_size=1, max_size=13),
     arrivals=st.sampled_from([None, Arrivals(surplus=1), Arrivals(deadline=60.0), Arrivals(deadline=60.0, late="next")]),
@@ -87,6 +89,7 @@ def test_no_work_is_queued_on_a_busy_node(seconds, arrivals):
     assert not any(report.rejected for report in reports)
 
 
+@pytest.mark.slow
 def test_a_slow_node_costs_three_waits_and_counts_again_once_it_is_fast(clock, caplog):
     strategy, ends = NormThreshold(compressor=Identity()), []
 

@@ -24,6 +24,7 @@ def federation(options, loop, slow=3):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "slow"),
     [(ASYNCHRONOUS, 4), ({"arrivals.deadline": 2.0, "arrivals.late": "next"}, 3), ({"arrivals.surplus": 1}, 3), ({}, 61.5)],

@@ -14,6 +14,7 @@ from flwr_robustcomp.theory import RoSDHB
 RUN: dict[str, Any] = {"gap": 1.0, "smoothness": 2.0, "omega": 9.0, "rounds": 10**6, "robustness": 0.5, "dissimilarity": 1.0}
 
 
+@pytest.mark.slow
 def test_without_momentum_masks_attain_the_floor() -> None:
     # One of both coordinates is sent, doubled. Nodes differ in both alike, and the aggregator errs against the gradient.
     rng, gamma, rounds, tilts = np.random.default_rng(0), 1e-3, 20_000, np.array([[1.0, 1.0], [-1.0, -1.0]])
