@@ -41,9 +41,9 @@ $(READY): $(INPUTS) | $(BIN)/pip
 	$(INSTALL) '.[dev]'
 	@touch $(DEMO_READY) $@
 
-$(DOCS_READY): $(READY)
-	$(INSTALL) '.[docs,looks]'
-	@touch $@
+$(DOCS_READY): $(INPUTS) | $(BIN)/pip
+	$(INSTALL) '.[dev,docs,looks]'
+	@touch $(DEMO_READY) $(READY) $@
 
 demo: $(DEMO_READY) ## Attack a ResNet under the default, FedAvg and two other defences; installs only what that needs
 	@OMP_NUM_THREADS=1 $(BIN)/robustcomp demo --out $(OUT)/demo
@@ -67,15 +67,15 @@ test-ulps: $(READY) ## Run a few numerical tests with the last bits of another p
 	@ULPS_SEED=5 $(BIN)/python -m pytest tests/machines/test_ulps.py tests/compressors/test_golden.py tests/rules/test_rule_reach.py \
 		$(addprefix tests/filters/test_,reach.py definitions.py directions.py fl_trust.py scatter_filters.py spectral.py)
 
-test-deployment: $(READY) ## Run a deployment on loopback: SuperLink, SuperNodes, some of them Byzantine, and one with a compressed downlink (a few minutes)
-	@$(BIN)/python -m pytest --numprocesses 3 --dist loadfile -m deployment
+test-deployment: $(READY) ## Run a deployment on loopback: SuperLink, SuperNodes, some of them Byzantine or slow (a few minutes)
+	@$(BIN)/python -m pytest --numprocesses 2 --dist loadfile -m deployment tests/deployment
 
 test-site: docs ## Test the built site in Chromium
 	@SITE=$(OUT)/site $(BIN)/python -m pytest tests/docs/test_site.py
 
-test-exhaustive: $(READY) ## Run the tests with every combination of their parameters and longer searches, and a deployment whose processes are not forked
+test-exhaustive: $(READY) ## Run the tests with every combination of their parameters and longer searches, and all deployments (over an hour on two cores)
 	@EXHAUSTIVE=1 $(BIN)/python -m pytest $(SPREAD) -m "not deployment"
-	@EXHAUSTIVE=1 $(BIN)/python -m pytest tests/deployment/test_deployment.py tests/deployment/test_slow_deployment.py
+	@EXHAUSTIVE=1 $(BIN)/python -m pytest -m deployment tests/deployment
 
 test-flower: $(READY) ## Try another Flower, VERSION=1.38 or nightly (default: the lowest declared versions): fast tests and flwr run; TOUCHES=1 for CI's part
 	@$(BIN)/python -m scripts.flower_version $(VERSION) --out $(OUT)/flower $(if $(TOUCHES),--touches) $(if $(PREPARE),--prepare)

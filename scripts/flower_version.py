@@ -54,7 +54,7 @@ TOUCHES = (
 
 LEFT_OUT = (
     *("test_end_to_end.py", "test_fuzz_replies.py", "test_hostile.py", "test_residual_accounting.py"),
-    *("test_any_history.py", "test_damage.py", "test_history.py", "test_cubic.py", "test_newton.py"),
+    *("test_damage.py", "test_history.py", "test_cubic.py", "test_newton.py"),
     *("test_zeros.py", "test_local_privacy.py", "test_allocation.py", "test_node_momentum.py"),
     *("test_clipping.py", "test_length_screen.py", "test_server_cost.py", "test_held_back.py", "test_sizes_and_lengths.py"),
 )
@@ -148,7 +148,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     version = _make_environment(folder, python, options.version, lowest=options.version == oldest)
     if options.prepare:
         return 0
-    tests = _touching() if options.touches else ["tests"]
+    tests = ["--part", "quick", *_touching()] if options.touches else ["tests"]
     failed = _pytest(python, *_SPREAD, "-m", "not processes and not deployment", *tests, sparse=options.touches)
     quickstart = _pytest(python, "-m", "processes", "-k", "quickstart-robust", "tests/integration/test_quickstart.py")
     for what, status in (("tests", failed), ("flwr run on examples/quickstart-robust", quickstart)):

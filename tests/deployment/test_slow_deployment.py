@@ -54,7 +54,7 @@ def _app(folder: Path, settings: str, client: str = "slow:app", server: str = "s
     return app
 
 
-@pytest.mark.parametrize("renamed", [False, True], ids=["installed", "renamed"])
+@pytest.mark.parametrize("renamed", [False, pytest.param(True, marks=pytest.mark.exhaustive)], ids=["installed", "renamed"])
 def test_a_subclass_trains_asynchronously_with_one_attacker(federation, tmp_path, renamed):
     """If ``renamed``, the server and the nodes find none of Flower's private names."""
     deployment, nodes, ids, gate = federation

@@ -22,12 +22,15 @@ SPARSE = os.environ.get("SPARSE") == "1"
 ABOUT_FLOWER = {"flower", "old_api"}
 """Folders whose cases go through different parts of Flower. A sparse run does not thin them further."""
 
+FEW = 3
+"""A slow test with more cases than this is sampled, unless it is about Flower or about what releases promised."""
+
 MARKERS = (
     "each_value: of stacked parametrize marks, run enough cases to use every value",
     "pairwise: of stacked parametrize marks, run enough cases to use every pair of values",
     "one_in(n, always=None): run one case in n, and every case whose id matches the pattern `always`",
     "exhaustive: run only in `make test-exhaustive`",
-    "slow: run in `make test-rest`, as the tests that start processes do, and not in `make test`",
+    "slow: run in `make test-rest`, and of a long list one case in three",
 )
 
 
@@ -56,8 +59,12 @@ def thinned(names, n, always=None):
 
 
 def quick(items):
-    """Return the quick part of a sample: a third of the cases of each unmarked list, and nothing slow."""
-    slow = {item for item in items if item.get_closest_marker("slow") or item.get_closest_marker("processes")}
+    """Return the quick part of a sample: a third of the cases of each unmarked list, and nothing slow.
+
+    The run on the oldest Flower also takes the slow tests that are about Flower.
+    """
+    slow = {item for item in items if item.get_closest_marker("slow") and not (SPARSE and _within(item, ABOUT_FLOWER))}
+    slow |= {item for item in items if item.get_closest_marker("processes")}
     return set(items) - slow - left_out(items, sparse=True)
 
 
@@ -77,19 +84,25 @@ def left_out(items, sparse=SPARSE):
         dropped.update(case for i, case in enumerate(cases) if i not in chosen)
     lists = defaultdict(list)
     for item in items:
-        if item not in dropped and _thinning(item, sparse):
+        if item not in dropped:
             lists[item.parent, item.originalname].append(item)
     for cases in lists.values():
-        mark = _thinning(cases[0], sparse)
-        chosen = thinned([case.name for case in cases], *mark.args, **mark.kwargs)
-        dropped.update(case for case in cases if case.name not in chosen)
+        if mark := _thinning(cases, sparse):
+            chosen = thinned([case.name for case in cases], *mark.args, **mark.kwargs)
+            dropped.update(case for case in cases if case.name not in chosen)
     return dropped
 
 
-def _thinning(item, sparse):
-    """Return the mark `one_in` that applies to a test, or None."""
-    sparse = sparse and item.path.parent.name not in ABOUT_FLOWER
-    return item.get_closest_marker("one_in", pytest.mark.one_in(3).mark if sparse else None)
+def _thinning(cases, sparse):
+    """Return the mark `one_in` that applies to a test's cases, or None."""
+    item = cases[0]
+    costly = item.get_closest_marker("slow") and len(cases) > FEW and not _within(item, {"releases"})
+    sampled = (sparse or costly) and not _within(item, ABOUT_FLOWER)
+    return item.get_closest_marker("one_in", pytest.mark.one_in(3).mark if sampled else None)
+
+
+def _within(item, folders):
+    return item.path.parent.name in folders
 
 
 def _row(item):
