@@ -75,7 +75,6 @@ CASES: dict[str, tuple[Callable[[], Strategy], Compressor]] = {name: (make, Q) f
 }
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("stop_at", [1, 4, 6])

@@ -87,7 +87,6 @@ class _OnTensors(CompressionMod):
         return super().pack(*arguments, **options)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("reply", ["weights", "update"])
 @pytest.mark.parametrize(

@@ -35,7 +35,6 @@ UNBIASED = [
 """With a number of draws. Another coding has the same vectors, and takes longer."""
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(("compressor", "draws"), UNBIASED, ids=repr)
 def test_the_mean_of_an_unbiased_compressor_is_the_vector(compressor: Compressor, draws: int) -> None:

@@ -39,7 +39,6 @@ lengths = st.one_of(
 colluders = st.builds(Colluder, st.sampled_from(SHAPES), lengths, st.sampled_from([-1, 1]))
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CHAINS)
 def test_no_minority_moves_the_outcome_farther_than_promised(name: str) -> None:

@@ -41,7 +41,6 @@ def check_new_run(release, name):
     assert entries.run(name, entries.build(name, entries.SMALL), entries.SMALL) == pytest.approx(expected["small"], **ROUNDING)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("release", since(V3)[-1:], indirect=True)
 @pytest.mark.parametrize("name", entries.ENTRIES)
@@ -49,7 +48,6 @@ def test_a_new_run_gives_what_the_last_release_gave(release, name):
     check_new_run(release, name)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("release", [V3], indirect=True)
 @pytest.mark.parametrize("name", entries.ENTRIES)
@@ -61,7 +59,6 @@ def test_a_new_run_gives_what_0_3_0_gave_with_its_stages(release, name, monkeypa
     check_new_run(release, name)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", entries.ENTRIES)
 def test_a_pickled_strategy_trains_as_it_did(release, name, monkeypatch):
@@ -71,7 +68,6 @@ def test_a_pickled_strategy_trains_as_it_did(release, name, monkeypatch):
     assert entries.run(name, strategy, entries.SMALL) == pytest.approx(expected["small"], **ROUNDING)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in entries.ENTRIES if not name.startswith("old.")])
 def test_a_checkpoint_ends_where_its_run_would_have_even_if_it_stops_again(release, name):

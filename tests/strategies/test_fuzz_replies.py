@@ -37,7 +37,6 @@ def test_no_reply_stops_a_round_or_changes_what_honest_ones_do(name: str) -> Non
     play()
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("name", PATHS)

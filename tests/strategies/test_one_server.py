@@ -123,7 +123,6 @@ def test_counters_survive_flowers_old_mean_of_updates():
 OPTIONS = {"FedAvg": {}, "FedAdam": {"tau": 0.01}, "FedAvgM": {"server_learning_rate": 3.0}, "FedMedian": {}}
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.pairwise
 @pytest.mark.parametrize("path", ["empty", "reading", "old", "old empty", "old reading"])

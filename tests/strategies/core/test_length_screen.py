@@ -40,7 +40,6 @@ def round_of(strategy: Any, compressor: Compressor, scale: float, lengths: list[
     return strategy.reports[-1].step or 0.0, longest
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("filters", [*SCREENED, "nearest-neighbor-mixing+geometric-median", "norm+norm-clipping"])
 def test_no_update_beyond_the_screen_moves_the_model(filters: str) -> None:

@@ -212,7 +212,6 @@ def test_an_attacker_cannot_widen_the_range_of_iid_nodes_through_the_sampled_blo
     assert torch.equal(*outs)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("bits", [1, 2, 3, 4])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])

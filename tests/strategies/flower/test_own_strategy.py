@@ -86,7 +86,6 @@ def assert_close(model, expected, names=START):
         np.testing.assert_allclose(model[name], expected[name], rtol=0, atol=1e-5, err_msg=name)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.pairwise
 @pytest.mark.parametrize("seed", range(3))

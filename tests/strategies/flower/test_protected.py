@@ -305,7 +305,6 @@ STOCK = [getattr(new, name) for name in (*NAMES, "MultiKrum", "QFedAvg")]
 STOCK += [getattr(old, name) for name in (*NAMES, "FaultTolerantFedAvg")]
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("cls", STOCK, ids=lambda cls: f"{cls.__module__.split('.')[1]}.{cls.__name__}")
 def test_every_stock_strategy_keeps_its_options(cls):

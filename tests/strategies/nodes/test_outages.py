@@ -52,7 +52,6 @@ def outage(fault, down, rounds, *, nodes=5, fraction=1.0, **table):
     return federation, federation.run(model, rounds.stop + 2, fraction_train=fraction)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(12, 120)))
 def test_a_node_that_recovers_counts_in_the_next_round_that_samples_it(seed):

@@ -143,7 +143,6 @@ class History(RuleBasedStateMachine):
             assert not overdue
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_no_history_breaks_the_bound_holds_a_round_decides_a_metric_or_shuts_out_an_honest_node(name):
