@@ -12,13 +12,14 @@ from pathlib import Path
 
 gc.disable()  # until the tests are collected: imports leave little garbage, and looking for it takes seconds
 
-# Before flwr is imported, which reads them.
+# Before flwr and Ray are imported, which read them.
 os.environ.update(
     {
         "FLWR_TELEMETRY_ENABLED": "0",
         "FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1",
         "FLWR_DISABLE_UPDATE_CHECK": "1",
         "RAY_USAGE_STATS_ENABLED": "0",
+        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # despite the name: Ray binds to loopback only
         "RAY_worker_niceness": "0",  # at its default of 15, the other tests starve its workers
         "OMP_NUM_THREADS": "1",
     }

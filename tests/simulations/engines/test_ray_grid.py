@@ -321,3 +321,7 @@ def test_an_app_that_cannot_be_loaded_is_a_configuration_error(monkeypatch) -> N
 def test_at_least_one_worker() -> None:
     with pytest.raises(ConfigurationError, match="num_workers must be at least 1, got 0"):
         RayGrid(OWN, 2, num_workers=0)
+
+
+def test_the_tests_ray_stays_on_loopback(ray: Any) -> None:
+    assert {node["NodeManagerAddress"] for node in ray.nodes()} == {"127.0.0.1"}
