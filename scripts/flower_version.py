@@ -136,7 +136,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     oldest = oldest_version((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     parser.add_argument("version", nargs="?", default=oldest, help=f"such as 1.38, or {NIGHTLY} (default: {oldest})")
     parser.add_argument("--out", type=Path, default=ROOT / "out" / "flower", help="folder of the environments")
-    parser.add_argument("--touches", action="store_true", help="only the tests that go through Flower, with fewer cases")
+    parser.add_argument("--touches", action="store_true", help="a sample of the tests that go through Flower, without kernels")
     parser.add_argument("--prepare", action="store_true", help="only make the environment, and run nothing in it")
     options = parser.parse_args(arguments)
     try:
@@ -148,6 +148,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     version = _make_environment(folder, python, options.version, lowest=options.version == oldest)
     if options.prepare:
         return 0
+    if options.touches:
+        os.environ["ROBUSTCOMP_KERNELS"] = "numpy"  # as a user without a compiler has it
     tests = ["--part", "quick", *_touching()] if options.touches else ["tests"]
     failed = _pytest(python, *_SPREAD, "-m", "not processes and not deployment", *tests, sparse=options.touches)
     quickstart = _pytest(python, "-m", "processes", "-k", "quickstart-robust", "tests/integration/test_quickstart.py")
