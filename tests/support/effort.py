@@ -22,15 +22,12 @@ SPARSE = os.environ.get("SPARSE") == "1"
 ABOUT_FLOWER = {"flower", "old_api"}
 """Folders whose cases go through different parts of Flower. A sparse run does not thin them further."""
 
-FEW = 3
-"""A slow test with more cases than this is sampled, unless it is about Flower or about what releases promised."""
-
 MARKERS = (
     "each_value: of stacked parametrize marks, run enough cases to use every value",
     "pairwise: of stacked parametrize marks, run enough cases to use every pair of values",
     "one_in(n, always=None): run one case in n, and every case whose id matches the pattern `always`",
     "exhaustive: run only in `make test-exhaustive`",
-    "slow: run in `make test-rest`, and of a long list one case in three",
+    "slow: run in `make test-rest`, one case in three unless it is about Flower or a release",
 )
 
 
@@ -87,16 +84,15 @@ def left_out(items, sparse=SPARSE):
         if item not in dropped:
             lists[item.parent, item.originalname].append(item)
     for cases in lists.values():
-        if mark := _thinning(cases, sparse):
+        if mark := _thinning(cases[0], sparse):
             chosen = thinned([case.name for case in cases], *mark.args, **mark.kwargs)
             dropped.update(case for case in cases if case.name not in chosen)
     return dropped
 
 
-def _thinning(cases, sparse):
+def _thinning(item, sparse):
     """Return the mark `one_in` that applies to a test's cases, or None."""
-    item = cases[0]
-    costly = item.get_closest_marker("slow") and len(cases) > FEW and not _within(item, {"releases"})
+    costly = item.get_closest_marker("slow") and not _within(item, {"releases"})
     sampled = (sparse or costly) and not _within(item, ABOUT_FLOWER)
     return item.get_closest_marker("one_in", pytest.mark.one_in(3).mark if sampled else None)
 

@@ -42,8 +42,8 @@ class SlowCase:
 
 
 @pytest.mark.one_in(1)
-@pytest.mark.parametrize(("folder", "cases", "run"), [("cli", 3, 3), ("cli", 9, 3), ("releases", 9, 9), ("flower", 9, 9)])
-def test_only_long_lists_of_slow_tests_are_sampled_and_no_promise_of_a_release(folder, cases, run):
+@pytest.mark.parametrize(("folder", "cases", "run"), [("cli", 1, 1), ("cli", 9, 3), ("releases", 9, 9), ("flower", 9, 9)])
+def test_slow_tests_are_sampled_but_no_promise_of_a_release(folder, cases, run):
     items = [SlowCase(folder, number) for number in range(cases)]
     assert cases - len(left_out(items, sparse=False)) == run
     assert not quick(items)
