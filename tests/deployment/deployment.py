@@ -156,7 +156,6 @@ class Deployment:
         if warm:
             commands = write_commands(folder / "bin", self._warm)
             self._environ["PATH"] = os.pathsep.join([str(commands), self._environ["PATH"]])
-            self._environ[_POLL] = "0.3"
         (self.home / "config.toml").write_text(
             '[superlink]\ndefault = "deployment"\n\n[superlink.deployment]\n'
             f'address = "127.0.0.1:{self.port}"\nroot-certificates = "{self.certificates.authority}"\n',

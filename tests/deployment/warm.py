@@ -31,8 +31,8 @@ READY = "ready to fork"
 HEARTBEAT = 10
 """Seconds between two heartbeats of a SuperNode, at most, the least that Flower takes; a node is dead after two without one."""
 
-_PATIENCE = 0.4
-"""Seconds between two looks for messages, at most."""
+_PATIENCE = 1.0
+"""Seconds between two looks for messages, at most. With less, the looks of a dozen nodes take both cores of a small machine."""
 
 _COMMANDS = {
     "flwr-clientapp": ("flwr.supernode.cli", "flwr_clientapp"),
