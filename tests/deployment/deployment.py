@@ -129,9 +129,11 @@ class Deployment:
         Holds Flower's home, credentials and logs.
     warm : bool
         Whether Flower's processes are forked from a warm one, and look for messages more often (`tests.deployment.warm`).
+    hasty : bool
+        Whether warm processes look about three times a second instead of once. That costs processor time.
     """
 
-    def __init__(self, folder: Path, *, warm: bool = False) -> None:
+    def __init__(self, folder: Path, *, warm: bool = False, hasty: bool = False) -> None:
         self.folder = folder
         self.home = folder / "home"
         self.home.mkdir(parents=True)
@@ -153,6 +155,9 @@ class Deployment:
             "no_proxy": "*",
         }
         self._warm = f"flwr-{token}" if warm else ""
+        self._patience = 0.4 if hasty else 1.0
+        if hasty:
+            self._environ[_POLL] = "0.3"
         if warm:
             commands = write_commands(folder / "bin", self._warm)
             self._environ["PATH"] = os.pathsep.join([str(commands), self._environ["PATH"]])
@@ -169,7 +174,8 @@ class Deployment:
         command = ["flower-superlink", *tls, "--enable-supernode-auth", "--host", "127.0.0.1", "--port", str(self.port)]
         try:
             if self._warm:
-                forks = _Logged(*self._start("warm", [sys.executable, "-m", "tests.deployment.warm", self._warm], cold=True))
+                forking = [sys.executable, "-m", "tests.deployment.warm", self._warm, str(self._patience)]
+                forks = _Logged(*self._start("warm", forking, cold=True))
                 wait_for(lambda: READY in self._living(forks).log, "the process that forks")
             self.superlink = _Logged(*self._start("superlink", command))
             wait_for(lambda: "Uvicorn running on" in self._living(self.superlink).log, "the SuperLink")

@@ -31,9 +31,6 @@ READY = "ready to fork"
 HEARTBEAT = 10
 """Seconds between two heartbeats of a SuperNode, at most, the least that Flower takes; a node is dead after two without one."""
 
-_PATIENCE = 1.0
-"""Seconds between two looks for messages, at most. With less, the looks of a dozen nodes take both cores of a small machine."""
-
 _COMMANDS = {
     "flwr-clientapp": ("flwr.supernode.cli", "flwr_clientapp"),
     "flwr-serverapp": ("flwr.superlink.cli", "flwr_serverapp"),
@@ -114,9 +111,9 @@ def write_commands(folder: Path, name: str) -> Path:
     return folder
 
 
-def _hasten() -> None:
-    """Let Flower look for messages more often, and send heartbeats more often."""
-    hasty = SimpleNamespace(**{**vars(time), "sleep": lambda seconds: time.sleep(min(seconds, _PATIENCE))})
+def _hasten(patience: float) -> None:
+    """Let Flower look for messages at least every ``patience`` seconds, and send heartbeats more often."""
+    hasty = SimpleNamespace(**{**vars(time), "sleep": lambda seconds: time.sleep(min(seconds, patience))})
     for module in map(importlib.import_module, _LOOKING):
         module.time = hasty  # type: ignore[attr-defined]
     for module in map(importlib.import_module, _BEATING):
@@ -167,7 +164,7 @@ def _serve(name: str) -> Callable[[], object]:
 
 
 if __name__ == "__main__":
-    _hasten()
+    _hasten(float(sys.argv[2]))
     command = _serve(sys.argv[1])
     code: object = 1
     try:
