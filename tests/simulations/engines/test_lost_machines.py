@@ -14,7 +14,7 @@ from flwr_robustcomp.simulations.problems import LeastSquares
 from flwr_robustcomp.simulations.runs.sweep import run_cells
 from tests.simulations.kit import ROOT, small, until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
 
 GATED = "tests.simulations.engines.test_lost_machines:Gated"
 
@@ -84,7 +84,6 @@ def test_another_version_on_a_worker_is_refused_before_the_runs(machines, tmp_pa
     assert read_curves(tmp_path) == {}
 
 
-@pytest.mark.exhaustive
 def test_relative_data_are_found_and_missing_data_refused_before_the_runs(machines, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "data").mkdir()
@@ -123,7 +122,6 @@ def test_a_sweep_with_more_jobs_than_cpus_outlives_a_machine(machines, tmp_path)
     assert sorted(finished) == sorted(curves)
 
 
-@pytest.mark.exhaustive
 def test_a_run_that_loses_a_machine_fails_and_then_resumes_on_the_rest(machines, tmp_path, caplog):
     scenario = small(error_feedback=True, compressor="qsgd", attack="under-threshold", rounds=6)
     options = {"engine": "ray", "num_workers": 2, "checkpoint": tmp_path}

@@ -12,7 +12,7 @@ import pytest
 from benchmarks.harness.stock_flower import Backend, LocalFlower
 from tests.simulations.kit import ROOT, nothing_left_running
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
 
 APP = ROOT / "tests" / "old_app"
 ROUNDS = 2
@@ -22,7 +22,7 @@ ROUNDS = 2
 @pytest.mark.parametrize(
     ("how", "centre", "summary"),
     [
-        pytest.param("decompressed", 3.5, "kept 4, trimmed 0, rejected 0", marks=pytest.mark.exhaustive),
+        ("decompressed", 3.5, "kept 4, trimmed 0, rejected 0"),
         ("ours", 5 / 3, "kept 3, trimmed 1 "),
     ],
 )
