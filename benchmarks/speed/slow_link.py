@@ -64,10 +64,8 @@ def measure(recipe: str) -> list[dict[str, Any]]:
     """Run a deployment; return each round's end, accuracy, and whether and how stale the slow node counted."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="slow-link-")))
-        app, deployment = (
-            _copy_app(folder, recipe),
-            stack.enter_context(Deployment(folder / "deployment", warm=True, hasty=True)),
-        )
+        app = _copy_app(folder, recipe)
+        deployment = stack.enter_context(Deployment(folder / "deployment", warm=True, hasty=True))
         links = {name: stack.enter_context(TcpCounter(deployment.port, mbit)) for name, mbit in MBIT.items()}
         slow, events = deployment.register(*links)["slow"], {}
         (file := folder / "rounds.jsonl").touch()
