@@ -78,7 +78,7 @@ test-exhaustive: $(READY) ## Run the tests with every combination of their param
 	@EXHAUSTIVE=1 $(BIN)/python -m pytest -m deployment tests/deployment
 
 test-flower: $(READY) ## Try another Flower, VERSION=1.38 or nightly (default: the lowest declared versions): fast tests and flwr run; TOUCHES=1 for CI's part
-	@$(BIN)/python -m scripts.flower_version $(VERSION) --out $(OUT)/flower $(if $(TOUCHES),--touches)
+	@$(BIN)/python -m scripts.flower_version $(VERSION) --out $(OUT)/flower $(if $(TOUCHES),--touches) $(if $(PREPARE),--prepare)
 
 lint: $(READY) ## Check style, format and the direction of imports
 	@$(BIN)/ruff check .

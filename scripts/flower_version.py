@@ -149,7 +149,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.prepare:
         return 0
     if options.touches:
-        os.environ["ROBUSTCOMP_KERNELS"] = "numpy"  # as a user without a compiler has it
+        os.environ.setdefault("ROBUSTCOMP_KERNELS", "numpy")  # as a user without a compiler has it
     tests = ["--part", "quick", *_touching()] if options.touches else ["tests"]
     failed = _pytest(python, *_SPREAD, "-m", "not processes and not deployment", *tests, sparse=options.touches)
     quickstart = _pytest(python, "-m", "processes", "-k", "quickstart-robust", "tests/integration/test_quickstart.py")
