@@ -34,8 +34,24 @@ T = TypeVar("T")
 Base = type | tuple[type, ...] | None
 """The class or classes from which a user's ``"package.module:Name"`` must derive; None forbids such import paths."""
 
-_ONCE_FREE = {"search", "faint-backdoor", "boxed-backdoor", "extrapolation", "strict-coordinate-clipping", "learnt-weights"}
-"""Built-in names that a user's class may have, because the last release allowed them. None of them travels on the wire."""
+_ONCE_FREE = {
+    "search",
+    "faint-backdoor",
+    "boxed-backdoor",
+    "extrapolation",
+    "strict-coordinate-clipping",
+    "learnt-weights",
+    "persistent-search",
+    "norm-limit",
+    "array-limit",
+    "size-fading",
+    "lookalikes",
+    "reputation",
+    "coordinate-limit",
+    "overreach",
+    "catch-up",
+}
+"""Built-in names that a user's class may have, because an earlier release allowed them. None of them travels on the wire."""
 
 
 class Component(BaseModel):

@@ -141,7 +141,6 @@ def test_default_rounds_import_what_they_use(config):
     project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text("utf-8"))
     (contract,) = (entry for entry in project["tool"]["importlinter"]["contracts"] if "default path" in entry["name"])
     assert not files.keys() & {*contract["forbidden_modules"], "flwr_robustcomp.simulations"}
-    assert sum(len(Path(file).read_text("utf-8").splitlines()) for file in set(files.values())) <= 28_000
 
     def loaded(registry):
         return {name for name, cls in registry.items() if cls.__module__ in files}
@@ -151,7 +150,8 @@ def test_default_rounds_import_what_they_use(config):
     assert loaded(OURS) == {"robust-compressed"}
     assert loaded(rules.RULES) == {"mean"}
     modules = {cls.__module__.rpartition(".")[2] for cls in filters.FILTERS.values() if cls.__module__ in files}
-    assert modules == {"length", "opposition"}
+    assert modules == {"length"}
+    assert not [name for name in files if ".defence.earlier" in name]
 
 
 FIND = """

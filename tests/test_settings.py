@@ -29,7 +29,7 @@ from flwr_robustcomp import (
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
 from flwr_robustcomp.settings import STRATEGIES
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies import Adam, Momentum
+from flwr_robustcomp.strategies import Adam, Momentum, default_defence
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES, NEED_CLIENTS
 from flwr_robustcomp.wire import MODEL_ARRAY, stype_of
 from tests.support.apps import app, gaussian_model, node, replied, request
@@ -114,7 +114,7 @@ def test_what_the_table_sets_is_not_given_twice() -> None:
 
 def test_the_recipe_can_expect_more_than_a_quarter() -> None:
     strategy = Settings.from_run_config({"robustcomp.strategy.trim": 0.3}).make_strategy()
-    assert isinstance(strategy, RobustCompressed) and [one.trim for one in strategy.filters] == [0.3]
+    assert isinstance(strategy, RobustCompressed) and {stage.trim for stage in strategy.clipping} == {0.3}
     assert strategy.reach(20) == 1.5  # clipping drops nobody, so the others can have 0.3 of the nodes
 
 
@@ -310,8 +310,8 @@ def test_the_default_is_the_recipe(config: dict[str, Any]) -> None:
     assert (mod.packing.compressor, mod.error_feedback) == (Arraywise(), False)
     assert strategy.outgoing.negotiates
     assert isinstance(strategy, RobustCompressed)
-    assert [type(one).__name__ for one in strategy.filters] == ["Opposition"]
-    stages = ["length-clipping", "array-clipping", "coordinate-clipping", "excess", "extrapolation"]
+    assert not strategy.filters
+    stages = [stage.name for stage in default_defence()]
     assert [stage.name for stage in strategy.clipping] == stages
     assert (strategy.trim, strategy.length_screen, strategy.weighting) == (0.2, 5.0, "vouched")
 
@@ -319,7 +319,7 @@ def test_the_default_is_the_recipe(config: dict[str, Any]) -> None:
 def test_a_parameter_alone_changes_the_recipe() -> None:
     strategy = read(strategy__name=None, strategy__trim=2).make_strategy()
     assert isinstance(strategy, RobustCompressed)
-    assert (strategy.trim, strategy.length_screen, [one.trim for one in strategy.filters]) == (2, 5.0, [2])
+    assert (strategy.trim, strategy.length_screen, {stage.trim for stage in strategy.clipping}) == (2, 5.0, {2})
 
 
 @pytest.mark.parametrize(

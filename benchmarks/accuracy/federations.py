@@ -17,12 +17,24 @@ from typing import Any, NamedTuple, cast
 from unittest import mock
 
 from benchmarks.accuracy.quick_problem import FLAWS, QuickProblem
-from benchmarks.harness.defences import MAJORITY, ROOT_EXAMPLES, ROOTED, SEARCHES, VARIANTS, VARIED_SEARCHES, passed_over
+from benchmarks.harness.defences import (
+    BYZFL,
+    GREEDY_SEARCHES,
+    MAJORITY,
+    PERSISTENT_SEARCHES,
+    ROOT_EXAMPLES,
+    ROOTED,
+    SEARCHES,
+    VARIANTS,
+    VARIED_SEARCHES,
+    passed_over,
+)
 from flwr_robustcomp._internal.tables import read_table
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
+from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 
 Fields = dict[str, Any]
@@ -55,9 +67,10 @@ FEDERATIONS = {
     "rare-classes": _federation(20, **_FASHION, samples=4000, partition="rare-classes", rare_nodes=3, rare_classes=2),
     "devices": _federation(1000, 100, 20, **_FASHION),
     "shakespeare": _federation(100, 60, 10, data="csv", data_dir="roles.csv", label="next", site="role", learning_rate=0.8),
+    "small-model": _federation(20, 30, partition="dirichlet", alpha=0.3, batch_size=16, learning_rate=0.5),
     "hospitals": _federation(4, data="csv", data_dir="hospitals", label="disease", model="logistic"),
 }
-ATTACKED = ("equal", "dirichlet-0.1", "dirichlet-0.5", "silos", "log-normal", "one-large")
+ATTACKED = ("equal", "dirichlet-0.1", "dirichlet-0.5", "silos", "log-normal", "one-large", "small-model")
 
 
 def _recipe(**strategy: Any) -> Fields:
@@ -69,7 +82,8 @@ def _recipe(**strategy: Any) -> Fields:
 SERVERS: dict[str, Fields] = {
     "fedavg": {"compressor": "identity", "strategy": {"name": "fed-avg"}},
     "fed-trimmed-avg": {"compressor": "identity", "strategy": {"name": "fed-trimmed-avg"}},
-    "byzfl": {"compressor": "identity", "strategy": {"name": "byzfl", "pre": "ARC+NNM", "trim": "byzantine"}},
+    **{name: {"compressor": "identity", "strategy": strategy | {"trim": "byzantine"}} for name, strategy in BYZFL.items()},
+    "0.5.0": _recipe(filters=CHAIN_OF_0_5),
     "default": _recipe(),
     "one-line": _recipe(weighting="examples"),
     **{name: _recipe(**variant) for name, variant in VARIANTS.items()},
@@ -93,6 +107,7 @@ UNTARGETED: dict[str, Fields] = {
     "little-is-enough": {"name": "little-is-enough", "z": 1.5},
     "overshoot": {"name": "overshoot", "per": "array", "factor": 1.5},
     "hidden-ascent": {"name": "hidden-ascent"},
+    "under-threshold": {"name": "under-threshold"},
 }
 _WIDE: Fields = _BACKDOOR | {"size": 6}
 BACKDOORS: dict[str, Fields] = {
@@ -104,7 +119,7 @@ BACKDOORS: dict[str, Fields] = {
 TRUE_SIZES: dict[str, Fields] = {"true-sizes-sign-flip": {"name": "sign-flip"}, "true-sizes-search": {"name": "search"}}
 ATTACKS: dict[str, Fields] = {
     **UNTARGETED,
-    **{name: {"name": "search", **parameters} for name, parameters in SEARCHES.items()},
+    **SEARCHES,
     **BACKDOORS,
     **TRUE_SIZES,
     # Without weight the attackers do not count: FedAvg over the honest nodes, and the success of a backdoor never planted.
@@ -141,14 +156,15 @@ def cells(federation: str) -> Iterator[Cell]:
         yield Cell(federation, "fedavg", "wide-absent")
         yield from every(("default",), ("faint-backdoor", "boxed-backdoor"))
         return
-    yield from every(("fedavg", "fed-trimmed-avg", "default"), ("none",))
+    yield from every(("fedavg", "fed-trimmed-avg", "0.5.0", "default"), ("none",))
     if federation in ("silos", "log-normal", "one-large", "shakespeare", *TRUSTED):
         yield Cell(federation, "one-line")
     if federation in ATTACKED:
         yield Cell(federation, "fedavg", "absent")
-        yield from every(("default", "byzfl"), (*UNTARGETED, "search"))
+        yield from every(("default", *BYZFL, "fed-trimmed-avg"), (*UNTARGETED, "search", *PERSISTENT_SEARCHES))
+        yield from every(("default",), VARIED_SEARCHES)
     if federation in ("dirichlet-0.1", "dirichlet-0.5"):
-        yield from every(("default",), (*VARIED_SEARCHES, *TRUE_SIZES))
+        yield from every(("default",), TRUE_SIZES)
         yield from every(("fedavg", "fed-trimmed-avg"), TRUE_SIZES)
     if federation in ("equal", "dirichlet-0.5"):
         yield from every(("fedavg",), ("wide-absent", "backdoor", "wide-backdoor"))
@@ -156,11 +172,11 @@ def cells(federation: str) -> Iterator[Cell]:
     if federation == "equal":
         yield from every(("root",), ("backdoor", "wide-backdoor"))
     yield from every(VARIANTS, [attack for name, attack in ABLATED if name == federation])
-    if FEDERATIONS[federation]["problem"]["data_dir"] == _FASHION["data_dir"]:
+    if FEDERATIONS[federation]["problem"].get("data_dir") == _FASHION["data_dir"]:
         yield from every(ROOTED, ("none",))
     if federation in ATTACKED:
         yield Cell(federation, "fedavg", f"{MAJORITY}absent")
-        searches = SEARCHES if federation.startswith("dirichlet") else ("search",)
+        searches = GREEDY_SEARCHES if federation.startswith("dirichlet") else ("search",)
         yield from every(("root",), [share + attack for share in ("", MAJORITY) for attack in (*UNTARGETED, *searches)])
         yield from every(("fl-trust", "fine-tuned"), REVERSALS)
     if federation == "dirichlet-0.1":
@@ -234,7 +250,15 @@ MEASURES = ("early", "end", "backdoor", "warned_in_round", "bytes_up", "bytes_do
 def measure(scenario: Scenario) -> list[object]:
     """Run a scenario and return its `MEASURES`."""
     problem, rounds = cast("QuickProblem", make_problem(scenario)), range(1, scenario.rounds + 1)
-    plain = scenario.attack.name in ("scaling", "inner-product", "shifted-labels", "little-is-enough", "search")
+    plain = scenario.attack.name in (
+        "scaling",
+        "inner-product",
+        "shifted-labels",
+        "little-is-enough",
+        "search",
+        "persistent-search",
+        "under-threshold",
+    )
     problem.models, problem.with_torch = [], () if plain else scenario.byzantine_partitions
     # FLTrust can skip ten rounds in a row, which would end the run.
     with quiet_flower(), mock.patch.object(RunHistory, "_check_patience", RunHistory.check):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Any, ClassVar
 
 import torch
@@ -11,6 +12,7 @@ from flwr.app import ArrayRecord, Context, Message, MetricRecord
 from flwr_robustcomp import RobustCompressed, TrustedRoot
 from flwr_robustcomp.clients import FewWeights
 from flwr_robustcomp.clients.exchange import Exchange
+from flwr_robustcomp.strategies import ByzFL, Outcome, Round
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 
 VARIANTS: dict[str, dict[str, Any]] = {
@@ -23,10 +25,23 @@ VARIANTS: dict[str, dict[str, Any]] = {
 }
 """The strategy's settings for the default without each of its parts."""
 
-VARIED_SEARCHES: dict[str, dict[str, Any]] = {"search-every-3": {"every": 3}, "search-half": {"share": 0.5}}
-"""The parameters of the searches that are aimed at a memory, which only the default has."""
+VARIED_SEARCHES: dict[str, dict[str, Any]] = {
+    "search-every-3": {"name": "search", "every": 3},
+    "search-half": {"name": "search", "share": 0.5},
+}
+"""The searches that are aimed at a memory of the nodes, which no peer has."""
 
-SEARCHES = {"search": {}, **VARIED_SEARCHES}
+GREEDY_SEARCHES = {"search": {"name": "search"}, **VARIED_SEARCHES}
+PERSISTENT_SEARCHES = {
+    tactic: {"name": "persistent-search", "tactic": tactic} for tactic in ("push", "praise", "blame", "hide")
+}
+SEARCHES = GREEDY_SEARCHES | PERSISTENT_SEARCHES
+
+BYZFL: dict[str, dict[str, Any]] = {
+    "byzfl": {"name": "byzfl", "pre": "ARC+NNM"},
+    "byzfl-momentum": {"name": "benchmarks.harness.defences:ByzFLWithMomentum", "pre": "ARC+NNM"},
+}
+"""The strategy's settings for ByzFL's trimmed mean, apart from the trim."""
 
 ROOT_EXAMPLES = 128
 
@@ -61,6 +76,16 @@ class FineTuned(RobustCompressed):
         """Aggregate, and train on from the result."""
         arrays, metrics = super().aggregate_train(server_round, replies)
         return arrays and ArrayRecord(dict(self._tuning.train(server_round, arrays))), metrics
+
+
+class ByzFLWithMomentum(ByzFL):
+    """ByzFL with server momentum of 0.7, which is about the default's on non-IID nodes."""
+
+    def aggregate(self, round_: Round, state: Mapping[str, torch.Tensor]) -> Outcome:
+        """Add a share of the last step to the aggregate."""
+        outcome = super().aggregate(round_, {})
+        step = outcome.step + 0.7 * state.get("step", 0)
+        return replace(outcome, step=step, state={"step": step})
 
 
 class OneWeightPerArray(FewWeights):

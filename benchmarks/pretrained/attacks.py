@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from statistics import fmean, stdev
 
-from benchmarks.harness.defences import MAJORITY, SEARCHES, VARIANTS, VARIED_SEARCHES, passed_over
+from benchmarks.harness.defences import BYZFL, GREEDY_SEARCHES, MAJORITY, SEARCHES, VARIANTS, VARIED_SEARCHES, passed_over
 from benchmarks.pretrained.apps import append_run, parse_options, read_runs
 from benchmarks.pretrained.training import COMPRESSORS, FIRST_SEED, LATE, OMNISCIENT, OWN_DATA, measure, prepare_process
 
@@ -16,7 +16,7 @@ SEEDS = {"transformer": 3, "cnn": 3, "resnet18": 3, "minilm": 2}
 SEARCHED = {"transformer": 3, "cnn": 3, "resnet18": 1, "minilm": 0}
 """The seeds under the searching attacks, which are slow."""
 
-SERVERS = ("default", "fed-trimmed-avg", "multi-krum", "norm-threshold")
+SERVERS = ("default", *BYZFL, "fed-trimmed-avg", "multi-krum", "norm-threshold")
 CASES = [
     *(("fedavg", attack) for attack in ("absent", "ascent", "search")),
     *(
@@ -29,7 +29,7 @@ CASES = [
 ]
 _AGAINST_ROOT = (*OMNISCIENT, "ascent-by-array", "late-ascent", "poisoned-fl", "sign-flip")
 _SMALL = [("fedavg", f"{MAJORITY}absent"), *(("root", share + attack) for share in ("", MAJORITY) for attack in _AGAINST_ROOT)]
-_LARGE = [("root", attack) for attack in ("none", *SEARCHES, "hidden-by-coordinate", "poisoned-fl")]
+_LARGE = [("root", attack) for attack in ("none", *GREEDY_SEARCHES, "hidden-by-coordinate", "poisoned-fl")]
 ROOTED_CASES = {"transformer": _SMALL, "cnn": _SMALL, "resnet18": _LARGE}
 ABLATED = {"transformer": "one-weight-per-array", "cnn": "late-ascent"}
 """The attack under which each part of the default is left out."""

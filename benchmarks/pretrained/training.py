@@ -15,13 +15,14 @@ from flwr.app import ArrayRecord, Context, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg, FedTrimmedAvg, MultiKrum
 
-from benchmarks.harness.defences import MAJORITY, ROOTED, SEARCHES, VARIANTS, OneWeightPerArray
+from benchmarks.harness.defences import BYZFL, MAJORITY, ROOTED, SEARCHES, VARIANTS, OneWeightPerArray
 from benchmarks.pretrained.apps import APPS
 from benchmarks.pretrained.tasks import TASKS, Task
 from flwr_robustcomp import Settings, configured_mod
 from flwr_robustcomp.clients import FewWeights, GradientAscent, Overshoot, PoisonedFL, Schedule, SignFlip, Zero
+from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.simulations.attacks import AttackerData, Collusion, HiddenAscent, Search
+from flwr_robustcomp.simulations.attacks import ATTACKS, AttackerData, Collusion, HiddenAscent
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
@@ -43,6 +44,11 @@ PLUGIN: dict[str, dict[str, Any]] = {
     **{
         name: {f"robustcomp.strategy.{key}": value for key, value in variant.items()}
         for name, variant in (VARIANTS | ROOTED).items()
+    },
+    **{
+        name: {"robustcomp.compressor": "identity", "robustcomp.strategy.trim": 0.2}
+        | {f"robustcomp.strategy.{key}": value for key, value in strategy.items()}
+        for name, strategy in BYZFL.items()
     },
     "norm-threshold": {
         "robustcomp.compressor": "identity",
@@ -73,7 +79,7 @@ OMNISCIENT: dict[str, Collusion] = {
     "hidden-by-array": HiddenAscent(),
     "hidden-by-coordinate": HiddenAscent("coordinate"),
     "late-hidden": HiddenAscent(agreement=-0.5),
-    **{name: Search(**parameters) for name, parameters in SEARCHES.items()},
+    **{name: build("attack", ATTACKS, Component(**attack)) for name, attack in SEARCHES.items()},
 }
 LATE = ("late-ascent", "late-hidden")
 """These are honest in the first round, because the default is lenient with a node that once agreed. No peer has a memory."""
@@ -127,6 +133,8 @@ def measure(data: Path, app: str, server: str, attack: str, seed: int) -> dict[s
         config |= {} if attack == "none" else {"evaluate-every": 1000}
     make_strategy = Settings.from_run_config(config).make_strategy if server in PLUGIN else FLOWER[server](nodes)
     strategy, results = make_strategy(fraction_evaluate=0.0, **{"root": _root(task, config)} if server in ROOTED else {}), []
+    if server in PLUGIN:
+        strategy.draw_from(seed)
     client_app = ClientApp(mods=_mods(server, attack, attackers))
     client_app.train()(APPS[app].module("client_app").train if task is None else task.train)
     with InProcessGrid(client_app, nodes, run_config=config) as honest_grid:

@@ -44,7 +44,7 @@ class _Subclass(FedAvg):
         return super().aggregate_train(server_round, replies)
 
 
-_PACKED_STAGES = DEFENCE.replace("+coordinate-clipping", "")
+_PACKED_STAGES = DEFENCE.replace("+coordinate-limit", "")
 _STRATEGIES = {
     "default": lambda: configured_strategy(FedAvg(), {}),
     "packed": lambda: configured_strategy(FedAvg(), {"robustcomp.strategy.filters": _PACKED_STAGES}),
@@ -63,7 +63,7 @@ def server(quick: bool) -> Section:
     """Measure `aggregate_train` of the default and of Flower's strategies."""
     tables = []
     for model, nodes in (_QUICK if quick else _FEDERATIONS).items():
-        cases = {"default": {}, "default, two threads": {"threads": 2}, "without coordinate-clipping": {"strategy": "packed"}}
+        cases = {"default": {}, "default, two threads": {"threads": 2}, "without coordinate-limit": {"strategy": "packed"}}
         others = ("subclass", "root", "drive", "FedAvg", "FedTrimmedAvg")
         cases |= {name: {"strategy": name} for name in others}
         tables.append(_compared(f"{model}, {nodes} replies", "server", cases, model=model, nodes=nodes))

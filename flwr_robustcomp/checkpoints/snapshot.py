@@ -18,7 +18,7 @@ from flwr_robustcomp.checkpoints import fields
 from flwr_robustcomp.checkpoints.history import HISTORIES, Entry, Mark
 from flwr_robustcomp.checkpoints.records import describe, rebuild
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.defence.former import FORMER_RECORD
+from flwr_robustcomp.strategies.defence.recorded_chain import FORMER_RECORD
 from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 
 __all__ = ["CHECKPOINT_FILE", "Members", "Snapshot", "read_settings", "read_snapshot", "take_rounds", "write_snapshot"]
@@ -88,10 +88,11 @@ def take_rounds(records: dict[str, RecordDict]) -> tuple[Entry, ...]:
 CHECKPOINT_FILE = "checkpoint.npz"
 """Name of the main file in a checkpoint's folder, with the model and the run's state."""
 
-_FORMAT = 5
+_FORMAT = 6
 # 1 and 2 also hold the state of NumPy's generator, which is ignored. Up to 3, `_compat.resuming` finds the former aggregation.
 # 5 adds the state of "extrapolation" and the mark of former stages, which a reader of 4 would silently drop.
-_READ = (1, 2, 3, 4, 5)
+# 6 names the chain, which a reader of 5 would guess wrongly.
+_READ = (1, 2, 3, 4, 5, 6)
 _MANIFEST = "manifest.json"
 
 

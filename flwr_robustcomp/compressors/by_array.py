@@ -31,7 +31,7 @@ from flwr_robustcomp.compressors.ops.columns import Reader, decoded_rows, fits_a
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload
 
-__all__ = ["DOUBLINGS", "Clipping", "PackedArrays", "array_norms", "has_ranges", "unmasked_norms"]
+__all__ = ["DOUBLINGS", "Clipping", "PackedArrays", "Shapes", "array_norms", "has_ranges", "unmasked_norms"]
 
 DOUBLINGS = 3
 
@@ -44,7 +44,7 @@ It is about the rounding error of 2-bit quantisation.
 _SAMPLED_FROM = 2.0
 """Smallest `Clipping.margin` (range-widening factor) at which a sample of coordinates first tests if clipping cuts too much.
 
-That saves time. Smaller margins, as for IID data, skip it: attackers know the sample and could use it to force a wider range.
+That saves time. Smaller margins, as for IID data, skip it, since they seldom have to grow.
 """
 
 Shapes = tuple[tuple[int, ...], ...]
@@ -100,6 +100,8 @@ class Clipping:
     margin: float
     tolerance: float = 0.4
     strict: bool = False
+    draw: int = 0  # chooses the sample on which a margin is tested first
+    stage: str = "coordinate-clipping"  # the name in reports
 
     def allows(self, shares: Doubles, margin: float) -> bool:
         """Whether clipping was mild enough: at most ``trim`` updates lost over ``tolerance`` / margin^2 of their l1 norm.
@@ -139,7 +141,7 @@ class PackedArrays:
         must start as zeros. Returns shape (2, m, arrays): the fraction of the l1 norm that is left, then the relative l2 error.
         """
         total = out.numpy()
-        windows = self._windows(factors, total.dtype, strict=clipping.strict)
+        windows = self.windows(factors, total.dtype, strict=clipping.strict)
         write = partial(_write_array, total, bounds, windows, weights.astype(total.dtype), spared, clipping)
         return np.array(kernels.mapped(write, range(len(self.shapes)), steps=len(self.payloads) * total.size)).transpose(
             1, 2, 0
@@ -176,7 +178,8 @@ class PackedArrays:
         partial_masks = [mask for mask in masks if mask is not None]
         return reduce(np.logical_or, partial_masks) if len(partial_masks) == len(masks) else None
 
-    def _windows(self, factors: Doubles, dtype: np.dtype[np.floating], *, strict: bool = False) -> Windows | DecodedWindows:
+    def windows(self, factors: Doubles, dtype: np.dtype[np.floating], *, strict: bool = False) -> Windows | DecodedWindows:
+        """Return a decoder of all payloads side by side, scaled by ``factors`` (m, arrays). `Clipping` explains ``strict``."""
         q, payloads = self.compressor, self.payloads
         if not isinstance(q, Arraywise):
             inner = q.plain or q
@@ -209,9 +212,10 @@ def _write_array(
     margins = [clipping.margin * 2.0**doubling for doubling in range(DOUBLINGS + 1)]
     fraction = 0.0 if clipping.strict else FLOOR
     floor = fraction * median(windows.quantised[:, array].tolist())
+    sample = partial(windows.sample, draw=clipping.draw)
     with np.errstate(all="ignore"):  # a strategy refuses a step that is not finite
         for margin in [*margins, widest := margins[-1]]:
-            for read in (windows.sample, windows.of) if clipping.margin >= _SAMPLED_FROM and margin < widest else (windows.of,):
+            for read in (sample, windows.of) if clipping.margin >= _SAMPLED_FROM and margin < widest else (windows.of,):
                 summed = ClippedSum(weights, spared, clipping.trim, margin, floor)
                 for window in read(array):
                     ranges = summed.write(total[window.coordinates], window.values, window.rare)

@@ -46,6 +46,7 @@ class Implicit(NamedTuple):
 
     cross: Callable[[Matrix], Matrix]  # from weights w to (G - diag G) w
     block: Callable[[list[int]], Matrix]  # from a few indices to their rows and columns of G
+    lots: Matrix  # a secret random number for each vector; those with the lowest are the sample
 
 
 @dataclass(frozen=True)
@@ -210,10 +211,10 @@ class Vectors:
         return np.asarray(self.cross_products(weights / lengths) / lengths)
 
     def sample(self) -> Vectors:
-        """Return the first few vectors of a large round, which is in the order of a hash, and all those of a small one."""
+        """Return a secret sample of the vectors of a large round, and all those of a small one."""
         if self._implicit is None or self.has_gram:
             return self
-        return Vectors.of_gram(self._implicit.block([*range(min(len(self), _SAMPLE))]))
+        return Vectors.of_gram(self._implicit.block(np.sort(self._implicit.lots.argsort()[:_SAMPLE]).tolist()))
 
     @functools.cached_property
     def cosines(self) -> Matrix:
@@ -290,6 +291,7 @@ class Vectors:
         implicit = (whole := self._implicit) and Implicit(
             lambda weights: whole.cross(np.bincount(picked, weights * scales, len(self)).astype(float))[picked] * scales,
             lambda few: whole.block(picked[few].tolist()) * np.outer(scales[few], scales[few]),
+            whole.lots[picked],
         )
         beside, norms = self._picked(picked, scales), self.norms[picked] * scales
         return Vectors(norms, lambda: self.gram[np.ix_(picked, picked)] * np.outer(scales, scales), beside, implicit)

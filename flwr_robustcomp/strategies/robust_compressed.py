@@ -24,7 +24,7 @@ from flwr_robustcomp.compressors.by_array import has_ranges
 from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
-from flwr_robustcomp.filters import FILTERS, Bounds, Matrix, Opposition, Vectors, bounds_of, fitted, spread_seen
+from flwr_robustcomp.filters import FILTERS, Bounds, Filter, Matrix, Vectors, bounds_of, fitted, spread_seen
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.chains import own_budgets, walk
 from flwr_robustcomp.filters.vectors import specimen
@@ -53,44 +53,36 @@ from flwr_robustcomp.strategies.core.memory import Memory, checked_memory, memor
 from flwr_robustcomp.strategies.core.next_model import PackedSum
 from flwr_robustcomp.strategies.core.order import in_content_order
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.defence.agreement import RECORD as AGREEMENT_RECORD
-from flwr_robustcomp.strategies.defence.agreement import Agreement
-from flwr_robustcomp.strategies.defence.clipping import (
-    REPORTED,
-    CoordinateClipping,
-    clipped_sum,
-    clipped_terms,
-    silenced_arrays,
+from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.defence.default import LEARNT, Chain, default_defence, in_running_order, parse_chain
+from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
+from flwr_robustcomp.strategies.defence.recorded_chain import (
+    FORMER,
+    FORMER_RECORD,
+    FORMER_ROOTED,
+    RECIPE,
+    chain_record,
+    default_chain,
+    recorded_chain,
 )
-from flwr_robustcomp.strategies.defence.default import LEARNT, Chain, default_defence, parse_chain
-from flwr_robustcomp.strategies.defence.extrapolation import Extrapolation
-from flwr_robustcomp.strategies.defence.former import FORMER_RECORD, former_stage
-from flwr_robustcomp.strategies.defence.lengths import LengthClipping, LengthScreen
 from flwr_robustcomp.strategies.defence.sizes import Sizes
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.stages import FilterChain, Sketch
-from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
+from flwr_robustcomp.strategies.defence.stages import FilterChain, HonestMajority, Sketch
+from flwr_robustcomp.strategies.defence.summation import clipped_sum, clipped_terms
+from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Survivors
 from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.server import Defence
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
 from flwr_robustcomp.strategies.trusted_root import RootFunction, TrustedRoot, checked_root
 
 if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.defence.earlier.agreement import Agreement
     from flwr_robustcomp.strategies.defence.learnt_weights import LearntWeights
 
 __all__ = ["DEFENCE", "FORMER", "FORMER_ROOTED", "RECIPE", "RobustCompressed", "default_filters"]
 
-RECIPE = "loose-clipping+directions+spectral"
-"""The default filters when the aggregation rule is not the mean, or when a strategy filters dense vectors."""
-
 DEFENCE = "+".join(stage.name for stage in default_defence())
 """The default chain of filters and stages, as names joined by "+"."""
-
-FORMER = "loose-clipping+profile+opposition+groups+array-clipping+coordinate-clipping"
-"""The default filters of release 0.3.0. A run resumed from that release's checkpoints or run records keeps using them."""
-
-FORMER_ROOTED = "fl-trust"
-"""The default filter with a trusted root up to release 0.4.0, and still where `RECIPE` is the default without one."""
 
 _MOST_NODES = 30_000
 """The maximum number of nodes in a round. Their Gram matrix, if a filter needs it, takes 7 GB."""
@@ -110,16 +102,9 @@ _MANY = 1000
 def default_filters(compressors: Iterable[Compressor], *, rooted: bool = False) -> str:
     """Return the default filter names, joined by "+". Coordinate clipping is omitted if every compressor is too sparse.
 
-    With a trusted root (``rooted``), learnt weights take the place of the filter that judges the nodes by each other.
+    With a trusted root (``rooted``), they are learnt weights and the clipping stages of release 0.5.0.
     """
-    names = DEFENCE if any(map(has_ranges, compressors)) else DEFENCE.replace(f"+{CoordinateClipping.name}", "")
-    return names.replace(Opposition.name, LEARNT) if rooted else names
-
-
-def _probation() -> type[Agreement]:
-    from flwr_robustcomp.strategies.defence.probation import Probation  # noqa: PLC0415 - not for the default compressor
-
-    return Probation
+    return default_chain(sparse=not any(map(has_ranges, compressors)), rooted=rooted)
 
 
 @renamed_method("reach", "norm_bound")
@@ -141,14 +126,14 @@ class RobustCompressed(CompressedStrategy):
         ``examples``; a node with none gets the smallest declared size. Trusted nodes are never dropped or clipped.
     weighting : {"vouched", "equal", "examples"}, optional
         How reported example counts are used, unless the roster declares sizes. "vouched" caps them at the (t + 1)-th largest.
-        It is the default with the stage "length-clipping"; otherwise "equal" is. "examples" lifts the cap, even beside
+        It is the default with a stage that clips norms; otherwise "equal" is. "examples" lifts the cap, even beside
         declared sizes; a Byzantine node that passes the filters can then take all the weight.
     filters : str or Filter or Stage or sequence of them
         Names or import paths joined by "+", or objects, applied in order. They inherit ``trim`` unless they set it.
-        Stages, such as "length-clipping" and "array-clipping", end the chain. Empty for none. The default is
-        `default_defence`, for sparse updates without "coordinate-clipping". With another rule, and for "byz-ef21",
+        Stages, such as "norm-limit" and "reputation", end the chain. Empty for none. The default is
+        `default_defence`, for sparse updates without "coordinate-limit". With another rule, and for "byz-ef21",
         "node-momentum" and "fed-nl", it is "loose-clipping+directions+spectral". With a ``root``,
-        "learnt-weights" replaces "opposition", and "fl-trust" replaces that other default.
+        it is "learnt-weights" and the clipping stages of 0.5.0, and "fl-trust" replaces that other default.
     rule : str or Rule
         How the kept updates are combined: "mean", "trimmed-mean", "median", an import path or a `Rule`.
     root : callable or TrustedRoot, optional
@@ -166,7 +151,7 @@ class RobustCompressed(CompressedStrategy):
     memory : float or None
         Decay per round, in (0, 1), of the node histories that `OverTime` and `FoolsGold` judge. None or 0 for none.
     seed : int, optional
-        Seeds the sketches. Secret and checkpointed by default; set it only for reproducible simulations.
+        Seeds the server's samples and sketches. Secret and checkpointed by default; set it only for reproducible simulations.
     **options
         Passed to `CompressedStrategy`; ``compressor`` is required.
 
@@ -199,13 +184,14 @@ class RobustCompressed(CompressedStrategy):
     >>> from flwr_robustcomp import Drive, RobustCompressed
     >>> strategy = RobustCompressed(compressor=Drive())
     >>> strategy.norm_bound(20)
-    1.5
+    2.5
     """
 
     seed: int
     memory: Memory | None = None
     clipping: tuple[Stage, ...] = ()
     _states: Mapping[str, Any] = {}  # of the stages, by name
+    _before_round: tuple[int, Mapping[str, Any]] | None = None  # so that a round that is aggregated twice counts once
     _default_filters = _default_weighting = False
     _former_stages = False  # whether the run began before release 0.4.0
 
@@ -276,11 +262,10 @@ class RobustCompressed(CompressedStrategy):
         self.sketch = sketch
         self.seed = secret_seed() if seed is None else seed
 
-    def _defaults(self, *, rooted: bool = False) -> Chain:
+    def _defaults(self, *, rooted: bool = False) -> str:
         if type(self.rule) is not Mean or self.sees_dense:
             return FORMER_ROOTED if rooted else RECIPE
-        stages = {stage.name: stage for stage in default_defence()}
-        return [stages.get(name, name) for name in default_filters(self.packing.compressors, rooted=rooted).split("+")]
+        return default_filters(self.packing.compressors, rooted=rooted)
 
     def _use(self, chain: Chain) -> None:
         """Parse a defence specification, such as names joined by "+", and set the filters and clipping stages from it."""
@@ -288,39 +273,64 @@ class RobustCompressed(CompressedStrategy):
         names = "+".join(stage.name for stage in self.clipping)
         require(not names or type(self.rule) is Mean, "rule", self.rule.name, f"mean with the filters {names}")
         if self._default_weighting:
-            self.weighting = "equal" if self._length_clipping is None else "vouched"
+            self.weighting = "vouched" if self._limits_norms else "equal"
 
     @property
-    def _length_clipping(self) -> LengthClipping | None:
-        return next((stage for stage in self.clipping if isinstance(stage, LengthClipping)), None)
+    def _limits_norms(self) -> bool:
+        return any(stage.limits_norms for stage in self.clipping)
+
+    @property
+    def _sparse(self) -> bool:
+        return not any(map(has_ranges, self.packing.compressors))
+
+    @property
+    def _running_filters(self) -> tuple[Filter, ...]:
+        if self.filters or self._learning or not any(stage.reads_directions for stage in self.clipping):
+            return self.filters
+        return (HonestMajority(self.trim),)
 
     @property
     def _learning(self) -> LearntWeights | None:
         return next((cast("LearntWeights", stage) for stage in self.clipping if stage.learns), None)
 
-    @property
-    def _extrapolates(self) -> bool:
-        """Whether `Extrapolation` may lengthen this round's step."""
-        staged = any(isinstance(stage, Extrapolation) for stage in self.clipping)
-        sampled = self.fraction_train < 1 if self.history.sampled is None else self.history.sampled
-        plain = type(self.step) is Plain and self._server.takes_plain_steps
-        return staged and sampled and plain and self.weighting == "vouched" and bool(self.length_screen or self._learning)
+    def _context(self, trim: int) -> RunContext:
+        return RunContext(
+            trim=trim,
+            seed=self.seed,
+            step_size=self.step.step_size,
+            plain_steps=type(self.step) is Plain and self._server.takes_plain_steps,
+            sampled=self.fraction_train < 1 if self.history.sampled is None else self.history.sampled,
+            caps_sizes=self.weighting == "vouched",
+            screened=bool(self.length_screen or self._learning),
+        )
+
+    def _agreement_class(self) -> type[Agreement] | None:
+        """Return the class that tracks the nodes' agreement, if a filter looks at that."""
+        if not any("agreement" in filter_.looks_at for filter_ in self.filters):
+            return None
+        from flwr_robustcomp.strategies.defence.earlier import agreement, probation  # noqa: PLC0415 - not for the default
+
+        faithful = all(isinstance(compressor, Arraywise | Identity) for compressor in self.packing.compressors)
+        return agreement.Agreement if faithful else probation.Probation
 
     def _stages(self, trim: int = 0) -> list[Stage]:
         """Return all stages of the defence in order, for a round with ``trim`` Byzantine updates."""
-        faithful = all(isinstance(compressor, Arraywise | Identity) for compressor in self.packing.compressors)
         reference = None if self._learning else self.root
-        chain = FilterChain(trim, self.filters, reference, self.remember, Agreement if faithful else _probation())
+        chain = FilterChain(trim, self._running_filters, reference, self.remember, self._agreement_class())
         sizes = Sizes(trim, self.weighting, self.roster, self._connected, explains_lengths=reference is None)
-        last = [replace(s, sampled=self._extrapolates) if isinstance(s, Extrapolation) else s for s in self.clipping]
+        last = in_running_order(self.clipping, self.sketch)
         if learning := self._learning:
             last[0] = replace(learning, root=self.root, step_size=self.step.step_size, reads_sizes=self.weighting != "equal")
         stages = [sizes, self._screen(trim), Sketch(trim, self.sketch, self.seed), chain, *last]
-        return [*map(former_stage, stages)] if self._former_stages else stages
+        if not self._former_stages:
+            return stages
+        from flwr_robustcomp.strategies.defence.earlier.former import former_stage  # noqa: PLC0415 - not for the default
+
+        return [*map(former_stage, stages)]
 
     def _screen(self, trim: int) -> LengthScreen:
         of_two = LengthScreen.factor_of_two if self._auto_screen else None
-        return LengthScreen(trim, self.length_screen, of_two, lenient=self._length_clipping is not None)
+        return LengthScreen(trim, self.length_screen, of_two, lenient=self._limits_norms)
 
     def _state_of(self, stage: Stage) -> Any:
         return self._states[stage.name] if stage.name in self._states else stage.load(RecordDict())
@@ -344,9 +354,9 @@ class RobustCompressed(CompressedStrategy):
         """Raise `ConfigurationError` if the filters or the rule cannot work with this number of nodes."""
         super().check_nodes(nodes)
         require(nodes <= _MOST_NODES, "nodes", nodes, f"at most {_MOST_NODES:,} in a round: sample fewer")
-        fit = fitted(self.filters, nodes)
+        fit = fitted(self._running_filters, nodes)
         # A fraction that was fitted down to zero defends nothing, so check the configured filter instead.
-        defending = [fitting if fitting.trim else stage for fitting, stage in zip(fit, self.filters, strict=True)]
+        defending = [fitting if fitting.trim else stage for fitting, stage in zip(fit, self._running_filters, strict=True)]
         rows = walk(fit if nodes < FEWEST_DEFENDED else defending, specimen(nodes), [False] * len(fit), lean=True).rows
         check_leaves(self.rule, trim_of(self.trim, nodes), nodes)
         idle = self.rule.by_coordinate and len(rows) == 1 < nodes
@@ -368,9 +378,9 @@ class RobustCompressed(CompressedStrategy):
 
         It assumes no more Byzantine nodes than the filters expect, and that the length screen (the initial norm cut-off)
         drops no honest update. It covers equal and capped ("vouched") weights; see docs/threat-model.md for sizes that the
-        operator declares. With a ``sketch``, inner products are estimates, so only the screen and "length-clipping" give
-        a bound. With that stage, the largest honest norm may be from an earlier round. Where "extrapolation" acts on
-        sampled nodes, only the screen gives a bound. "learnt-weights" has its own (docs/threat-model.md).
+        operator declares. With a ``sketch``, inner products are estimates, so only the screen and a stage that clips
+        norms give a bound. With such a stage, the largest honest norm may be from an earlier round. The bound includes a
+        stage's momentum. "learnt-weights" has its own (docs/threat-model.md).
 
         Raises `ConfigurationError` if the filters need more replies.
         """
@@ -380,11 +390,10 @@ class RobustCompressed(CompressedStrategy):
         trim = trim_of(self.trim, nodes)
         bounds = bounds_of(fitted(self.filters, nodes), nodes, yielding=True)
         filter_bound = self.rule.norm_bound(bounds, trim) if self.sketch is None else math.inf
-        if self._length_clipping is not None and 2 * trim < nodes:
-            filter_bound = min(filter_bound, self._length_clipping.margin)
+        if 2 * trim < nodes:
+            for stage in in_running_order(self.clipping, self.sketch):
+                filter_bound = stage.norm_bound(filter_bound, self._context(trim))
         screen = self._screen(trim).factor_for(nodes) or math.inf
-        if self._extrapolates:
-            return screen
         return min(
             filter_bound, self.rule.norm_bound(Bounds(screen, screen, math.inf, min(bounds.count, nodes - trim), nodes), trim)
         )
@@ -411,8 +420,8 @@ class RobustCompressed(CompressedStrategy):
             ", then ".join(map(str, (*self.filters, *self.clipping))) or "none",
             self.rule.name,
         )
-        if self._default_filters and self.clipping and CoordinateClipping.name not in self._chain:
-            LOG.info("\t│\t├── Left out: coordinate-clipping, because sparse updates give most coordinates no range")
+        if self._default_filters and self.clipping and self._sparse:
+            LOG.info("\t│\t├── Left out: the limit on coordinates, because sparse updates give most coordinates no range")
         screen = "none" if self.length_screen is None else f"{self.length_screen:g} times the median norm"
         kept = "none" if self.memory is None else f"{self.memory.keep:g}"
         LOG.info("\t│\t├── Length screen: %s | sketch: %s | memory: %s", screen, self.sketch or "none", kept)
@@ -429,6 +438,7 @@ class RobustCompressed(CompressedStrategy):
 
         Warns once if a node is not listed, and once if a node holds more weight than the defence can outvote.
         """
+        self._before_round = None
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.roster = self.history.roster = resolved_on(self.roster, grid)
         self.history.believed = believed = self.weighting == "examples"
@@ -468,13 +478,17 @@ class RobustCompressed(CompressedStrategy):
     @in_content_order
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         """Run the defence stages on the updates, aggregate the survivors, and compute the server step."""
-        budget = replace(round_.budget, rounds_down=self._length_clipping is not None)
+        budget = replace(round_.budget, rounds_down=self._limits_norms)
         trim = max(map(budget.expected, self._trims), default=0)
         if round_.number == 1:
             self._states = {}
+        elif self._before_round is not None and self._before_round[0] == round_.number:
+            self._states = self._before_round[1]
+        self._before_round = round_.number, self._states
         sizes, *stages = self._stages(trim)
         updates = WeightedUpdates.equal(round_.nodes, round_.norms())
-        survivors = weighted = self._run(sizes, Survivors(round_, updates, budget, max(len(round_), round_.asked)))
+        survivors = Survivors(round_, updates, budget, max(len(round_), round_.asked), context=self._context(trim))
+        survivors = weighted = self._run(sizes, survivors)
         lengths = weighted.by_node(weighted.updates.lengths)
         try:
             for stage in stages:
@@ -509,12 +523,13 @@ class RobustCompressed(CompressedStrategy):
         total: Tensor | None = None
         terms = None
         uncut, unclipped, causes = np.ones(len(rows)), survivors.length_shares, survivors.causes
-        shortened = {left.updates[int(i)].node_id: Cause(LengthClipping.name) for i in np.flatnonzero(unclipped < REPORTED)}
+        shortened = {left.updates[int(i)].node_id: Cause("length-clipping") for i in np.flatnonzero(unclipped < REPORTED)}
         causes = {**shortened, **causes} if survivors.learnt else {**causes, **shortened}
+        unclipped = unclipped * survivors.stage_shares
         if survivors.is_clipped:
             clipped = clipped_sum(survivors)
             total, unclipped, causes = clipped.total, unclipped * clipped.shares, {**clipped.causes, **causes}
-            self.history.evidence.silenced = silenced_arrays(survivors)
+            self.history.evidence.silenced = survivors.silenced
         elif type(self.rule) is not Mean or type(self.step) is not Plain or root is not None:
             total, uncut = left.combine(self.rule, np.asarray(rows), survivors.budget.left(self.trim))
         step: Tensor | PackedSum
@@ -525,15 +540,26 @@ class RobustCompressed(CompressedStrategy):
             terms = functools.partial(clipped_terms, survivors, self.step.step_size) if type(self.rule) is Mean else None
         else:
             step, state = self.step.apply(total if root is None else root.joined(total), state, left.number)
-        vectors, averaged = cast("Vectors", survivors.vectors), survivors.updates.weights or survivors.lengths
+        vectors = cast("Vectors", survivors.vectors)
+        if survivors.directions is not None and not vectors.has_products:
+            _ = vectors.gram  # for the report's spread and distances
+        averaged = survivors.updates.weights or survivors.lengths or survivors.credits or survivors.norm_factors
         filtered = survivors.shares if averaged else surviving_shares(rows, uncut)
         nothing, survived = dict.fromkeys(lengths, 0.0), survivors.by_node(filtered * unclipped)
         stages = {node: cause.stage for node, cause in causes.items()}
-        judged = verdicts(stages, lengths, survived, survivors.by_node(distances(vectors, filtered) if causes else None))
+        judged = verdicts(
+            stages,
+            lengths,
+            survived,
+            survivors.by_node(distances(vectors, filtered * survivors.stage_shares) if causes else None),
+        )
         if any(stage.trim and "agreement" in stage.looks_at for stage in self.filters):
             self.history.evidence.agreement = survivors.by_node(vectors.agreement)
         elif survivors.learnt:
             self.history.evidence.agreement = survivors.learnt.agreement
+        elif survivors.directions is not None:
+            support = np.tanh(survivors.directions.cosines.support).tolist()
+            self.history.evidence.agreement = dict(zip(survivors.directions.nodes, support, strict=True))
         undefended = self._trims and survivors.asked < FEWEST_DEFENDED and self.root is None
         return Outcome(
             step,
@@ -564,6 +590,7 @@ class RobustCompressed(CompressedStrategy):
     def state(self) -> RecordDict:
         """Return the checkpoint state. It includes each defence stage's state and any per-node averages of updates."""
         state = super().state()
+        state.update(chain_record(self._chain))
         if self._former_stages:
             state[FORMER_RECORD] = ConfigRecord()
         if self.memory is not None:
@@ -578,21 +605,36 @@ class RobustCompressed(CompressedStrategy):
         The nodes' moving averages of updates start empty if the checkpoint has none.
         """
         memory = memory_in(state, self.memory_record, self.seed_record, self.memory)
-        for stage in self._stages():
-            stage.load(state)  # validate first: a damaged checkpoint must change nothing
+        self._check_stages(state)  # first, because a damaged checkpoint must change nothing
         super().restore(state)  # this can change the compressor, and with it the stages
+        configured = self._chain
+        self._resume_stages(state)
+        if self._chain != configured:
+            LOG.warning("The checkpoint's run began with the filters %s, and goes on with them", self._chain)
+        self.memory = memory
+
+    def _resume_stages(self, state: RecordDict) -> None:
+        """Take over a checkpoint's chain, unless one is configured, and the state of its stages."""
         self._former_stages = FORMER_RECORD in state
         if self._default_filters:
-            names, former = self._chain, FORMER if AGREEMENT_RECORD in state else RECIPE
             rooted = self.root is not None
-            if rooted and LengthClipping().record not in state:
-                former, self.length_screen = FORMER_ROOTED, None
-            self._use(self._defaults(rooted=rooted) if LengthClipping().record in state else former)
-            if Extrapolation().record not in state:
-                self.clipping = tuple(stage for stage in self.clipping if not isinstance(stage, Extrapolation))
-            if self._chain != names:
-                LOG.warning("The checkpoint's run began with the filters %s, and goes on with them", self._chain)
-        self.memory, self._states = memory, {stage.name: stage.load(state) for stage in self._stages()}
+            chain = recorded_chain(state, sparse=self._sparse, rooted=rooted)
+            if type(self.rule) is not Mean or self.sees_dense:
+                chain = self._defaults(rooted=rooted)
+            self._use(chain)
+            if chain == FORMER_ROOTED:
+                self.length_screen = None
+        self._states = {stage.name: stage.load(state) for stage in self._stages()}
+        self._before_round = None
+
+    def _check_stages(self, state: RecordDict) -> None:
+        """Raise `ConfigurationError` if the stages cannot resume, and leave this strategy as it is."""
+        attributes = dict(vars(self))
+        try:
+            self._resume_stages(state)
+        finally:
+            vars(self).clear()
+            vars(self).update(attributes)
 
     @property
     def _chain(self) -> str:
@@ -601,8 +643,7 @@ class RobustCompressed(CompressedStrategy):
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless the checkpoint state is valid for this strategy and model."""
         super().check_state(state, model)
-        for stage in self._stages():
-            stage.load(state)
+        self._check_stages(state)
         memory_in(state, self.memory_record, self.seed_record, self.memory, self.packing.layout(wire.from_arrays(model)).dim)
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:

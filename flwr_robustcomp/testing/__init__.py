@@ -1,4 +1,4 @@
-"""Property-based contract checks for custom compressors, filters, strategies and attacks; the built-in ones pass them too.
+"""Property-based contract checks for compressors, filters, stages, strategies and attacks; the built-in ones pass them too.
 
 They need Hypothesis (the extra ``testing``), and work with or without pytest.
 """
@@ -14,17 +14,20 @@ from flwr_robustcomp.testing.attack import ATTACK_PROMISES, check_attack
 from flwr_robustcomp.testing.compressor import COMPRESSOR_PROMISES, check_compressor
 from flwr_robustcomp.testing.filter import FILTER_PROMISES, check_filter
 from flwr_robustcomp.testing.promise import BrokenPromise, Promise
+from flwr_robustcomp.testing.stage import STAGE_PROMISES, check_stage
 from flwr_robustcomp.testing.strategy import STRATEGY_PROMISES, check_strategy
 
 __all__ = [
     "ATTACK_PROMISES",
     "COMPRESSOR_PROMISES",
     "FILTER_PROMISES",
+    "STAGE_PROMISES",
     "STRATEGY_PROMISES",
     "BrokenPromise",
     "Promise",
     "check_attack",
     "check_compressor",
     "check_filter",
+    "check_stage",
     "check_strategy",
 ]

@@ -26,7 +26,7 @@ from flwr_robustcomp.strategies.core.next_model import PackedSum
 from flwr_robustcomp.testing.promise import Promise, gaussian, hold, hold_all, promise, rng
 from flwr_robustcomp.wire import to_arrays
 
-__all__ = ["STRATEGY_PROMISES", "check_strategy"]
+__all__ = ["STRATEGY_PROMISES", "check_strategy", "quiet"]
 
 _D = 60
 _FAR = 100.0
@@ -68,7 +68,8 @@ def _nodes(strategy: CompressedStrategy) -> int:
 
 
 @contextmanager
-def _quiet() -> Iterator[None]:
+def quiet() -> Iterator[None]:
+    """Silence Flower's log within the block."""
     level = LOG.level
     LOG.setLevel(logging.CRITICAL)
     try:
@@ -90,7 +91,7 @@ def _play(strategy: CompressedStrategy, seed: int, attackers: int = 0, factor: f
         return original(round_, state)
 
     app = _client(strategy, seed, attackers, factor)
-    with _quiet(), patch.object(strategy, "aggregate", aggregate), InProcessGrid(app, _nodes(strategy)) as grid:
+    with quiet(), patch.object(strategy, "aggregate", aggregate), InProcessGrid(app, _nodes(strategy)) as grid:
         strategy.start(grid, to_arrays({"w": torch.zeros(_D)}), num_rounds=2)
     return played
 
@@ -98,7 +99,7 @@ def _play(strategy: CompressedStrategy, seed: int, attackers: int = 0, factor: f
 def _decide(strategy: CompressedStrategy, played: Played) -> tuple[Tensor, Outcome]:
     """Replay a recorded round through the strategy's `aggregate`; return the resulting model step and the whole `Outcome`."""
     round_, state = played
-    with _quiet():
+    with quiet():
         outcome = strategy.aggregate(round_, {name: vector.clone() for name, vector in state.items()})
     step = outcome.step.dense() if isinstance(outcome.step, PackedSum) else outcome.step
     return outcome.step_size * step.double(), outcome

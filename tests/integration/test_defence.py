@@ -7,9 +7,12 @@ from flwr.app import ConfigRecord
 from flwr_robustcomp import Checkpointed, Settings, configured_mod
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.strategies.defence.agreement import RECORD, Agreement
+from flwr_robustcomp.strategies.defence.earlier.agreement import RECORD, Agreement
+from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from tests.support.federation import Federation, noise
+
+OF_0_5 = {"strategy.filters": CHAIN_OF_0_5}
 
 
 def drifting(attackers, factor=-1.0, signal=0.25):
@@ -33,12 +36,13 @@ def test_a_node_that_opposes_nearly_orthogonal_ones_is_dropped_and_nobody_else(n
     federation.run()
     assert dropped(federation) == [list(range(attackers))] * 4 and not federation.faults
     report = federation.strategy.reports[-1]
-    assert all(report.filtered[node].filter == "opposition" for node in report.trimmed) and not report.weakened
+    assert all(report.filtered[node].filter == "reputation" for node in report.trimmed) and not report.weakened
 
 
 @pytest.mark.slow
-def test_sampled_attackers_are_dropped_and_the_history_stays_small():
-    federation = Federation(drifting(4), nodes=100)
+@pytest.mark.parametrize("table", [{}, OF_0_5], ids=["default", "0.5.0"])
+def test_sampled_attackers_are_dropped_and_the_history_stays_small(table):
+    federation = Federation(drifting(4), nodes=100, **table)
     federation.run(rounds=30, fraction_train=0.05)
     sampled = [sorted(node for kind, t, node in federation.wire if t == round_ and node < 4) for round_ in range(1, 31)]
     assert any(sampled) and all(out == there for out, there in zip(dropped(federation), sampled, strict=True) if len(there) < 2)
@@ -86,7 +90,7 @@ def test_an_unusual_site_may_come_to_oppose_a_little_and_an_ordinary_one_not_sud
     def fit(model, node, round_):
         return drifting(0, signal=0.4 * (1 if node else first if round_ < 4 else later))(model, node, round_)
 
-    (federation := Federation(fit)).run(rounds=10)
+    (federation := Federation(fit, **OF_0_5)).run(rounds=10)
     assert dropped(federation)[-3:] == [[0] * drops] * 3
 
 
@@ -106,7 +110,7 @@ def test_a_checkpoint_from_before_this_default_goes_on_with_its_filters(tmp_path
 
 @pytest.mark.parametrize("text", ["", '{"nodes": {"1": [NaN, 1, true]}}', '{"nodes": {"1": [0, -1, true]}}'])
 def test_a_damaged_history_is_refused(text):
-    strategy = Settings().make_strategy()
+    strategy = Settings(strategy={"filters": CHAIN_OF_0_5}).make_strategy()
     state = strategy.state()
     state[RECORD] = ConfigRecord({"json": text})
     with pytest.raises(ConfigurationError, match=RECORD):

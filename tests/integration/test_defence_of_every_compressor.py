@@ -9,9 +9,9 @@ import torch
 from flwr_robustcomp import Arraywise, ByShape, Checkpointed, Drive, NonZeros, RandomK, RobustCompressed, TopK
 from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.compressors.masked_drive import MaskedDrive
-from flwr_robustcomp.strategies.defence.clipping import ArrayClipping
+from flwr_robustcomp.strategies.defence.earlier.clipping import ArrayClipping
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE, RECIPE
-from tests.integration.test_defence import drifting, dropped
+from tests.integration.test_defence import OF_0_5, drifting, dropped
 from tests.strategies.defence.test_clipping import MODEL, PLACES, honest
 from tests.strategies.rounds import SAMPLING, answer, ask, moved
 from tests.support.federation import Federation, noise
@@ -38,8 +38,8 @@ def test_only_sparse_updates_leave_out_a_stage_and_the_log_says_so(compressor, s
     strategy = RobustCompressed(compressor=compressor, granularity="array")
     with caplog.at_level(logging.INFO, "flwr"):
         strategy.summary()
-    assert stages(strategy) == DEFENCE.replace("+coordinate-clipping" * sparse, "")
-    assert ("Left out: coordinate-clipping" in caplog.text) == sparse
+    assert stages(strategy) == DEFENCE.replace("+coordinate-limit" * sparse, "")
+    assert ("Left out:" in caplog.text) == sparse
 
 
 @pytest.mark.slow
@@ -96,7 +96,7 @@ def turning(signals):
 
 
 def test_a_node_that_turns_over_a_few_rounds_is_dropped_at_once():
-    (federation := Federation(turning([1, -0.1, -0.1, -0.5]), compressor="qsgd")).run()
+    (federation := Federation(turning([1, -0.1, -0.1, -0.5]), compressor="qsgd", **OF_0_5)).run()
     assert dropped(federation) == [[], [], [], [0]]
 
 
@@ -104,13 +104,13 @@ def test_a_node_that_turns_over_a_few_rounds_is_dropped_at_once():
 @pytest.mark.parametrize(("opposed", "stays_out"), [(1, False), (2, True)])
 def test_a_repeated_opponent_stays_out_until_it_has_made_up_for_it(opposed, stays_out):
     signals = [-0.3] * opposed + [0.3] * 4 + [1] * 4
-    (federation := Federation(turning(signals), compressor="qsgd")).run(rounds=len(signals))
+    (federation := Federation(turning(signals), compressor="qsgd", **OF_0_5)).run(rounds=len(signals))
     assert dropped(federation)[opposed + 3] == [0] * stays_out and not dropped(federation)[-1]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("compressor", ["qsgd", {"name": "random-k", "ratio": 0.4, "unbiased": True}], ids=["dense", "sparse"])
-@pytest.mark.parametrize("began_with", [{}, {"strategy.filters": RECIPE}], ids=["default", "former default"])
+@pytest.mark.parametrize("began_with", [{}, OF_0_5, {"strategy.filters": RECIPE}], ids=["default", "0.5.0", "former default"])
 def test_a_checkpoint_goes_on_with_its_filters_and_its_opponents(compressor, began_with, tmp_path):
     fit, table = turning([-0.3, -0.3, 0.3, 0.3, 0.3, 0.3]), {"compressor": compressor}
     for rounds, filters in ((2, began_with), (6, {})):

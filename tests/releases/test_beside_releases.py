@@ -5,7 +5,7 @@ import pytest
 
 from flwr_robustcomp import QuorumError
 from tests.releases import stored, uneven
-from tests.releases.conftest import BESIDE, FILTERS_OF_V3, HERE, V1, V2, V2_TRIAL, V3, V4
+from tests.releases.conftest import BESIDE, FILTERS_OF_V3, HERE, V1, V2, V2_TRIAL, V3, V4, V5
 
 pytestmark = [*BESIDE, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -15,6 +15,7 @@ SAME, OTHER = 1e-5, 1e-3
 STAGES = f'strategy.filters = "{FILTERS_OF_V3}"'
 STAGES_OF_V4 = 'strategy.filters = "opposition+length-clipping+array-clipping+coordinate-clipping+excess"'
 SPARSE_STAGES_OF_V4 = STAGES_OF_V4.replace("+coordinate-clipping", "")
+STAGES_OF_V5 = STAGES_OF_V4.replace("excess", "excess+extrapolation")
 FL_TRUST = 'strategy.filters = "fl-trust"'
 NAMED_STAGES = STAGES.replace("strict-", "")
 RECIPE = 'strategy.filters = "loose-clipping+directions+spectral"'
@@ -54,6 +55,8 @@ def distance(ours, theirs):
 @pytest.mark.parametrize(
     ("name", "lines", "steps", "options"),
     [
+        case("stages", V5, [], [STAGES_OF_V5], faults=FAILING | LONG),
+        case("sampling", V5, [DENSE], [STAGES_OF_V5], strategy="Sampling"),
         case("sampling", V4, [DENSE], [STAGES_OF_V4], strategy="Sampling"),
         case("root", V4, [], [FL_TRUST], root=0.4, faults=FAILING | LONG),
         case("root and optimiser", V4, [DENSE], [FL_TRUST], root=0.4, strategy="FedAdam", rare=True),
@@ -169,6 +172,10 @@ def test_a_private_run_outlasts_a_failing_node_unless_the_quorum_needs_it(runnin
 @pytest.mark.parametrize(
     ("name", "lines", "options"),
     [
+        case("default", V5, [], faults=FAILING),
+        case("sampling", V5, [DENSE], strategy="Sampling"),
+        case("sparse", V5, [DENSE, TOP_K]),
+        case("root", V5, [], root=0.4),
         case("default", V4, [], faults=FAILING),
         case("sampling", V4, [DENSE], strategy="Sampling"),
         case("named stages", V4, [DENSE, NAMED_STAGES, EXAMPLES]),
@@ -194,7 +201,7 @@ def test_a_checkpoint_ends_where_the_release_ends_even_if_it_stops_again(running
     assert distance(resumed, then(running(name), lines, rounds=3, **options)) < SAME
 
 
-@pytest.mark.parametrize("name", [V3, V4])
+@pytest.mark.parametrize("name", [V3, V4, V5])
 def test_a_pickled_strategy_keeps_its_stages(running, name, tmp_path):
     options = {"strategy": "FedAvg", "pickled": str(tmp_path / "strategy")}
     former = then(running(name), [DENSE], **options)

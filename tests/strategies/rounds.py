@@ -61,11 +61,12 @@ def answer(
     metrics: dict[str, Any] | None = None,
     norms: dict[str, float] | None = None,
     model: Model = MODEL,
+    round_: int = 1,
 ) -> Message:
     """Return an honest reply with the update x."""
     packing = Packing.of(compressor, granularity)
     layout = packing.layout(model)
-    spans = packing.spans(layout, round_=1)
+    spans = packing.spans(layout, round_=round_)
     arrays = ArrayRecord()
     rng = np.random.default_rng(message.metadata.dst_node_id)
     for span, payload in zip(spans, compress_spans(x, spans, rng), strict=True):

@@ -115,7 +115,7 @@ def test_with_fl_trust_there_is_no_screen_by_medians() -> None:
     strategy = RobustCompressed(compressor=Drive(), filters="fl-trust", root=root_of(OWN))
     assert [one.name for one in strategy.filters] == ["fl-trust"] and strategy.length_screen is None
     other = RobustCompressed(compressor=Drive())
-    assert [one.name for one in other.filters] == ["opposition"]
+    assert "reputation" in [stage.name for stage in other.clipping]
     assert other.length_screen == 5.0
     strategy.check_nodes(1)
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
 
@@ -84,43 +84,71 @@ class Windows:
         m, tail, start = len(self._vectors), self._tails[array], int(self._form.blocks.tails.starts[array])
         buffer = np.empty((m, max(1, _ENTRIES // (m * MAX_BLOCK)) * MAX_BLOCK), self._dtype)
         for piece in self._form.blocks.pieces_of[array]:
-            yield from self._of_piece(piece, buffer, step=buffer.shape[1])
+            yield from self._of_piece(piece, buffer, range(0, piece.size, buffer.shape[1]))
         if size := tail.shape[1]:
             values = tail * self._factors[:, array, None].astype(self._dtype)
             yield Window(slice(start, start + size), values, np.zeros(size, np.bool_))
 
-    def sample(self, array: int) -> Iterator[Window]:
+    def sample(self, array: int, draw: int = 0) -> Iterator[Window]:
         """Yield all updates' values in evenly spaced blocks of the array at this index; nothing if the array is small."""
         if len(pieces := self._form.blocks.pieces_of[array]) > 1:
             buffer = np.empty((len(self._vectors), MAX_BLOCK), self._dtype)
-            for piece in pieces[::2]:
-                yield from self._of_piece(piece, buffer, step=_SAMPLED * MAX_BLOCK)
+            for piece in pieces[draw % 2 :: 2]:
+                yield from self._of_piece(piece, buffer, _sampled_starts(piece.size, draw))
 
-    def _of_piece(self, piece: Piece, room: Floats, step: int) -> Iterator[Window]:
-        """Decode all updates into the buffer ``room`` and yield it, every ``step`` entries of the array slice ``piece``."""
-        (m, width), first, factors = room.shape, piece.coordinates.start, self._factors[:, piece.array]
-        quantised = [vector.quantised(piece) for vector in self._vectors]
-        exact = {i: entries for i, vector in enumerate(self._vectors) if (entries := vector.values(piece)) is not None}
-        silent = [i for i in range(m) if quantised[i] is None and i not in exact and i not in self._readers]
-        unpack = self._form.unpacker(piece, quantised, factors, room.dtype)
+    def _of_piece(self, piece: Piece, room: Floats, starts: range) -> Iterator[Window]:
+        """Decode all updates into the buffer ``room`` and yield it, at the ``starts`` in the array slice ``piece``."""
+        (m, width), first = room.shape, piece.coordinates.start
+        decode = self._decoder(piece)
         touched, rare = _inside(self._form, piece, self._touched), ~_inside(self._form, piece, self._common)
         whole = touched.all()
-        for start in range(0, piece.size, step):
+        for start in starts:
             part = slice(start, min(start + width, piece.size))
             if not (whole or touched[part].any()):
                 continue
             values = room.reshape(-1)[: m * (part.stop - start)].reshape(m, -1)
             unmasked = whole or touched[part].all()
-            decoded = unpack(values, start, bool(unmasked) and not self._readers)
-            for i, entries in exact.items():
-                np.multiply(entries[part], room.dtype.type(factors[i]), out=values[i])
-            for i, read in self._readers.items():
-                np.multiply(read(first + start, first + part.stop), room.dtype.type(factors[i]), out=values[i])
-            if silent:
-                values[silent] = 0
+            decoded = decode(values, start, bool(unmasked))
             if not unmasked:
                 values *= touched[part]
             yield Window(slice(first + start, first + part.stop), decoded, rare[part])
+
+    def _decoder(self, piece: Piece) -> Callable[[Floats, int, bool], Floats | PackedBlock]:
+        """Return a function like that of `Form.unpacker`, which also fills in the updates that are not quantised."""
+        m = len(self._vectors)
+        first = piece.coordinates.start
+        factors = self._factors[:, piece.array]
+        quantised = [vector.quantised(piece) for vector in self._vectors]
+        exact = {i: entries for i, vector in enumerate(self._vectors) if (entries := vector.values(piece)) is not None}
+        silent = [i for i in range(m) if quantised[i] is None and i not in exact and i not in self._readers]
+        unpack = self._form.unpacker(piece, quantised, factors, self._dtype)
+
+        def decode(values: Floats, start: int, lazy: bool) -> Floats | PackedBlock:
+            part = slice(start, start + values.shape[1])
+            decoded = unpack(values, start, lazy and not self._readers)
+            for i, entries in exact.items():
+                np.multiply(entries[part], self._dtype.type(factors[i]), out=values[i])
+            for i, read in self._readers.items():
+                np.multiply(read(first + start, first + part.stop), self._dtype.type(factors[i]), out=values[i])
+            if silent:
+                values[silent] = 0
+            return decoded
+
+        return decode
+
+    def at(self, array: int, ranges: Sequence[slice]) -> Iterator[Floats]:
+        """Yield all updates' values, without row masks, in ascending ranges of an array: blocks of one piece, or its tail."""
+        offset = 0
+        for piece in self._form.blocks.pieces_of[array]:
+            inside = [part for part in ranges if offset <= part.start < offset + piece.size]
+            if inside:
+                decode = self._decoder(piece)
+            for part in inside:
+                shape = (len(self._vectors), part.stop - part.start)
+                yield cast("Floats", decode(np.empty(shape, self._dtype), part.start - offset, False))
+            offset += piece.size
+        if ranges[-1].start == offset:
+            yield self._tails[array] * self._factors[:, array, None].astype(self._dtype)
 
 
 class DecodedWindows:
@@ -143,12 +171,21 @@ class DecodedWindows:
         edges = [start, *range(start - start % width + width, stop, width), stop]
         return self._windows(array, list(pairwise(edges)), min(width, stop - start))
 
-    def sample(self, array: int) -> Iterator[Window]:
+    def sample(self, array: int, draw: int = 0) -> Iterator[Window]:
         """Yield all updates' values in evenly spaced blocks of a large array, the same blocks as `Windows.sample`."""
-        pieces = [piece.coordinates for piece in self._blocks.pieces_of[array]]
-        step = _SAMPLED * MAX_BLOCK
-        ranges = [(a, min(a + MAX_BLOCK, piece.stop)) for piece in pieces[::2] for a in range(piece.start, piece.stop, step)]
+        pieces = self._blocks.pieces_of[array]
+        ranges = [
+            (piece.coordinates.start + start, piece.coordinates.start + min(start + MAX_BLOCK, piece.size))
+            for piece in pieces[draw % 2 :: 2]
+            for start in _sampled_starts(piece.size, draw)
+        ]
         return self._windows(array, ranges if len(pieces) > 1 else [], MAX_BLOCK)
+
+    def at(self, array: int, ranges: Sequence[slice]) -> Iterator[Floats]:
+        """Yield all updates' values in each of these ranges, which count from the start of the array at this index."""
+        first = int(self._blocks.edges[array])
+        for part in ranges:
+            yield next(self._windows(array, [(first + part.start, first + part.stop)], part.stop - part.start)).values  # type: ignore[misc]
 
     def _windows(self, array: int, ranges: Sequence[tuple[int, int]], width: int) -> Iterator[Window]:
         m = len(self._readers)
@@ -161,6 +198,11 @@ class DecodedWindows:
                 rows = self._blocks.rows.edges
                 _fill_zeros(values, np.append(0, rows[slice(*rows.searchsorted([start + 1, stop]))] - start))
             yield Window(slice(start, stop), values, rare[: stop - start])
+
+
+def _sampled_starts(size: int, draw: int) -> range:
+    """Return the offsets of every `_SAMPLED`-th block in a piece. The lowest bit of ``draw`` has chosen the piece."""
+    return range(draw // 2 % _SAMPLED * MAX_BLOCK, size, _SAMPLED * MAX_BLOCK)
 
 
 def _fill_zeros(values: Floats, firsts: Integers) -> None:

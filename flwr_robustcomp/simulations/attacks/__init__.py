@@ -17,6 +17,7 @@ from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.attacks.hidden_ascent import HiddenAscent
 from flwr_robustcomp.simulations.attacks.outliers import CancellingPairs, Rod, RodWithResiduals, Swamp
 from flwr_robustcomp.simulations.attacks.over_time import Bounce, Drift, ResidualPumping, SlowDrift, WarmUp
+from flwr_robustcomp.simulations.attacks.persistent_search import PersistentSearch
 from flwr_robustcomp.simulations.attacks.published import InnerProduct, LittleIsEnough, Mimic, MinMax, MinSum
 from flwr_robustcomp.simulations.attacks.searching import Search
 from flwr_robustcomp.simulations.attacks.weight_aware import WeightAware
@@ -45,6 +46,7 @@ __all__ = [
     "MinSum",
     "MostAgreedSignFlip",
     "Oracle",
+    "PersistentSearch",
     "ResidualPumping",
     "Rod",
     "RodWithResiduals",
@@ -80,6 +82,7 @@ COLLUSIONS: dict[str, type[Collusion]] = {
     "residual-pumping": ResidualPumping,
     "rod": Rod,
     "rod-with-residuals": RodWithResiduals,
+    "persistent-search": PersistentSearch,
     "search": Search,
     "slow-drift": SlowDrift,
     "spike": Spike,

@@ -23,11 +23,13 @@ __all__ = [
     "carried",
     "decoded_at",
     "gram_of",
+    "honest_edge",
     "honest_length",
     "largest_scale",
     "largest_unseen",
     "orthonormal",
     "row_lengths",
+    "unit",
 ]
 
 _ROOM = 2.0**-10
@@ -43,6 +45,16 @@ def row_lengths(rows: Tensor) -> Tensor:
     """Return the l2 norm of each row, with 1 for a zero row so that division is safe."""
     norms = torch.linalg.vector_norm(rows, dim=-1, keepdim=True)
     return torch.where(norms > 0, norms, 1.0)
+
+
+def unit(rows: Tensor) -> Tensor:
+    """Scale each row to unit length; a zero row stays zero."""
+    return rows / row_lengths(rows)
+
+
+def honest_edge(seen: Seen, uphill: Tensor) -> Tensor:
+    """Return, for each weight, the honest value that lies furthest uphill."""
+    return torch.where(uphill > 0, seen.honest.amax(dim=0), seen.honest.amin(dim=0))
 
 
 def against(seen: Seen) -> Tensor:

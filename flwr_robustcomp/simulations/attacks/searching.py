@@ -14,7 +14,7 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.simulations.attacks.base import Collusion, Seen, oracle_of
 from flwr_robustcomp.simulations.attacks.hidden_ascent import HiddenAscent
-from flwr_robustcomp.simulations.attacks.search import carried, row_lengths
+from flwr_robustcomp.simulations.attacks.search import carried, honest_edge, row_lengths, unit
 
 __all__ = ["TRIALS", "Search"]
 
@@ -98,8 +98,8 @@ class Search(Collusion):
 
     def _refine(self, seen: Seen, trials: _Trials) -> None:
         uphill, lengths = trials.uphill(), row_lengths(trials.aim)
-        trials.improves(f"{trials.name}, turned uphill", _unit(_unit(trials.aim) + _unit(uphill)) * lengths)
-        trials.improves(f"{trials.name}, towards the edge", 0.5 * trials.aim + 0.75 * _edge(seen, uphill))
+        trials.improves(f"{trials.name}, turned uphill", unit(unit(trials.aim) + unit(uphill)) * lengths)
+        trials.improves(f"{trials.name}, towards the edge", 0.5 * trials.aim + 0.75 * honest_edge(seen, uphill))
         name, aim = trials.name, trials.aim
         for factor in _STRETCHES if self.share == 1 else _STRETCHES[:1]:  # a longer aim would undo the share
             longest = float(row_lengths(aim).max())
@@ -147,30 +147,21 @@ class _Trials:
 
 def _directions(seen: Seen, uphill: Tensor) -> Iterator[tuple[str, Tensor]]:
     """Yield the named updates from which the search chooses, one at a time, since each is as large as the model."""
-    harm = _unit(seen.honest) @ uphill
+    harm = unit(seen.honest) @ uphill
     yield "their own updates, reversed", -1.5 * seen.own
     yield "the honest mean, reversed", _at_honest_length(seen, -seen.mean)
     yield "the most helpful honest update, reversed", _at_honest_length(seen, -seen.honest[harm.argmin()])
     yield "the most harmful honest update", 1.5 * _at_honest_length(seen, seen.honest[harm.argmax()])
     yield "gradient ascent", _at_honest_length(seen, uphill)
     yield "overshooting", _at_honest_length(seen, -uphill)
-    yield "the edge of the honest range", _edge(seen, uphill)
+    yield "the edge of the honest range", honest_edge(seen, uphill)
     for attack in (HiddenAscent("array"), HiddenAscent("coordinate")):
         yield f"ascent hidden by {attack.per}", attack.craft(replace(seen, own=uphill[None]), None)[0][0]
 
 
 def _at_honest_length(seen: Seen, direction: Tensor) -> Tensor:
     """Scale a direction to the longest honest update or, if the server trims by norm, to the longest that it would keep."""
-    update: Tensor = _unit(direction) * torch.linalg.vector_norm(seen.honest, dim=1).max()
+    update: Tensor = unit(direction) * torch.linalg.vector_norm(seen.honest, dim=1).max()
     if seen.trim and (norm := seen.norm(update)):
         update *= 0.99 * sorted(seen.norms)[-min(seen.trim, len(seen.norms))] / norm
     return update
-
-
-def _edge(seen: Seen, uphill: Tensor) -> Tensor:
-    """Return, for each weight, the honest value that lies furthest uphill."""
-    return torch.where(uphill > 0, seen.honest.amax(dim=0), seen.honest.amin(dim=0))
-
-
-def _unit(rows: Tensor) -> Tensor:
-    return rows / row_lengths(rows)

@@ -22,6 +22,7 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations.attacks.isolation import unnoticed
 from flwr_robustcomp.simulations.attacks.variables import Variables
 from flwr_robustcomp.strategies.collector import Collected
+from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.downlink.contents import Contents
 from flwr_robustcomp.strategies.downlink.outgoing import Sent
 from flwr_robustcomp.strategies.flower.builtin import layers_of
@@ -37,7 +38,7 @@ __all__ = ["Aggregator", "ServerCopy"]
 
 _CLIENTS = tuple({ClientManager, ClientProxy} - {object})  # `object` stands in for a class that this Flower lacks
 
-_SHARED = (bytes, enum.Enum, ModuleType, *_CLIENTS, Layout, Packing, RoundReport, RoundRequest, Sent)
+_SHARED = (bytes, enum.Enum, ModuleType, *_CLIENTS, Layout, PackedUpdates, Packing, RoundReport, RoundRequest, Sent)
 """What aggregation only reads, so that copies need none of their own."""
 
 _PLAIN = frozenset({str, int, float, bool, type(None), tuple, list, dict, set})

@@ -27,6 +27,7 @@ from flwr_robustcomp.records.schema import CellLine
 from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
+from flwr_robustcomp.strategies.defence.recorded_chain import staged_defaults
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
 from flwr_robustcomp.strategies.robust_compressed import FORMER, FORMER_ROOTED, RECIPE, default_filters
@@ -44,8 +45,7 @@ _REGISTRIES: dict[str, Mapping[str, Callable[..., Any]]] = {
     "step": STEPS,
 }
 
-_CHAINS = [default_filters(compressors, rooted=rooted) for compressors in ([Identity()], []) for rooted in (False, True)]
-_DEFENCES = (FORMER, *(chain.removesuffix(last) for chain in _CHAINS for last in ("", "+extrapolation")))
+_DEFENCES = (*staged_defaults(rooted=False), *staged_defaults(rooted=True))
 
 Tables = dict[str, dict[str, Any]]
 """The name and parameters of each of a scenario's components, keyed by role, such as "strategy" or "compressor"."""

@@ -43,7 +43,7 @@ from flwr_robustcomp.packing import Packing, build_compressor
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.settings import TABLE, Settings
-from flwr_robustcomp.simulations.attacks import ATTACKS, BoxedBackdoor, Collusion, Search
+from flwr_robustcomp.simulations.attacks import ATTACKS, BoxedBackdoor, Collusion, PersistentSearch, Search
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.server_copy import ServerCopy
 from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
@@ -422,7 +422,7 @@ def _check_components(scenario: Scenario) -> None:
     for mod in client_mods(scenario):
         if isinstance(mod, UpdateAttack):
             _check_transform(mod, packing.layout(model).dim)
-    if isinstance(make_collusion(scenario), Search) and scenario.byzantine:
+    if isinstance(make_collusion(scenario), Search | PersistentSearch) and scenario.byzantine:
         ServerCopy(strategy)
     _check_data(scenario)
 

@@ -11,45 +11,71 @@ from flwr_robustcomp._internal.lazy import Registry
 from flwr_robustcomp._internal.user_files import MAX_NESTING
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.errors import printable, require
-from flwr_robustcomp.filters import FILTERS, Filter, Opposition
-from flwr_robustcomp.strategies.defence.clipping import ArrayClipping, CoordinateClipping, Excess
-from flwr_robustcomp.strategies.defence.extrapolation import Extrapolation
-from flwr_robustcomp.strategies.defence.former import StrictCoordinateClipping
-from flwr_robustcomp.strategies.defence.lengths import LengthClipping, LengthScreen
+from flwr_robustcomp.filters import FILTERS, Filter
+from flwr_robustcomp.strategies.defence.catch_up import CatchUp
+from flwr_robustcomp.strategies.defence.comparison import Comparison
+from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
+from flwr_robustcomp.strategies.defence.limits import ArrayLimit, CoordinateLimit, NormLimit
 from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.weighting import Lookalikes, Overreach, Reputation, SizeFading
 
-__all__ = ["LEARNT", "Chain", "default_defence", "parse_chain"]
+__all__ = ["LEARNT", "STAGES", "Chain", "default_defence", "in_running_order", "parse_chain"]
 
 Chain = str | Filter | Stage | Sequence[Filter | Stage | str]
 """A defence specification: filters followed by stages, as objects, names or import paths. Strings may be joined by ``+``."""
 
 
 def default_defence() -> tuple[Filter | Stage, ...]:
-    """Return the default filters and stages of `RobustCompressed`. They run after its cut-off at 5 times the median norm.
+    """Return the default stages of `RobustCompressed`. They run after its cut-off at 5 times the median norm.
 
     Examples
     --------
     >>> from flwr_robustcomp.strategies import default_defence
     >>> default_defence()[0]
-    Opposition(trim=0, deviations=3.0)
+    NormLimit(trim=0)
     """
     return (
-        Opposition(deviations=3.0),
-        LengthClipping(margin=1.5, fading=0.95, cancelling=(0.4, 2.0)),
-        ArrayClipping(margins=(1.1, 2.0), small_model_margin=20.0),
-        CoordinateClipping(widest=4.0, shortest=0.85),
-        Excess(share=0.15),
-        Extrapolation(exponent=4.0, largest_gain=10.0, boost=4.0),
+        # How long may an update be?
+        NormLimit(),
+        ArrayLimit(),
+        # How much does each node count?
+        SizeFading(),
+        Lookalikes(),
+        Reputation(),
+        # What is their sum?
+        CoordinateLimit(),
+        Overreach(),
+        # How far does the model move?
+        CatchUp(),
     )
 
 
-_STAGES = {
-    stage.name: stage
-    for stage in (LengthClipping, ArrayClipping, CoordinateClipping, StrictCoordinateClipping, Excess, Extrapolation)
-}
-
 LEARNT = "learnt-weights"
-_LAZY = Registry.of({LEARNT: "strategies.defence.learnt_weights:LearntWeights"})
+
+STAGES = ChainMap[str, Any](
+    {stage.name: type(stage) for stage in default_defence()},
+    Registry.of(
+        {
+            LEARNT: "strategies.defence.learnt_weights:LearntWeights",
+            "array-clipping": "strategies.defence.earlier.clipping:ArrayClipping",
+            "coordinate-clipping": "strategies.defence.earlier.clipping:CoordinateClipping",
+            "excess": "strategies.defence.earlier.clipping:Excess",
+            "extrapolation": "strategies.defence.earlier.extrapolation:Extrapolation",
+            "length-clipping": "strategies.defence.earlier.lengths:LengthClipping",
+            "strict-coordinate-clipping": "strategies.defence.earlier.former:StrictCoordinateClipping",
+        }
+    ),
+)
+"""The classes of the built-in stages, by name."""
+
+
+def in_running_order(stages: Sequence[Stage], sketch: int | None) -> list[Stage]:
+    """Move the stages that change the sum to the end, and insert the `Comparison`, on ``sketch`` coordinates if given."""
+    ordered = sorted(stages, key=lambda stage: stage.runs_last)
+    reader = next((stage for stage in ordered if stage.reads_directions), None)
+    if reader is not None:
+        ordered.insert(ordered.index(reader), Comparison(reader.trim, sketch=sketch))
+    return ordered
 
 
 def parse_chain(chain: Chain, trim: int | float) -> tuple[tuple[Filter, ...], tuple[Stage, ...]]:
@@ -79,5 +105,5 @@ def _built(member: Filter | Stage | str, trim: int | float) -> Filter | Stage:
     if colon and over_time == "over-time":
         require(isinstance(inner := _built(name, 0), Filter), "filters", member, "a filter after over-time")
         return replace(FILTERS[over_time](trim), filter=inner)  # type: ignore[call-arg]
-    built: Filter | Stage = resolve("filters", ChainMap[str, Any](FILTERS, _STAGES, _LAZY), member, base=(Filter, Stage))(trim)
+    built: Filter | Stage = resolve("filters", ChainMap[str, Any](FILTERS, STAGES), member, base=(Filter, Stage))(trim)
     return built

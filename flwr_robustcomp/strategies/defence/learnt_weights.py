@@ -20,12 +20,12 @@ from flwr_robustcomp.filters.weights import Weights
 from flwr_robustcomp.strategies.core.filtering import LONGEST
 from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.next_model import stepped
-from flwr_robustcomp.strategies.defence.agreement import RECORD, Agreement
-from flwr_robustcomp.strategies.defence.clipping import REPORTED
-from flwr_robustcomp.strategies.defence.lengths import LengthScreen
+from flwr_robustcomp.strategies.defence.earlier.agreement import RECORD, Agreement
+from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.stages import FilterChain
-from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
+from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
+from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Survivors
 from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffers
 from flwr_robustcomp.strategies.root.reputation import Evidence, Reputation, Standing, middle_third
 from flwr_robustcomp.strategies.root.training import trained_update
@@ -151,7 +151,7 @@ class LearntWeights(Stage):
         if not np.allclose(screened.shares, 1):
             return screened, agreement
         trim = screened.expected(self.trim)  # fewer, if the root has excluded most nodes
-        return FilterChain(trim, [Opposition(trim)])(screened, agreement)
+        return FilterChain(trim, [Opposition(trim)], history=Agreement)(screened, agreement)
 
     def _tried(self, survivors: Survivors) -> tuple[Tensor, Mapping[str, Tensor]]:
         """Let the root train from a model on the way of these updates' step; return its update and its model."""
@@ -203,7 +203,7 @@ class LearntWeights(Stage):
         known = state.reputation.nodes
         records = super().save(
             {
-                "nodes": np.array([*known], "<u8")[:, None].view(np.uint8),
+                "nodes": ids_to_bytes(known),
                 "standing": np.array([*known.values()]).reshape(-1, len(Standing._fields)),
                 "scalars": np.array([state.reputation.noise, state.reputation.rounds, state.root_norm], float),
             }
@@ -218,7 +218,7 @@ class LearntWeights(Stage):
         fields, signed = len(Standing._fields), state.get("standing", np.zeros(()))
         finite = {name: np.where(np.isfinite(array), array, -1) for name, array in (state | {"standing": abs(signed)}).items()}
         self.checked(finite, nodes=(signed.size // fields, 8), standing=(signed.size // fields, fields), scalars=(3,))
-        nodes = state["nodes"].astype(np.uint8).view("<u8").ravel().tolist()
+        nodes = ids_from_bytes(state["nodes"])
         noise, rounds, root_norm = state["scalars"].tolist()
         agreement = Agreement.restored(RecordDict({RECORD: records[_FALLBACK]} if _FALLBACK in records else {}))
         return _State(Reputation(dict(zip(nodes, signed.tolist(), strict=True)), noise, int(rounds)), root_norm, agreement)

@@ -14,6 +14,7 @@ from flwr_robustcomp.filters.weights import Weights, capped, explained_lengths, 
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.filtering import LONGEST, WeightedUpdates, Weighting, federation_sizes
 from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
 __all__ = ["Sizes"]
@@ -68,12 +69,12 @@ class Sizes(Stage):
 
     def _without_jumps(self, sizes: Matrix, fixed: Any, nodes: Sequence[int], trim: int, state: Any) -> tuple[Matrix, Any]:
         """Limit how fast each node's example count grows, unless the mask ``fixed`` exempts it; return counts and state."""
-        known = state["nodes"].astype(np.uint8).view("<u8").ravel().tolist() if state else []
+        known = ids_from_bytes(state["nodes"]) if state else []
         last = dict(zip(known, state.get("sizes", ()), strict=True))
         limits = np.maximum(np.sort(sizes)[-1 - trim], [self.growth * last.get(node, np.inf) for node in nodes])
         sizes = np.where(fixed, sizes, np.minimum(sizes, limits))
         last |= zip(nodes, sizes.tolist(), strict=True)
-        return sizes, {"nodes": np.array([*last], "<u8")[:, None].view(np.uint8), "sizes": np.array([*last.values()])}
+        return sizes, {"nodes": ids_to_bytes(last), "sizes": np.array([*last.values()])}
 
     def load(self, records: RecordDict) -> Any:
         """Load and validate the last example counts from a checkpoint, which stores each node id as eight bytes."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -12,6 +13,7 @@ from flwr.app import Array, ArrayRecord, RecordDict
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.filters.base import check_trim
+from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
 __all__ = ["Stage"]
@@ -49,6 +51,9 @@ class Stage(ABC):
     trim: int | float = 0
     name: ClassVar[str]
     learns: ClassVar[bool] = False  # marks `LearntWeights`, which is imported only where there is a root
+    limits_norms: ClassVar[bool] = False  # whether it clips long updates, so that reported sizes can count
+    reads_directions: ClassVar[bool] = False  # whether `Comparison` must run before it
+    runs_last: ClassVar[bool] = False  # whether it changes the sum, and so runs after the stages that are listed behind it
 
     def __post_init__(self) -> None:
         check_trim(self.trim)
@@ -67,6 +72,10 @@ class Stage(ABC):
         require(arrays or type(self).save is not Stage.save, f"state of {self.name!r}", kinds[1], "a dict of NumPy arrays")
         return result[0], result[1]
 
+    def norm_bound(self, bound: float, context: RunContext) -> float:
+        """Return the most that the step can be over the longest honest update, given that ``bound`` before this stage."""
+        return bound
+
     @property
     def record(self) -> str:
         """The name of the checkpoint record that stores the stage's state."""
@@ -76,6 +85,12 @@ class Stage(ABC):
         """Validate and return a loaded state: it must be empty, or have these shapes and no negative or NaN entries."""
         actual = {name: array.shape for name, array in state.items() if (array >= 0).all()}
         require(not state or actual == shapes, f"state of {self.name!r}", actual, f"arrays from zero of the shapes {shapes}")
+        return state
+
+    def finite(self, state: Any, signed: Collection[str] = (), **shapes: tuple[int, ...]) -> Any:
+        """Validate a state like `checked`, but refuse infinities, and allow negative entries in the ``signed`` arrays."""
+        unsigned = {name: abs(array) if name in signed else array for name, array in state.items()}
+        self.checked({name: np.where(np.isfinite(array), array, np.nan) for name, array in unsigned.items()}, **shapes)
         return state
 
     def save(self, state: Any) -> RecordDict:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 from flwr.app import RecordDict
@@ -12,16 +12,20 @@ from flwr.app import RecordDict
 from flwr_robustcomp.compressors.arraywise import Arraywise
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Beside, Filter, Matrix, Vectors
+from flwr_robustcomp.filters.selection import selection
 from flwr_robustcomp.filters.vectors import Implicit
+from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.filtering import LONGEST, run_filters
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.sketch import choose_runs, misleading, shown
-from flwr_robustcomp.strategies.defence.agreement import RECORD, Agreement
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
 from flwr_robustcomp.strategies.trusted_root import TrustedRoot
 
-__all__ = ["FilterChain", "Sketch"]
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.defence.earlier.agreement import Agreement
+
+__all__ = ["FilterChain", "HonestMajority", "Sketch"]
 
 _FEW, _FEW_DECODED = 128, 512
 """Up to so many replies, a Gram matrix costs less than a round's products with it; the second is for other compressors."""
@@ -54,6 +58,20 @@ class Sketch(Stage):
 
 
 @dataclass(frozen=True)
+class HonestMajority(Filter):
+    """Keep every update, but need 2t + 1. It gives a chain of stages alone the filters' rules for too few replies."""
+
+    name: ClassVar[str] = "honest-majority"
+
+    def combine(self, vectors: Vectors, trim: int) -> Matrix:
+        """Return the identity matrix."""
+        return np.eye(len(vectors))
+
+    def _lean_combine(self, vectors: Vectors, trim: int) -> Matrix:
+        return selection(np.arange(len(vectors)), len(vectors))
+
+
+@dataclass(frozen=True)
 class FilterChain(Stage):
     """The stage that runs the configured filters on the updates' norms and inner products.
 
@@ -65,16 +83,16 @@ class FilterChain(Stage):
     filters: Sequence[Filter] = ()
     root: TrustedRoot | None = None
     remember: Callable[[Round], Callable[[], Matrix] | None] | None = None
-    history: type[Agreement] = Agreement
+    history: type[Agreement] | None = None
 
     name: ClassVar[str] = "filters"
 
-    def __call__(self, survivors: Survivors, state: Agreement) -> tuple[Survivors, Agreement]:
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Run the filters, and record the resulting weights and which filter dropped or clipped each update."""
         round_, updates, runs = survivors.round_, survivors.updates, survivors.runs
         require(len(round_) > 0, "updates left by the length screen", 0, "at least 1")
         root = None if self.root is None else self.root.asked(round_, self.filters, LONGEST)
-        nodes, implicit = round_.nodes, _implicit(round_, updates.norms) if runs is None else None
+        nodes, implicit = round_.nodes, _implicit(round_, updates.norms, survivors.context.seed) if runs is None else None
         plain = Vectors(updates.norms, lambda: round_.gram(runs), implicit=implicit)
         if trims := [stage.trim for stage in self.filters if stage.trim and "agreement" in stage.looks_at]:
             state = state.after(round_.number, round_.nodes, plain, survivors.attackers(trims[0]), round_.layout.dim)
@@ -102,16 +120,16 @@ class FilterChain(Stage):
         causes = {node: cause for node, cause in causes.items() if shares[node] < 1 - 1e-9}
         return replace(survivors, causes={**survivors.causes, **causes}), state
 
-    def save(self, state: Agreement) -> RecordDict:
+    def save(self, state: Any) -> RecordDict:
         """Serialise the nodes' average cosines with the majority for a checkpoint, if a filter uses them."""
-        return RecordDict({RECORD: state.record()} if any("agreement" in stage.looks_at for stage in self.filters) else {})
+        return RecordDict({} if self.history is None else {self.history.record_name: state.record()})
 
-    def load(self, records: RecordDict) -> Agreement:
+    def load(self, records: RecordDict) -> Agreement | None:
         """Load the nodes' average cosines with the majority from a checkpoint; they start empty if it has none."""
-        return self.history.restored(records)
+        return None if self.history is None else self.history.restored(records)
 
 
-def _implicit(round_: Round, norms: Matrix) -> Implicit | None:
+def _implicit(round_: Round, norms: Matrix, seed: int) -> Implicit | None:
     """Return the means to do without the Gram matrix, if the round is large and ``norms`` are those of its payloads."""
     few = _FEW if all(isinstance(span.compressor, Arraywise) for span in round_.spans) else _FEW_DECODED
     if len(round_) <= few or any(update.reported_norm is not None for update in round_.updates):
@@ -119,4 +137,4 @@ def _implicit(round_: Round, norms: Matrix) -> Implicit | None:
     from flwr_robustcomp.compressors.implicit_gram import ImplicitGram  # noqa: PLC0415 - most federations are smaller
 
     gram = ImplicitGram([(span.compressor, payloads) for span, payloads in round_.by_span()], norms)
-    return Implicit(gram.cross, gram.block)
+    return Implicit(gram.cross, gram.block, generator(seed, "sample of pairs", round_=round_.number).random(len(round_)))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
@@ -23,15 +23,17 @@ from flwr_robustcomp.strategies.core.filtering import WeightedUpdates
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.sketch import Runs
 from flwr_robustcomp.strategies.core.terms import Terms
+from flwr_robustcomp.strategies.defence.context import Directions, RunContext
 
 if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.defence.earlier.lengths import ClippedLengths
     from flwr_robustcomp.strategies.defence.learnt_weights import Learnt
     from flwr_robustcomp.strategies.root.reference import AskedRoot
 
-__all__ = ["Cause", "Clipped", "ClippedLengths", "Survivors"]
+__all__ = ["REPORTED", "Cause", "Clipped", "Survivors"]
 
-_MOST_STRETCH = 10.0
-"""The largest factor by which updates are scaled up to make up for clipping. More would amplify rounding errors."""
+REPORTED = 0.5
+"""A stage is reported only if it leaves less than this fraction, since most honest updates are clipped a little."""
 
 
 @dataclass(frozen=True)
@@ -43,29 +45,12 @@ class Cause:
 
 
 @dataclass(frozen=True)
-class ClippedLengths:
-    """The result of clipping the norms of m updates (`LengthClipping`).
-
-    ``counted`` are the updates' scale factors in the final sum; ``judged`` are those applied before later stages inspect them.
-
-    An update's influence is its weight times its norm. The joint influence of any ``trim`` updates is capped. The total
-    influence is then multiplied by ``stretch``, but not beyond the norm ``radius``.
-    """
-
-    counted: Matrix
-    judged: Matrix
-    trim: int
-    radius: float
-    stretch: float
-
-
-@dataclass(frozen=True)
 class Clipped:
     """The weighted sum of m updates after array and coordinate clipping, with the amount that each update lost."""
 
     total: Tensor  # (d,)
     shares: Matrix  # (m,): the fraction of each update's norm that remains
-    cuts: Matrix  # (m, arrays): the squared length of what was cut off, as a share of the update's
+    errors: Matrix  # (m, arrays): the norm of what was cut off, over the array's
     causes: dict[int, Cause]  # by node id, for the updates that were clipped enough to report
     terms: Terms | None = None  # the summands, if they were asked for
 
@@ -74,7 +59,8 @@ class Clipped:
 class Survivors:
     """The input and output of every `Stage`: a round's m remaining updates, with the weights and clipping chosen so far.
 
-    A stage reads `array_names`, `array_norms`, `attackers` and ``round_``, and returns the result of `scaled` or `without`.
+    A stage reads `array_names`, `array_norms`, `attackers` and ``round_``, and returns the result of `scaled`, `weighted` or
+    `without`.
 
     Attributes
     ----------
@@ -102,9 +88,14 @@ class Survivors:
     lengths: ClippedLengths | None = None
     array_factors: Mapping[str, Matrix] = field(default_factory=dict)  # by stage, (m, arrays)
     coordinate_clipping: Clipping | None = None  # how the sum clips each coordinate
-    shortest: float = 1.0  # the smallest factor by which that sum is then shortened
+    shortening: Callable[[Survivors, float, int], float] | None = None  # from that sum's norm and trim to a factor on it
     momentum: Floats | None = None  # (d,): it is added to the clipped sum
     learnt: Learnt | None = None  # the weights that the server's clean examples give
+    context: RunContext = field(default_factory=RunContext)
+    directions: Directions | None = None
+    norm_factors: Mapping[int, float] = field(default_factory=dict)  # by node id, the factors of `shortened`
+    credits: Mapping[int, float] = field(default_factory=dict)  # by node id, the factors of `weighted`
+    silenced: Mapping[str, list[int]] = field(default_factory=dict)  # the arrays that too few nodes move, with these nodes
     summed: list[Clipped] = field(default_factory=list, init=False)  # that sum, once it is made; a changed copy has none
 
     @property
@@ -145,6 +136,46 @@ class Survivors:
             return self
         return replace(self, array_factors={**self.array_factors, stage: factors * self.array_factors.get(stage, 1)})
 
+    def weighted(self, factors: Mapping[int, float], stage: str) -> Survivors:
+        """Multiply the weights of some nodes, by id, with ``factors`` in [0, 1]. The other nodes gain what these lose.
+
+        The same nodes are exempt as in `scaled`. A factor of zero drops an update, but later stages expect as many attackers.
+        """
+        credits, causes = self._lowered(self.credits, factors, stage)
+        return replace(self, credits=credits, causes=causes)
+
+    def shortened(self, factors: Matrix, stage: str) -> Survivors:
+        """Scale whole updates by ``factors`` in [0, 1], shape (m,). Unlike `scaled`, this needs no decoding."""
+        norm_factors, causes = self._lowered(self.norm_factors, self.by_node(factors), stage)
+        return replace(self, norm_factors=norm_factors, causes=causes)
+
+    def _lowered(
+        self, products: Mapping[int, float], factors: Mapping[int, float], stage: str
+    ) -> tuple[dict[int, float], dict[int, Cause]]:
+        """Multiply the nodes' earlier factors by those of a stage; return the products and the causes to report."""
+        wrong = [factor for factor in factors.values() if not 0 <= factor <= 1]
+        require(not wrong, f"factors of {stage!r}", wrong[:1], "in [0, 1]")
+        products = dict(products)
+        causes = dict(self.causes)
+        for node, spared in zip(self.round_.nodes, self.spared, strict=True):
+            factor = 1.0 if spared else factors.get(node, 1.0)
+            before = products.get(node, 1.0)
+            if factor < 1:
+                products[node] = before * factor
+            if before * factor < REPORTED and (factor < before or node not in causes):
+                causes[node] = Cause(stage)
+        return products, causes
+
+    def suspects(self, suspicion: Mapping[int, float], trim: int | float) -> dict[int, float]:
+        """Return the nodes of the highest positive ``suspicion``, as many as may be Byzantine beside those already dropped."""
+        nodes = self.round_.nodes
+        dropped = np.flatnonzero(self.weights == 0).tolist()
+        rows = [i for i in np.flatnonzero(self.weights).tolist() if suspicion.get(nodes[i], 0) > 0]
+        rows = dropped + sorted(rows, key=lambda i: -suspicion[nodes[i]])
+        if self.updates.weights is not None:
+            rows = self.updates.weights.droppable(rows)
+        return {nodes[i]: suspicion[nodes[i]] for i in rows[: self.attackers(trim)] if self.weights[i]}
+
     def without(self, nodes: Collection[int], stage: str) -> Survivors:
         """Drop the updates of ``nodes``, with ``stage`` as the cause. Later stages expect that many fewer attackers."""
         unknown = [*set(nodes).difference(self.round_.nodes)]
@@ -176,7 +207,9 @@ class Survivors:
     @property
     def length_factors(self) -> Matrix:
         """Each update's overall scale factor, shape (m,), from the filters, norm clipping and data-size normalisation."""
-        filtered = np.where(self.shares > 0, np.minimum(self.shares, 1), 1) / self.updates.scales
+        filtered = (
+            np.where(self.shares > 0, np.minimum(self.shares, 1), 1) * self._in_order(self.norm_factors) / self.updates.scales
+        )
         return filtered if self.lengths is None else filtered * self.lengths.judged
 
     @property
@@ -191,18 +224,34 @@ class Survivors:
 
         With unequal node weights or norm clipping there is a single row, the weighted mean.
         """
+        if not self.credits and not self.norm_factors:
+            return self._before_factors
+        sizes = np.where(self.shares > 0, self.updates.sizes, 0.0)
+        credited = sizes * self._in_order(self.credits)
+        if not credited.any():
+            return np.zeros((0, len(sizes)))
+        # Attackers must not gain a majority of the weight by bringing honest nodes into doubt.
+        counting = credited > 0
+        trim = min(self.context.trim, (int(counting.sum()) - 1) // 2)
+        credited[counting] = capped(credited[counting], trim, (self.updates.believed | self.spared)[counting])
+        gains = np.divide(credited / credited.sum(), sizes / sizes.sum(), out=np.zeros_like(sizes), where=counting)
+        return np.asarray(self._before_factors.mean(axis=0) * gains * self._in_order(self.norm_factors))[None, :]
+
+    @property
+    def stage_shares(self) -> Matrix:
+        """The fraction of each update that `shortened` and `weighted` have left, shape (m,)."""
+        return self._in_order(self.norm_factors) * self._in_order(self.credits)
+
+    def _in_order(self, factors: Mapping[int, float]) -> Matrix:
+        return np.array([factors.get(node, 1.0) for node in self.round_.nodes])
+
+    @functools.cached_property
+    def _before_factors(self) -> Matrix:
         if self.learnt is not None:
             return self.learnt.coefficients(self)[None, :]
         if self.lengths is None:
             return self._filtered
-        weights = self._filtered.mean(axis=0) * self.lengths.counted
-        kept = np.flatnonzero(weights * self.updates.norms)
-        pulls = (weights * self.updates.norms)[kept]
-        if (trim := min(self.lengths.trim, (kept.size - 1) // 2)) > 0:
-            bounded = capped(pulls, trim, (self.updates.believed | self.spared)[kept])
-            total = max(pulls.sum(), min(self.lengths.stretch * pulls.sum(), self.lengths.radius))
-            weights[kept] *= bounded / pulls * min(total / bounded.sum(), _MOST_STRETCH)
-        return np.asarray(weights[None, :])
+        return self.lengths.coefficients(self, self._filtered)
 
     @property
     def _filtered(self) -> Matrix:
@@ -212,7 +261,8 @@ class Survivors:
     def length_shares(self) -> Matrix:
         """The fraction of each update that remains after `LengthClipping`, shape (m,)."""
         before = self._filtered.mean(axis=0)
-        return np.asarray(np.divide(self.weights, before, out=np.ones_like(before), where=self.weights < before))
+        after = self._before_factors.mean(axis=0)
+        return np.asarray(np.divide(after, before, out=np.ones_like(before), where=after < before))
 
     @functools.cached_property
     def shares(self) -> Matrix:

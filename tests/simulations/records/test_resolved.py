@@ -11,7 +11,7 @@ from flwr_robustcomp.simulations.runs.sweep import run_cells
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE, FORMER, RECIPE
 
 SPARSE = {"name": "top-k", "ratio": 0.2}
-WITHOUT_RANGES = DEFENCE.replace("+coordinate-clipping", "")
+WITHOUT_RANGES = DEFENCE.replace("+coordinate-limit", "")
 
 
 def scenario(compressor, seed=0):

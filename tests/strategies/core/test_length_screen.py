@@ -129,7 +129,7 @@ def test_a_promise_is_made_only_for_rounds_that_the_filters_can_use() -> None:
     assert strategy.reach(20) == pytest.approx(3.43, abs=0.01)
     with pytest.raises(ConfigurationError, match="'spectral' with trim 4 needs at least 11 updates, got 10"):
         strategy.reach(10)
-    for filters, bound in (("spectral", 5.0), (None, 1.5)):  # under a sketch lengths are exact, and directions are not
+    for filters, bound in (("spectral", 5.0), (None, 2.5)):  # under a sketch lengths are exact, and directions are not
         assert RobustCompressed(compressor=L1Sign(), trim=4, filters=filters, sketch=640).reach(20) == bound
 
 

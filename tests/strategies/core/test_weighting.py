@@ -55,7 +55,7 @@ def test_honest_nodes_get_fedavg_however_length_grows_with_size(exponent):
 
 
 @pytest.mark.parametrize("exponent", [0, 0.5, 1])
-@pytest.mark.parametrize(("factor", "cause"), [(100, "length-screen"), (4, "length-clipping"), (-1, "opposition")])
+@pytest.mark.parametrize(("factor", "cause"), [(100, "length-screen"), (4, "norm-limit"), (-1, "reputation")])
 def test_an_update_is_judged_against_its_size(exponent, factor, cause):
     strategy, rows = strategy_of(SIZES), similar(7) * SIZES[:, None] ** exponent
     rows[1] *= factor

@@ -12,7 +12,8 @@ from flwr_robustcomp.compressors.by_array import DOUBLINGS, FLOOR, Clipping, Pac
 from flwr_robustcomp.compressors.ops.clipping import ClippedSum
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.strategies.defence.clipping import ArrayClipping, CoordinateClipping
+from flwr_robustcomp.strategies.defence.earlier.clipping import ArrayClipping, CoordinateClipping
+from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from tests.strategies.rounds import SAMPLING, answer, ask, moved
 from tests.support.effort import effort
 
@@ -90,7 +91,7 @@ def test_the_report_and_the_log_name_the_stage_the_node_and_the_array(name, stag
     assert f"1000 {verdict}" in caplog.text and repr(name) in str(verdict)
 
 
-@pytest.mark.parametrize(("filters", "stage"), [(None, "excess"), ("profile", "profile")])
+@pytest.mark.parametrize(("filters", "stage"), [(None, "overreach"), (CHAIN_OF_0_5, "excess"), ("profile", "profile")])
 def test_an_update_with_its_length_in_another_array_is_dropped(filters, stage):
     rng = np.random.default_rng(0)
     rows = [honest(rng) for _ in range(5)]
@@ -111,8 +112,8 @@ def test_an_update_with_most_of_its_squared_length_on_few_weights_is_dropped_and
         x[:weights] = 0.85 * length / np.sqrt(weights)
     strategy, step, decoded = play(rows, form, 2)
     assert {node: verdict.filter for node, verdict in strategy.reports[-1].filtered.items() if not verdict.share} == {
-        1000: "excess",
-        1001: "excess",
+        1000: "overreach",
+        1001: "overreach",
     }
     mean = decoded.mean(axis=0)
     assert (
@@ -162,7 +163,9 @@ def adam_like(rng):
 
 def test_clipping_a_minoritys_signs_does_not_lengthen_the_step():
     rows = adam_like(np.random.default_rng(0))
-    assert np.linalg.norm(play(rows, "identity")[1]) == pytest.approx(np.linalg.norm(rows.mean(axis=0)), rel=0.01)
+    assert np.linalg.norm(play(rows, "identity", filters=CHAIN_OF_0_5)[1]) == pytest.approx(
+        np.linalg.norm(rows.mean(axis=0)), rel=0.01
+    )
 
 
 def test_a_node_that_cancels_the_mean_shortens_the_step_little():
@@ -179,7 +182,7 @@ def test_no_attacker_shortens_the_clipped_sum_by_more_than_15_percent(seed, monk
     rows = adam_like(rng) - rng.uniform(0, 1) * adam_like(np.random.default_rng(seed)).mean(axis=0)
     rows[0] = -rng.uniform(0, 1) * rng.uniform(0, 1, 4) @ rows[1:]
     step = play(rows, "identity", filters="coordinate-clipping")[1]
-    monkeypatch.setattr("flwr_robustcomp.strategies.defence.clipping._shortening", lambda *_: 1.0)
+    monkeypatch.setattr("flwr_robustcomp.strategies.defence.earlier.clipping._shortening", lambda *_: 1.0)
     clipped = play(rows, "identity", filters="coordinate-clipping")[1]
     assert 0.8499 <= np.linalg.norm(step) / np.linalg.norm(clipped) <= 1
 
@@ -208,7 +211,7 @@ def test_an_attacker_cannot_widen_the_range_of_iid_nodes_through_the_sampled_blo
     packed, outs = PackedArrays(q, [q.compress(torch.tensor(x).float()) for x in rows], q.shapes), torch.zeros(2, d)
     for out in outs:
         packed.write_clipped(out, np.ones((5, 1)), np.ones(5), np.zeros(5, bool), Clipping(1, 1.0))
-        monkeypatch.setattr(Windows, "sample", lambda self, array: iter(()))
+        monkeypatch.setattr(Windows, "sample", lambda self, array, draw: iter(()))
     assert torch.equal(*outs)
 
 

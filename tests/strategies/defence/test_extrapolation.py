@@ -9,15 +9,15 @@ from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 from flwr_robustcomp import ConfigurationError, Identity, configured_mod, configured_strategy, to_arrays
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies.defence.extrapolation import Extrapolation
-from flwr_robustcomp.strategies.robust_compressed import DEFENCE
+from flwr_robustcomp.strategies.defence.earlier.extrapolation import Extrapolation
+from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.server_step import Momentum
 from tests.strategies.defence.test_sizes_and_lengths import MODEL, TRIMS, D, most_share, similar, strategy_of
 from tests.strategies.rounds import answer
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise
 
-WITHOUT = DEFENCE.removesuffix("+extrapolation")
+WITHOUT = CHAIN_OF_0_5.removesuffix("+extrapolation")
 
 
 def play(strategy, round_, rows, claims, nodes=40):
@@ -69,7 +69,7 @@ def test_sampled_nodes_of_skewed_sizes_keep_the_pace_of_fedavg(seed):
 )
 def test_other_federations_are_left_alone(options, federation, nodes):
     first, second = (
-        travelled(strategy_of(filters=f, **options), sampled(4, **federation), nodes=nodes) for f in (None, WITHOUT)
+        travelled(strategy_of(filters=f, **options), sampled(4, **federation), nodes=nodes) for f in (CHAIN_OF_0_5, WITHOUT)
     )
     assert first == second
 
@@ -124,7 +124,7 @@ def test_flat_directions_speed_up_and_steep_ones_do_not_swing(seed):
             error = error - play(strategy, round_, (1 - (1 - rates) ** claims[:, None]) * error, claims)[0]
             yield abs(error[[0, -1]])
 
-    (steep, flat), (_, slow) = (np.transpose([*errors(strategy_of(filters=filters))]) for filters in (None, WITHOUT))
+    (steep, flat), (_, slow) = (np.transpose([*errors(strategy_of(filters=filters))]) for filters in (CHAIN_OF_0_5, WITHOUT))
     assert steep[10:].max() < 0.05 and flat[-1] < 0.9 * slow[-1]
 
 
@@ -135,7 +135,9 @@ def test_momentum_stops_where_the_nodes_freeze_a_weight():
 
 
 def test_a_server_optimiser_gets_no_second_momentum():
-    assert [configured_strategy(cls(0.1), {}).norm_bound(10) for cls in (FedAvg, FedAvgM)] == [5, 1.5]
+    assert [
+        configured_strategy(cls(0.1), {"robustcomp.strategy.filters": CHAIN_OF_0_5}).norm_bound(10) for cls in (FedAvg, FedAvgM)
+    ] == [5, 1.5]
 
 
 @pytest.mark.slow
@@ -159,15 +161,15 @@ def test_a_strategy_that_averages_the_replies_itself_takes_the_same_step():
         return np.linalg.norm(Federation(fit, nodes=40, mod=sized).run(strategy=strategy)["w"] - noise(0))
 
     sizes = np.random.default_rng(0).lognormal(7, 2, 40).tolist()
-    assert moved(Averaging, DEFENCE) == pytest.approx(stock := moved(FedAvg, DEFENCE), rel=0.01)
+    assert moved(Averaging, CHAIN_OF_0_5) == pytest.approx(stock := moved(FedAvg, CHAIN_OF_0_5), rel=0.01)
     assert stock > 1.05 * moved(FedAvg, WITHOUT)
 
 
-@pytest.mark.parametrize("filters", [None, WITHOUT])
+@pytest.mark.parametrize("filters", [CHAIN_OF_0_5, WITHOUT])
 def test_a_resumed_run_goes_on_as_it_began(filters):
     strategy, rounds = strategy_of(filters=filters), [*sampled(8)]
     travelled(strategy, rounds[:4])
-    (resumed := strategy_of()).restore(strategy.state())
+    (resumed := strategy_of(filters=None)).restore(strategy.state())
     assert travelled(resumed, rounds[4:]) == travelled(strategy, rounds[4:])
 
 

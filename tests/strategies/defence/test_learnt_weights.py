@@ -20,6 +20,7 @@ from flwr_robustcomp import (
     configured_strategy,
 )
 from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario
+from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.root.reputation import Evidence, Reputation
 from tests.strategies.rounds import answer, ask
 from tests.support.effort import effort
@@ -294,8 +295,9 @@ def test_a_root_that_breaks_gets_one_line_and_the_weights_last(broken, attackers
 
 
 @pytest.mark.parametrize("rate", [-0.3, -6])
-def test_a_root_that_never_works_leaves_the_defence_without_one(rate):
-    models = [run(1, lambda *given: fit(*given, rate=rate), rounds=4, root=given)[0] for given in (_raises, None)]
+def test_a_root_that_never_works_leaves_the_stages_of_0_5(rate):
+    servers = ({"root": _raises}, {"root": None, "table": {"strategy.filters": CHAIN_OF_0_5}})
+    models = [run(1, lambda *given: fit(*given, rate=rate), rounds=4, **server)[0] for server in servers]
     assert models[0]["w"] == pytest.approx(models[1]["w"])
 
 

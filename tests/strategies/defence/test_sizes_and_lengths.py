@@ -1,4 +1,4 @@
-"""Claimed sizes count as far as other nodes vouch for them, and neither a claim nor a length buys the majority's share."""
+"""Under the stages of 0.5.0, neither a claimed size nor a length buys the majority's share."""
 
 import numpy as np
 import pytest
@@ -8,7 +8,8 @@ from flwr.app import Array, ArrayRecord
 from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed
 from flwr_robustcomp.filters.weights import MOST_SHARE, capped
 from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.strategies.defence.lengths import LengthClipping
+from flwr_robustcomp.strategies.defence.earlier.lengths import LengthClipping
+from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.robust_compressed import FORMER
 from tests.strategies.rounds import answer, ask
 from tests.support.effort import effort
@@ -18,8 +19,8 @@ D = Layout.of(MODEL).dim
 TRIMS = {3: 1, 4: 1, 5: 1, 6: 1, 7: 2, 8: 2, 10: 2, 11: 3, 16: 4, 30: 6}
 
 
-def strategy_of(**options):
-    return RobustCompressed(compressor=Identity(), **options)
+def strategy_of(filters=CHAIN_OF_0_5, **options):
+    return RobustCompressed(compressor=Identity(), filters=filters, **options)
 
 
 def similar(count, seed=0):
@@ -201,9 +202,9 @@ def test_the_weights_of_the_mean(options, claims, expected):
 
 
 def test_vouched_sizes_are_refused_where_the_rule_cannot_weight():
-    assert strategy_of(rule="median").weighting == "equal"
+    assert strategy_of(None, rule="median").weighting == "equal"
     with pytest.raises(ConfigurationError, match="rule must be mean"):
-        strategy_of(rule="median", weighting="vouched")
+        strategy_of(None, rule="median", weighting="vouched")
 
 
 def test_under_examples_the_majority_drops_a_heavy_node():

@@ -1,13 +1,15 @@
 """A stage of the user's own runs beside the default ones, with its own state."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pytest
 
 from flwr_robustcomp import Arraywise, Checkpointed, RobustCompressed
 from flwr_robustcomp.strategies import Stage, default_defence
+from flwr_robustcomp.strategies.defence.default import STAGES
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
+from flwr_robustcomp.testing import BrokenPromise, check_stage
 from tests.support.federation import Federation, noise
 
 MODEL = {"w": noise(0), "head": noise(3, shape=(40, 30))}
@@ -100,3 +102,37 @@ def test_a_wrong_result_skips_the_round_and_names_the_stage(call, words):
     strategy = RobustCompressed(compressor=Arraywise(), filters=[stage], fraction_evaluate=0.0)
     Federation(fit, nodes=5).run(MODEL, rounds=1, strategy=strategy)
     assert words in strategy.reports[0].skipped
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["catch-up", *(name for name in STAGES if ".earlier." in STAGES[name].__module__)])
+def test_the_built_in_stages_keep_the_contract(name):
+    check_stage(STAGES[name](), examples=1)  # every check runs all of the default's stages
+
+
+class ById(Stage):
+    name = "by-id"
+
+    def __call__(self, survivors, state):
+        return survivors.weighted({max(survivors.round_.nodes): 0.1}, self.name), state
+
+
+class Forgetful(Thaw):
+    def load(self, records):
+        return {}
+
+
+class Pushing(Stage):
+    name = "pushing"
+
+    def __call__(self, survivors, state):
+        return replace(survivors, momentum=np.full(survivors.round_.layout.dim, 1e3, np.float32)), state
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("stage", "promise"), [(ById(), "order"), (Forgetful(array="bias"), "checkpoint"), (Pushing(), "bound")]
+)
+def test_the_contract_check_finds_each_kind_of_fault(stage, promise):
+    with pytest.raises(BrokenPromise, match=promise):
+        check_stage(stage, besides={"order", "checkpoint", "bound"} - {promise}, examples=1)

@@ -1,8 +1,7 @@
-"""The stages that bound an update's norm: `LengthScreen` drops long updates, and `LengthClipping` scales them down."""
+"""`LengthClipping`, the stage that bounded the norms in releases 0.4.0 and 0.5.0."""
 
 from __future__ import annotations
 
-import math
 import statistics
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, cast
@@ -12,58 +11,44 @@ from flwr.app import RecordDict
 
 from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.base import shortening
-from flwr_robustcomp.filters.length import length_limit
-from flwr_robustcomp.filters.weights import relative_sizes
-from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, LONGEST
+from flwr_robustcomp.filters.weights import capped
+from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.defence.length_screen import claimed_sizes
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.survivors import ClippedLengths, Survivors
+from flwr_robustcomp.strategies.defence.survivors import Survivors
 
-__all__ = ["LengthClipping", "LengthScreen"]
+__all__ = ["ClippedLengths", "LengthClipping"]
+
+_MOST_STRETCH = 10.0
+"""The largest factor by which updates are scaled up to make up for clipping. More would amplify rounding errors."""
 
 
 @dataclass(frozen=True)
-class LengthScreen(Stage):
-    """Drop updates whose norm exceeds ``factor`` times the median; without a factor, only those that would overflow.
+class ClippedLengths:
+    """The result of clipping the norms of m updates (`LengthClipping`).
 
-    Two nodes have no honest majority, so for them ``factor_of_two``, if given, applies instead and catches only divergence.
+    ``counted`` are the updates' scale factors in the final sum; ``judged`` are those applied before later stages inspect them.
 
-    ``lenient`` is set if `LengthClipping` follows. The stage then uses the largest median so far, so nodes that keep training
-    are not dropped when others stop. An update whose norm is explained by its node's example count passes, to be clipped.
+    An update's influence is its weight times its norm. The joint influence of any ``trim`` updates is capped. The total
+    influence is then multiplied by ``stretch``, but not beyond the norm ``radius``.
     """
 
-    factor: float | None = 5.0
-    factor_of_two: float | None = 100.0
-    lenient: bool = False
+    counted: Matrix
+    judged: Matrix
+    trim: int
+    radius: float
+    stretch: float
 
-    name: ClassVar[str] = "length-screen"
-
-    def factor_for(self, nodes: int) -> float | None:
-        """Return the multiple of the median norm above which a round of ``nodes`` drops updates; None for no limit."""
-        return self.factor_of_two if self.factor and self.factor_of_two and nodes < FEWEST_DEFENDED else self.factor
-
-    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Drop updates whose norm is far above the median. If ``lenient``, the state keeps the highest cut-off so far."""
-        updates, factor = survivors.updates, self.factor_for(survivors.asked)
-        lengths, weights = updates.lengths, updates.weights
-        # The server has shortened the stand-ins, so only their full norms say how long an honest update is.
-        full = np.maximum(lengths, [survivors.round_.full_norms.get(node, 0.0) for node in updates.nodes] / updates.scales)
-        limit = math.inf if factor is None else length_limit(full, survivors.budget.expected(self.trim), factor)
-        if self.lenient and factor is not None:
-            limit = max(limit, float(state.get("limit", 0)))
-            state = {"limit": np.array(limit)} if survivors.asked >= FEWEST_DEFENDED and limit < LONGEST else state
-        stopped = (lengths > limit) & (True if weights is None else ~weights.trusted)
-        # A node takes at most as many more steps as it has more examples. The fit of lengths to sizes may be flatter than that.
-        # Only the nodes that pass set the median size. Otherwise a short update with a huge claim would shift both medians.
-        if self.lenient and not updates.believed.all():
-            stopped &= lengths / relative_sizes(_claims(survivors), ~stopped) > limit
-        elif weights is not None and (weights.by_count or not weights.may_drop(np.flatnonzero(stopped).tolist())):
-            stopped &= updates.norms / relative_sizes(weights.shares, ~stopped) > limit
-        stopped |= np.maximum(updates.norms, lengths) > LONGEST
-        return replace(survivors, limit=limit).without([updates.nodes[i] for i in np.flatnonzero(stopped)], self.name), state
-
-    def load(self, records: RecordDict) -> Any:
-        """Load and validate the checkpointed cut-off: the highest norm limit for updates in any round so far."""
-        return self.checked(super().load(records), limit=())
+    def coefficients(self, survivors: Survivors, filtered: Matrix) -> Matrix:
+        """Return the coefficients of the clipped mean, shape (1, m), given those that the filters left."""
+        weights = filtered.mean(axis=0) * self.counted
+        kept = np.flatnonzero(weights * survivors.updates.norms)
+        pulls = (weights * survivors.updates.norms)[kept]
+        if (trim := min(self.trim, (kept.size - 1) // 2)) > 0:
+            bounded = capped(pulls, trim, (survivors.updates.believed | survivors.spared)[kept])
+            total = max(pulls.sum(), min(self.stretch * pulls.sum(), self.radius))
+            weights[kept] *= bounded / pulls * min(total / bounded.sum(), _MOST_STRETCH)
+        return np.asarray(weights[None, :])
 
 
 @dataclass(frozen=True)
@@ -88,6 +73,7 @@ class LengthClipping(Stage):
     cancelling: tuple[float, float] = (0.4, 2.0)
 
     name: ClassVar[str] = "length-clipping"
+    limits_norms: ClassVar[bool] = True
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Compute the factor that clips each update's norm.
@@ -115,6 +101,10 @@ class LengthClipping(Stage):
         survivors = replace(survivors, lengths=ClippedLengths(counted, judged, trim, radius, stretch))
         return survivors, {"radii": np.array([radius, allowance]), "coherence": np.array(coherence)}
 
+    def norm_bound(self, bound: float, context: RunContext) -> float:
+        """Return at most the margin."""
+        return min(bound, self.margin)
+
     def load(self, records: RecordDict) -> Any:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
         state = super().load(records) or {"radii": np.zeros(2), "coherence": np.array(np.inf)}
@@ -125,10 +115,6 @@ def _coherence(vectors: Vectors, lengths: Matrix) -> float:
     """Return ||sum x_i||^2 / sum ||x_i||^2 for the vectors scaled to these lengths."""
     norms = np.where(vectors.norms > 0, vectors.norms, 1)
     return float(lengths @ (vectors.cross_cosines(lengths) + lengths * (vectors.squares / norms / norms)) / (lengths @ lengths))
-
-
-def _claims(survivors: Survivors) -> Matrix:
-    return np.array([update.weight or 1.0 for update in survivors.round_.updates])
 
 
 @np.errstate(over="ignore")  # a ratio of hostile norms may be infinite, and is then clipped
@@ -144,6 +130,6 @@ def _shortfall(survivors: Survivors, counted: Matrix, trim: int) -> float:
     if updates.believed.all() or kept.size <= 2 * trim:
         return 1.0
     norms, sizes = updates.norms[kept], updates.sizes[kept]
-    claimed, left = np.average(norms, weights=_claims(survivors)[kept]), np.average(norms * counted[kept], weights=sizes)
+    claimed, left = np.average(norms, weights=claimed_sizes(survivors)[kept]), np.average(norms * counted[kept], weights=sizes)
     spread = min(np.sort(values)[-1 - trim] / statistics.median_low(values) for values in (sizes, norms))
     return float(np.clip(claimed, left, spread * left) / left) if left else 1.0

@@ -10,7 +10,7 @@ from pydantic import Field
 
 from flwr_robustcomp.filters import Matrix, Opposition, Vectors
 from flwr_robustcomp.filters.vectors import agreement_of
-from flwr_robustcomp.strategies.defence.agreement import SUDDEN, Agreement
+from flwr_robustcomp.strategies.defence.earlier.agreement import SUDDEN, Agreement
 
 __all__ = ["Probation"]
 

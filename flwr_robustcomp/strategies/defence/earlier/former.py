@@ -7,15 +7,12 @@ from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
 from flwr_robustcomp.filters.weights import weight_budget
-from flwr_robustcomp.strategies.defence.clipping import CoordinateClipping
+from flwr_robustcomp.strategies.defence.earlier.clipping import CoordinateClipping
 from flwr_robustcomp.strategies.defence.sizes import Sizes
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
-__all__ = ["FORMER_RECORD", "StrictCoordinateClipping", "former_stage"]
-
-FORMER_RECORD = "robustcomp.former-stages"
-"""The checkpoint record whose presence says that the run began before release 0.4.0."""
+__all__ = ["StrictCoordinateClipping", "former_stage"]
 
 
 @dataclass(frozen=True)

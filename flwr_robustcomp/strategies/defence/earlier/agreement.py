@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Sequence
-from typing import Annotated, Self
+from typing import Annotated, ClassVar, Self
 
 import numpy as np
 from flwr.app import ConfigRecord, RecordDict
@@ -42,6 +42,8 @@ class Agreement(BaseModel, frozen=True):
 
     ``nodes`` maps a node id to that average, its total weight, and whether it was ever positive.
     """
+
+    record_name: ClassVar[str] = RECORD
 
     last_round: int = 0
     nodes: dict[int, tuple[Annotated[float, Field(ge=-2, le=2)], Annotated[float, Field(gt=0, le=11)], bool]] = {}

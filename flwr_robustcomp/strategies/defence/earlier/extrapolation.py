@@ -14,9 +14,11 @@ from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
-from flwr_robustcomp.strategies.defence.clipping import clipped_sum, plus_momentum
+from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.defence.earlier.lengths import ClippedLengths
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.survivors import ClippedLengths, Survivors
+from flwr_robustcomp.strategies.defence.summation import clipped_sum, with_momentum
+from flwr_robustcomp.strategies.defence.survivors import Survivors
 
 __all__ = ["Extrapolation"]
 
@@ -52,13 +54,12 @@ class Extrapolation(Stage):
     The gain aims at the pool's example-weighted mean norm. Attackers can inflate that, so it is at most ``largest_gain``, and
     at most the `_spread` of the pooled sizes to the power ``exponent``. The step stays within the length screen's limit.
 
-    The strategy sets ``sampled`` in rounds that ask only some of the nodes, unless the step has momentum or lag of its own.
+    It acts in rounds that ask only some of the nodes, unless the step has momentum or lag of its own.
     """
 
     exponent: float = 4.0
     largest_gain: float = 10.0
     boost: float = 4.0
-    sampled: bool = False
 
     name: ClassVar[str] = "extrapolation"
 
@@ -66,7 +67,7 @@ class Extrapolation(Stage):
         """Lengthen the step. The state holds the pooled replies, and the velocity while the stage acts."""
         updates, round_ = survivors.updates, survivors.round_
         velocity, state = state.get("velocity"), {"pool": state["pool"]}
-        if not (self.sampled and survivors.lengths and survivors.expected(self.trim)) or updates.believed.all():
+        if not (_may_act(survivors.context) and survivors.lengths and survivors.expected(self.trim)) or updates.believed.all():
             return survivors, state
         norms = np.maximum(updates.norms, [round_.full_norms.get(node, 0.0) for node in updates.nodes])
         if not (median := statistics.median_low(norms.tolist())):
@@ -87,7 +88,11 @@ class Extrapolation(Stage):
         gain = max(1.0, min(wanted, spread**self.exponent, self.largest_gain))
         velocity = self._accelerated(velocity if np.shape(velocity) == mean.shape else np.zeros_like(mean), mean, gain)
         velocity *= min(1.0, (survivors.limit - norm) / (array_norm(velocity) or 1.0))
-        return _with_momentum(survivors, velocity * (mean != 0)), state | {"velocity": velocity}  # frozen weights stay
+        return with_momentum(survivors, velocity * (mean != 0)), state | {"velocity": velocity}  # frozen weights stay
+
+    def norm_bound(self, bound: float, context: RunContext) -> float:
+        """Return no bound where the stage may act. That of the length screen remains."""
+        return np.inf if _may_act(context) else bound
 
     def _accelerated(self, velocity: Floats, mean: Floats, gain: float) -> Floats:
         """Return the next velocity, which is what this round adds to its ``mean``."""
@@ -105,11 +110,8 @@ class Extrapolation(Stage):
         return state
 
 
-def _with_momentum(survivors: Survivors, momentum: Floats) -> Survivors:
-    """Add a vector to the step, without computing the clipped sum again."""
-    summed, survivors = clipped_sum(survivors), replace(survivors, momentum=momentum)
-    survivors.summed.append(plus_momentum(summed, survivors))
-    return survivors
+def _may_act(context: RunContext) -> bool:
+    return context.sampled and context.plain_steps and context.caps_sizes and context.screened
 
 
 def _capped(survivors: Survivors, size: float, norm: float) -> Survivors:

@@ -1,0 +1,117 @@
+"""Robust statistics of the cosines between updates and witnesses, on which the default defence weights the nodes."""
+
+from __future__ import annotations
+
+import functools
+import math
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from flwr_robustcomp.filters.vectors import Matrix
+
+__all__ = ["Cosines", "robust_deviation"]
+
+_MAD_TO_DEVIATION = 1.4826
+"""The standard deviation of a normal distribution over its median absolute deviation."""
+
+_ROUNDING = 1e-4
+"""A smaller squared distance between unit vectors may be a rounding error of float32."""
+
+
+def robust_deviation(values: Matrix) -> float:
+    """Estimate a standard deviation from the median absolute deviation, which a minority cannot make arbitrarily large."""
+    centre = np.quantile(values, 0.5, method="higher")  # not a mean of two: one node of four is in half of the pairs
+    return _MAD_TO_DEVIATION * float(np.quantile(abs(values - centre), 0.5, method="lower"))
+
+
+def _fisher(cosines: Matrix) -> Matrix:
+    """Return Fisher's transform. It leaves small cosines as they are, and gives large ones the same variance by chance."""
+    return np.arctanh((1 - _ROUNDING) * cosines)
+
+
+@dataclass(frozen=True)
+class Cosines:
+    """The cosines of m updates with those of w witnesses, from the same round or the next.
+
+    Attributes
+    ----------
+    values : numpy.ndarray, shape (m, w)
+    same_node : numpy.ndarray of bool, shape (m, w)
+        Marks the pairs of one node, which is no witness for itself.
+    trim : int
+        How many witnesses may be Byzantine; at least 1, and below w / 2.
+    dimension : int
+        The length of the updates. Unrelated ones have cosines of about 1 / sqrt(dimension).
+    """
+
+    values: Matrix
+    same_node: npt.NDArray[np.bool_]
+    trim: int
+    dimension: int
+
+    @property
+    def pairs(self) -> Matrix:
+        """The cosines between different nodes, flattened."""
+        return self.values[~self.same_node]
+
+    @functools.cached_property
+    def support(self) -> Matrix:
+        """Each update's mean cosine with the witnesses, shape (m,), without the praise and blame that attackers can give.
+
+        The node's own cosine and its ``trim`` - 1 highest are left out. Its ``trim`` lowest count like the next one. So an
+        attacker gets at most its best honest cosine, and an honest node at least its worst. The scale is Fisher's.
+        """
+        ascending = np.sort(np.where(self.same_node, np.inf, _fisher(self.values)), axis=1)
+        without_praise = ascending[:, : -self.trim]
+        without_blame = np.maximum(without_praise, ascending[:, [self.trim]])
+        return np.asarray(without_blame.mean(axis=1))
+
+    @property
+    def conformity(self) -> Matrix:
+        """Each update's `support` over the median one, limited to [0, 1]; shape (m,). It is 1 if the updates cancel."""
+        usual = np.median(self.support)
+        if usual <= 0:
+            return np.ones_like(self.support)
+        return np.asarray(np.clip(self.support, 0, usual) / usual)
+
+    def lead(self, trim: int) -> Matrix:
+        """Return how far each update's `support` is above the (trim + 1)-th highest, beyond the cosines' spread; shape (m,)."""
+        ordinary = np.sort(self.support)[-1 - trim] + robust_deviation(_fisher(self.pairs))
+        return np.asarray(np.maximum(0, self.support - ordinary))
+
+    def scores(self, conformity: Matrix | float, lead: Matrix | float = 0.0) -> Matrix:
+        """Return by how many standard deviations each update's `support` exceeds what is expected of it; shape (m,).
+
+        At a ``conformity`` of 1, that is the median support. A site with unusual data never had much in common with the others.
+        So at 0, anything scores zero down to one deviation below zero, or below the median if that is negative.
+
+        An update that had a ``lead`` in its own round must keep it. An attacker who copies from the others' replies agrees with
+        their noise, which the next round does not repeat.
+        """
+        usual = np.median(self.support)
+        standard_error = robust_deviation(_fisher(self.pairs)) / math.sqrt(self.values.shape[1] - self.trim)
+        deviation = max(robust_deviation(self.support), standard_error, self.dimension**-0.5)
+        lowest = np.minimum(usual, conformity * usual) - (1 - conformity) * deviation
+        expected = np.clip(self.support, lowest + lead, usual + lead)
+        return np.asarray((self.support - expected) / deviation)
+
+    def spread(self) -> float:
+        """Return the standard deviation of the cosines beyond chance: near 0 for IID nodes, and 0.3 for very non-IID ones."""
+        return math.sqrt(max(0.0, robust_deviation(self.pairs) ** 2 - 1 / self.dimension))
+
+    def lookalikes(self) -> Matrix:
+        """Count the updates that deviate from the mean direction as each one does, itself included; shape (m,).
+
+        Another update counts by the squared correlation of the two deviations, if that is positive. So k colluders count about
+        k each, and the honest nodes that pull against them add nothing. The witnesses must be among the updates.
+        """
+        updates, witnesses = self.values.shape
+        witness_rows = self.same_node.argmax(axis=0)
+        with_mean = self.values.mean(axis=1)  # <u_i, mean>, for unit vectors u_i
+        mean_square = with_mean[witness_rows].mean()
+        products = self.values - with_mean[:, None] - with_mean[witness_rows] + mean_square
+        distances = np.sqrt(np.maximum(1 - 2 * with_mean + mean_square, _ROUNDING))
+        correlations = np.clip(products / np.outer(distances, distances[witness_rows]), 0, 1)
+        return np.asarray(1 + updates / witnesses * np.square(correlations).sum(axis=1, where=~self.same_node))

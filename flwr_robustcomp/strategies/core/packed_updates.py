@@ -1,0 +1,104 @@
+"""`PackedUpdates`, and the cosines between those of two rounds.
+
+Each round has its own rotation, so these cosines cannot come from the packed bits. The updates are decoded a few blocks at a
+time, and a large model only in a sample of its blocks.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
+from flwr_robustcomp.compressors.by_array import PackedArrays, Shapes
+from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
+from flwr_robustcomp.compressors.payload import Payload
+from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.packing.spans import Span
+
+__all__ = ["PackedUpdates", "Stratum", "cosines_with_witnesses", "draw_blocks"]
+
+_ENTRIES = 1 << 18
+"""About so many entries, over all updates, are decoded at a time. They fit a core's cache."""
+
+
+class Stratum(NamedTuple):
+    """Ranges of coordinates within one array. Each coordinate stands for ``weight`` of that array's."""
+
+    array: int
+    ranges: Sequence[slice]
+    weight: float = 1.0
+
+
+@dataclass(frozen=True, eq=False)
+class PackedUpdates:
+    """The payloads of m updates, one for each span, and the ``factors`` (m, arrays) by which their arrays are scaled."""
+
+    layout: Layout
+    spans: Sequence[Span]
+    payloads: Sequence[Sequence[Payload]]
+    factors: Matrix
+
+    def decoded(self, strata: Sequence[Stratum]) -> Iterator[Floats]:
+        """Yield the updates' values in each range of each stratum, shape (m, n)."""
+        dtype = np.dtype(f"f{self.layout.working_dtype.itemsize}")
+        whole = self.spans[0].name is None
+        for index, span in enumerate(self.spans):
+            arrays = slice(0, len(self.layout.shapes)) if whole else slice(index, index + 1)
+            packed = PackedArrays(span.compressor, [payloads[index] for payloads in self.payloads], self.layout.shapes[arrays])
+            windows = packed.windows(self.factors[:, arrays], dtype, strict=True)
+            for stratum in strata:
+                if arrays.start <= stratum.array < arrays.stop:
+                    yield from windows.at(stratum.array - arrays.start, stratum.ranges)
+
+
+def draw_blocks(shapes: Shapes, moving: npt.NDArray[np.bool_], size: int, rng: np.random.Generator, m: int) -> list[Stratum]:
+    """Draw about ``size`` coordinates of the ``moving`` arrays, or take all if there are no more, to be read from m updates.
+
+    Every such array gives at least one block, and its entries outside the blocks.
+    """
+    blocks = blocks_of(shapes)
+    share = size / blocks.bodies.lengths[moving].sum().clip(min=1)
+    width = MAX_BLOCK
+    if share >= 1:
+        width *= max(1, _ENTRIES // (m * MAX_BLOCK))
+    strata = []
+    for array in np.flatnonzero(moving).tolist():
+        ranges = []
+        for piece in blocks.pieces_of[array]:
+            first = piece.coordinates.start - int(blocks.edges[array])
+            end = first + piece.size
+            ranges += [slice(start, min(start + width, end)) for start in range(first, end, width)]
+        if ranges:
+            drawn = np.sort(rng.permutation(len(ranges))[: math.ceil(share * len(ranges))])
+            strata.append(Stratum(array, [ranges[i] for i in drawn], len(ranges) / len(drawn)))
+        if blocks.tails.lengths[array]:
+            strata.append(Stratum(array, [slice(int(blocks.bodies.lengths[array]), math.prod(shapes[array]))]))
+    return strata
+
+
+@np.errstate(all="ignore")  # an update that overflows as it is decoded gets cosines of zero
+def cosines_with_witnesses(
+    rounds: Sequence[PackedUpdates], witnesses: npt.NDArray[np.intp], strata: Sequence[Stratum]
+) -> list[Matrix]:
+    """Return the cosines of each round's updates, shape (m, w), with the first round's updates at the rows ``witnesses``."""
+    readers = [updates.decoded(strata) for updates in rounds]
+    products = [np.zeros((len(updates.payloads), len(witnesses))) for updates in rounds]
+    squares = [np.zeros(len(updates.payloads)) for updates in rounds]
+    for weight in (stratum.weight for stratum in strata for _ in stratum.ranges):
+        for index, reader in enumerate(readers):
+            values = next(reader)  # (m, n)
+            if index == 0:
+                witness_values = values[witnesses].T  # (n, w)
+            products[index] += weight * (values @ witness_values)
+            squares[index] += weight * np.einsum("ij,ij->i", values, values)
+            del values  # so that only one round's values are in memory
+    norm_products = [np.sqrt(np.outer(of_round, squares[0][witnesses])) for of_round in squares]
+    return [np.nan_to_num(cosines).clip(-1, 1) for cosines in map(np.divide, products, norm_products)]

@@ -1,0 +1,168 @@
+"""`CatchUp`, the default stage that regains by momentum the pace that strict limits cost."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import ClassVar, NamedTuple
+
+import numpy as np
+from flwr.app import RecordDict
+
+from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.coding.values import as_numpy
+from flwr_robustcomp.compressors.ops.norms import array_norm
+from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.strategies.core.round import Round
+from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.state import EarlyMean
+from flwr_robustcomp.strategies.defence.summation import clipped_sum, with_momentum
+from flwr_robustcomp.strategies.defence.survivors import Survivors
+
+__all__ = ["CatchUp"]
+
+_ROUNDING = 0.1
+"""The share of a step by which rounding the model, to half precision or for a download, may miss its end."""
+
+
+class _LastStep(NamedTuple):
+    vector: Floats  # (d,)
+    end: float  # its inner product with the model that it leads to
+    progress: float  # the sum of each mean's inner product with the step before, less half of the first step's square
+
+
+class _State(NamedTuple):
+    skew: EarlyMean = EarlyMean()
+    last: _LastStep | None = None
+
+
+@dataclass(frozen=True)
+class CatchUp(Stage):
+    """Add momentum of 1 - 1 / gain to the mean. Unlike a wider limit, that gives attackers no larger share.
+
+    The limits slow non-IID nodes and large nodes down. The lag from sizes is their `_skew`, or its square if nodes are sampled,
+    because a sample seldom holds enough large nodes to vouch for each other. It counts up to ``most_lag``. The gain is the
+    heterogeneity, or the lag to the power ``exponent`` if that is larger, so it is 1 for equal IID nodes.
+
+    High momentum takes many rounds to build up, so the mean is also stretched by the root of the lag. The step is at most the
+    lag times the longest clipped update.
+
+    There is no momentum:
+
+    - until later means have gone on for half of the first step, which they do not after an exact local solver;
+    - under a server optimiser, or if the model is not where the last step led, because the app's code takes its own steps;
+    - in a model with running statistics, which attackers could leave behind the weights.
+    """
+
+    exponent: float = 3.0
+    most_lag: float = 2.5
+
+    name: ClassVar[str] = "catch-up"
+    reads_directions: ClassVar[bool] = True
+    runs_last: ClassVar[bool] = True
+
+    def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
+        """Lengthen the step. The state holds the skew, and the last step while the gain is above 1."""
+        round_ = survivors.round_
+        if survivors.directions is None or not survivors.context.plain_steps or _has_statistics(round_):
+            return survivors, _State(state.skew)
+        skew = state.skew.after(min(_skew(survivors, survivors.expected(self.trim)), self.most_lag))
+        lag = min(skew.value**2, self.most_lag) if survivors.context.sampled else skew.value
+        gain = max(survivors.directions.heterogeneity, lag**self.exponent)
+        if gain <= 1 or not survivors.weights.any():
+            return survivors, _State(skew)
+
+        mean = clipped_sum(survivors).total.numpy()
+        last = state.last
+        if last is None or last.vector.shape != mean.shape:
+            progress = -_dot(mean, mean) / 2
+        else:
+            progress = last.progress + _dot(mean, last.vector)
+            if progress > 0 and _was_taken(last, survivors):
+                momentum = (1 - 1 / gain) * last.vector + (math.sqrt(lag) - 1) * mean
+                momentum[mean == 0] = 0  # frozen weights stay
+                radius = min(lag * _longest_update(survivors), survivors.limit)
+                momentum *= _share_within(radius, mean, momentum)
+                survivors = with_momentum(survivors, momentum)
+
+        step = clipped_sum(survivors).total.numpy().copy()
+        end = _position(round_, step) - survivors.context.step_size * _dot(step, step)
+        if not math.isfinite(end + progress):
+            return survivors, _State(skew)
+        return survivors, _State(skew, _LastStep(step, end, progress))
+
+    def norm_bound(self, bound: float, context: RunContext) -> float:
+        """Return the bound times the largest lag, if there can be momentum and a lag."""
+        return bound * self.most_lag if context.plain_steps and context.caps_sizes else bound
+
+    def save(self, state: _State) -> RecordDict:
+        """Serialise the skew and the last step for a checkpoint."""
+        return super().save({"skew": state.skew} | ({} if state.last is None else state.last._asdict()))
+
+    def load(self, records: RecordDict) -> _State:
+        """Load and validate the state from a checkpoint; return the initial state if there is none."""
+        state = super().load(records)
+        if not state:
+            return _State()
+        if "vector" not in state:
+            return _State(EarlyMean(*self.finite(state, skew=(3,))["skew"].tolist()))
+        self.finite(state, signed=_LastStep._fields, skew=(3,), vector=(state["vector"].size,), end=(), progress=())
+        last = _LastStep(state["vector"], float(state["end"]), float(state["progress"]))
+        return _State(EarlyMean(*state["skew"].tolist()), last)
+
+
+def _skew(survivors: Survivors, trim: int) -> float:
+    """Return the (trim + 1)-th largest value over the median, of the reported sizes or of the norms, whichever is smaller.
+
+    So attackers cannot raise it above 1 if the honest nodes have equal sizes, or equal norms.
+    """
+    if not survivors.context.caps_sizes or survivors.updates.believed.all():
+        return 1.0
+
+    def ratio(values: Matrix) -> float:
+        median = float(np.median(values))
+        return float(np.sort(values)[-1 - trim]) / median if median > 0 else 1.0
+
+    sizes = np.array([update.weight for update in survivors.round_.updates], float)
+    return min(ratio(sizes), ratio(survivors.updates.norms))
+
+
+def _has_statistics(round_: Round) -> bool:
+    """Whether most nodes change an array of floats that bypasses the stages, as BatchNorm's statistics do."""
+    changing = 0
+    for update in round_.updates:
+        arrays = update.buffers | update.exact
+        if any(array.is_floating_point() and not array.equal(round_.model[name]) for name, array in arrays.items()):
+            changing += 1
+    return 2 * changing > len(round_)
+
+
+def _was_taken(step: _LastStep, survivors: Survivors) -> bool:
+    miss = abs(_position(survivors.round_, step.vector) - step.end)
+    return miss <= _ROUNDING * survivors.context.step_size * _dot(step.vector, step.vector)
+
+
+def _position(round_: Round, direction: Floats) -> float:
+    """Return the model's inner product with a direction, without arrays that hold infinities, such as masks."""
+    slots = round_.layout.compressed
+    products = (_dot(as_numpy(round_.model[slot.name]).ravel(), direction[slot.start : slot.stop]) for slot in slots)
+    return sum(filter(math.isfinite, products))
+
+
+def _longest_update(survivors: Survivors) -> float:
+    return float(np.hypot.reduce(survivors.array_norms[survivors.weights > 0], axis=1).max())
+
+
+def _share_within(radius: float, mean: Floats, momentum: Floats) -> float:
+    """Return the largest s in [0, 1] with ||mean + s momentum|| <= radius; 0 if the mean is already longer."""
+    length = array_norm(momentum)
+    room = radius * radius - _dot(mean, mean)
+    if not (room > 0 and length > 0):
+        return 0.0
+    along = _dot(mean, momentum) / length
+    return min(1.0, (math.sqrt(along * along + room) - along) / length)
+
+
+def _dot(first: Floats, second: Floats) -> float:
+    return float(np.einsum("i,i", first, second, dtype=np.float64))

@@ -1,0 +1,185 @@
+"""`Comparison`, the stage that measures the directions of the updates for the later ones."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import ClassVar, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+from flwr.app import Array, ArrayRecord, RecordDict
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.errors import WireError, require
+from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.filters.cosines import Cosines
+from flwr_robustcomp.randomness import generator
+from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates, cosines_with_witnesses, draw_blocks
+from flwr_robustcomp.strategies.core.round import Round
+from flwr_robustcomp.strategies.defence.context import Directions
+from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.state import EarlyMean, ids_from_bytes, ids_to_bytes
+from flwr_robustcomp.strategies.defence.survivors import Survivors
+
+__all__ = ["Comparison"]
+
+
+@dataclass(frozen=True)
+class _Stored:
+    """`PackedUpdates` as a checkpoint holds them. Parsing them takes the model's layout, which comes with the next round."""
+
+    arrays: Sequence[Array]  # by node, then by span
+    factors: Matrix
+
+
+@dataclass(frozen=True)
+class _LastRound:
+    number: int
+    nodes: Sequence[int]
+    updates: PackedUpdates | _Stored
+    conformity: Matrix
+    lead: Matrix
+
+
+class _State(NamedTuple):
+    spread: EarlyMean = EarlyMean()
+    last: _LastRound | None = None
+
+
+@dataclass(frozen=True)
+class Comparison(Stage):
+    """Take the cosines of this round's and the last round's clipped updates with this round's witnesses.
+
+    It changes no update, and runs before the first stage that reads its `Directions`. Its state is one round of packed updates.
+
+    Parameters
+    ----------
+    witnesses, entries : int
+        The most witnesses, and about the most coordinates of all of them together. Beyond these, the secret seed draws a
+        sample. More witnesses average its noise out, so each needs fewer coordinates.
+    sketch : int, optional
+        The number of coordinates, if the strategy sets one.
+    iid_spread : float
+        The heterogeneity is the spread of the cosines as a multiple of this, from 1 up to ``most_heterogeneity``.
+    """
+
+    witnesses: int = 32
+    entries: int = 1 << 20
+    sketch: int | None = None
+    iid_spread: float = 0.07
+    most_heterogeneity: float = 4.0
+
+    name: ClassVar[str] = "comparison"
+
+    def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
+        """Add the `Directions`, unless too few nodes have moved to outvote one."""
+        round_ = survivors.round_
+        if not survivors.expected(self.trim):
+            return survivors, _State(state.spread)
+        nodes, updates = _unit_updates(survivors)
+        attackers = min(survivors.expected(self.trim), (len(nodes) - 1) // 2)
+        if attackers < 1:
+            return survivors, _State(state.spread)
+        rng = generator(survivors.context.seed, self.name, round_=round_.number)
+        witnesses = np.sort(rng.permutation(len(nodes))[: self.witnesses])
+        trim = min(math.ceil(attackers * len(witnesses) / len(nodes)), (len(witnesses) - 1) // 2)
+        coordinates = self.entries // len(witnesses) if self.sketch is None else self.sketch
+
+        def cosines_of(senders: Sequence[int], values: Matrix) -> Cosines:
+            same_node = np.equal.outer(np.array(senders, np.uint64), np.array(nodes, np.uint64)[witnesses])
+            return Cosines(values, same_node, trim, min(round_.layout.dim, coordinates))
+
+        moving = survivors.array_norms.max(axis=0) > 0
+        strata = draw_blocks(round_.layout.shapes, moving, coordinates, rng, len(nodes))
+        last = state.last
+        last_updates = None if last is None else _comparable(last, round_)
+        hindsight = {}
+        if last is None or last_updates is None:
+            (present,) = cosines_with_witnesses([updates], witnesses, strata)
+        else:
+            present, past = cosines_with_witnesses([updates, last_updates], witnesses, strata)
+            scores = cosines_of(last.nodes, past).scores(last.conformity, last.lead)
+            hindsight = dict(zip(last.nodes, scores.tolist(), strict=True))
+
+        cosines = cosines_of(nodes, present)
+        spread = state.spread.after(cosines.spread())
+        heterogeneity = float(np.clip(spread.value / self.iid_spread, 1, self.most_heterogeneity))
+        survivors = replace(survivors, directions=Directions(nodes, cosines, hindsight, heterogeneity))
+        return survivors, _State(spread, _LastRound(round_.number, nodes, updates, cosines.conformity, cosines.lead(attackers)))
+
+    def save(self, state: _State) -> RecordDict:
+        """Serialise the spread, and the last round's updates in their wire format."""
+        arrays: dict[str, npt.ArrayLike] = {"spread": state.spread}
+        last = state.last
+        if last is None:
+            return super().save(arrays)
+        arrays |= {
+            "round": last.number,
+            "nodes": ids_to_bytes(last.nodes),
+            "factors": last.updates.factors,
+            "conformity": last.conformity,
+            "lead": last.lead,
+        }
+        records = super().save(arrays)
+        records[f"{self.record}.updates"] = ArrayRecord({str(i): array for i, array in enumerate(_wire_arrays(last.updates))})
+        return records
+
+    def load(self, records: RecordDict) -> _State:
+        """Load and validate the state from a checkpoint; return the initial state if there is none."""
+        state = super().load(records)
+        if not state:
+            return _State()
+        packed = records.array_records.get(f"{self.record}.updates")
+        if packed is None:
+            return _State(EarlyMean(*self.finite(state, spread=(3,))["spread"].tolist()))
+        m = max(1, np.size(state.get("conformity")))
+        arrays = np.size(state.get("factors")) // m
+        self.finite(state, spread=(3,), round=(), nodes=(m, 8), factors=(m, arrays), conformity=(m,), lead=(m,))
+        require(len(packed) in (m, m * arrays), f"updates of {self.name!r}", len(packed), f"those of {m} nodes")
+        updates = _Stored([*packed.values()], state["factors"])
+        last = _LastRound(int(state["round"]), ids_from_bytes(state["nodes"]), updates, state["conformity"], state["lead"])
+        return _State(EarlyMean(*state["spread"].tolist()), last)
+
+
+def _unit_updates(survivors: Survivors) -> tuple[list[int], PackedUpdates]:
+    """Return the nodes whose updates have a direction, and these updates as clipped so far, scaled to unit length."""
+    round_ = survivors.round_
+    factors = survivors.factors
+    norms = np.hypot.reduce(round_.array_norms() * factors, axis=1)
+    shortest = math.sqrt(np.finfo(f"f{round_.layout.working_dtype.itemsize}").tiny)
+    compared = (norms > shortest) & (survivors.shares > 0)
+    if survivors.updates.weights is not None:
+        compared &= ~survivors.updates.weights.trusted  # these are often unusual, and would hide an attacker
+    rows = np.flatnonzero(compared)
+    updates = [round_.updates[i] for i in rows.tolist()]
+    payloads = [update.payloads for update in updates]
+    packed = PackedUpdates(round_.layout, round_.spans, payloads, factors[rows] / norms[rows, None])
+    return [update.node_id for update in updates], packed
+
+
+def _comparable(last: _LastRound, round_: Round) -> PackedUpdates | None:
+    """Return the last round's updates; None if the run has since changed its model or, in a pause, its compressor."""
+    updates = last.updates
+    if last.number >= round_.number:
+        return None
+    if isinstance(updates, PackedUpdates):
+        return updates if updates.layout == round_.layout else None
+    spans = round_.packing.spans(round_.layout, last.number, reading=True)
+    if len(updates.arrays) != len(last.nodes) * len(spans) or updates.factors.shape[1] != len(round_.layout.shapes):
+        return None
+    readers = [wire.PackedReader(span.compressor, span.shape, span.dtype) for span in spans]
+    arrays = iter(updates.arrays)
+    try:
+        payloads = [[reader.read(next(arrays)) for reader in readers] for _ in last.nodes]
+    except WireError:
+        return None
+    return PackedUpdates(round_.layout, spans, payloads, updates.factors)
+
+
+def _wire_arrays(updates: PackedUpdates | _Stored) -> Sequence[Array]:
+    if isinstance(updates, _Stored):
+        return updates.arrays
+    compressors = [span.compressor for span in updates.spans]
+    return [array for payloads in updates.payloads for array in map(wire.pack, payloads, compressors)]

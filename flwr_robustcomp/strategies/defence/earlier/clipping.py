@@ -1,0 +1,152 @@
+"""The stages that clipped arrays and coordinates in releases 0.3.0 to 0.5.0."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, ClassVar, cast
+
+import numpy as np
+from flwr.app import RecordDict
+
+from flwr_robustcomp.compressors.by_array import Clipping
+from flwr_robustcomp.filters import Vectors
+from flwr_robustcomp.filters.base import least_suspect
+from flwr_robustcomp.filters.vectors import agreement_of
+from flwr_robustcomp.packing.spared import is_small_model
+from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.summation import clip_arrays, clipped_sum
+from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
+
+__all__ = ["ArrayClipping", "CoordinateClipping", "Excess"]
+
+
+@dataclass(frozen=True)
+class ArrayClipping(Stage):
+    """Clip each array (layer) of each update separately, to a radius set by the other updates' norms for that array.
+
+    With t expected attackers, the radius is a multiple of the (t + 1)-th largest norm, which is at most an honest norm. So
+    attackers cannot concentrate an update in one sensitive array, nor move an array by themselves. The multiple adapts to the
+    honest spread: it is (that norm / the median norm)^2, limited to the range ``margins``. If at most t updates are non-zero,
+    the previous round's radii are reused.
+
+    For a small model (`is_small_model`) the multiple is the much looser ``small_model_margin``. Such a model is often linear,
+    with an intercept that offsets the weights of unscaled features; clipping only one of the two breaks that balance.
+    """
+
+    margins: tuple[float, float] = (1.1, 2.0)
+    small_model_margin: float = 20.0
+
+    name: ClassVar[str] = "array-clipping"
+
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Compute and apply the clipping factor of each array. The state holds the clipping radii."""
+        m = len(survivors.round_)
+        if not survivors.expected(self.trim):
+            return survivors, state
+        norms = survivors.array_norms  # (m, arrays)
+        rank, median = np.sort(norms, axis=0)[[-1 - survivors.attackers(self.trim), (m - 1) // 2]]
+        spread = np.divide(rank, np.maximum(median, rank / 2), out=np.ones_like(rank), where=rank > 0)
+        radii = rank * (self.small_model_margin if _is_small(survivors) else np.clip(np.square(spread), *self.margins))
+        survivors, radii = clip_arrays(survivors, radii, state.get("radii"), self)
+        return survivors, {"radii": radii}
+
+    def load(self, records: RecordDict) -> Any:
+        """Load and validate the clipping radii from a checkpoint."""
+        return self.checked(state := super().load(records), radii=(np.size(state.get("radii")),))
+
+
+@dataclass(frozen=True)
+class CoordinateClipping(Stage):
+    """Clip each coordinate of the updates, in the model's own basis, to the range of the majority's values (`ClippedSum`).
+
+    An attacker can match every norm and inner product and still push the loss uphill; only the coordinates reveal that. For IID
+    nodes the range is that of a trimmed mean, because the extremes are noise. For non-IID nodes the extremes carry signal, so
+    the range widens, by a factor of up to ``widest``. Dropped updates are excluded, because they would narrow it on one side.
+    Small models are not clipped; see `ArrayClipping`.
+
+    The sum is then scaled down to the norm of the plain mean, but by a factor no smaller than ``shortest``: when honest updates
+    cancel, their mean is no guide to the step's norm.
+    """
+
+    widest: float = 4.0
+    shortest: float = 0.85
+
+    name: ClassVar[str] = "coordinate-clipping"
+
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Choose the settings for clipping each coordinate to the majority's range. They are applied later, in the sum."""
+        kept = np.flatnonzero(survivors.weights)
+        if not (trim := survivors.attackers(self.trim, kept.size)) or _is_small(survivors):
+            return survivors, state
+        vectors = cast("Vectors", survivors.vectors)
+        clipping = Clipping(trim, min(self.widest, 1 + _widening(vectors.subset(kept), trim)))
+        return replace(survivors, coordinate_clipping=clipping, shortening=partial(_shortening, self.shortest)), state
+
+
+@dataclass(frozen=True)
+class Excess(Stage):
+    """Drop the updates that lose far more than the others to array and coordinate clipping.
+
+    Honest updates lose similar fractions of their squared norm. With t expected attackers, an update is dropped if its fraction
+    exceeds the (t + 1)-th largest by ``share``. Such an update concentrates on a sensitive array, a few weights or a backdoor
+    trigger, and even when clipped would push those weights the same way in every round.
+
+    This stage and the filters together drop at most t updates.
+    """
+
+    share: float = 0.15
+
+    name: ClassVar[str] = "excess"
+
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Drop the updates that lose far more to clipping than the others. If none is dropped, the cached sum stays valid."""
+        kept, trim = np.flatnonzero(survivors.weights), survivors.attackers(self.trim)
+        if (left := trim - (len(survivors.round_) - kept.size)) <= 0 or not survivors.is_clipped:
+            return survivors, state
+        norms = survivors.round_.array_norms()[kept]
+        lengths = np.hypot.reduce(norms, axis=1, keepdims=True)
+        cuts = np.square(clipped_sum(survivors).errors[kept] * norms / np.where(lengths > 0, lengths, 1))
+        lost = cuts.sum(axis=1)
+        vectors, suspicion = cast("Vectors", survivors.vectors).subset(kept), lost - np.sort(lost)[-1 - trim] - self.share
+        if not (dropped := np.delete(np.arange(kept.size), least_suspect(vectors, suspicion, left))).size:
+            return survivors, state
+        nodes, names = survivors.round_.nodes, survivors.array_names
+        causes = {nodes[kept[i]]: Cause(self.name, names[cuts[i].argmax()]) for i in dropped}
+        survivors = survivors.without(causes, self.name)
+        return replace(survivors, causes={**survivors.causes, **causes}), state
+
+
+def _is_small(survivors: Survivors) -> bool:
+    return is_small_model(survivors.round_.layout.shapes)
+
+
+def _widening(vectors: Vectors, trim: int) -> float:
+    """Return w such that the clipping range widens by the factor 1 + w: 0 for IID nodes, 3 or more for very non-IID ones.
+
+    It grows with the spread of the pairwise cosines (0.3 for non-IID, 0.01 for IID). It also grows as the updates cancel, as
+    they do when nodes hold disjoint classes; the ``trim`` least aligned ones are ignored for that.
+    """
+    cosines = vectors.sample().cosines
+    pairs = cosines[np.triu_indices(len(cosines), 1)]
+    deviation = 1.48 * float(np.median(abs(pairs - np.median(pairs))))  # as a standard deviation
+    cancelled = -(len(vectors) - 1) * float(np.sort(agreement_of(vectors, trim))[trim:].mean())
+    return 40 * deviation**2 + 3 * max(0.0, cancelled)
+
+
+def _shortening(shortest: float, survivors: Survivors, length: float, trim: int) -> float:
+    """Return the factor, at most 1, that shrinks the coordinate-clipped mean (norm ``length``) to the plain mean's norm.
+
+    Clipping can lengthen the mean: Adam moves most weights by about its full learning rate, so zeroing the minority's opposite
+    moves adds about a tenth. BatchNorm's statistics then lag behind the weights.
+
+    Attackers could shrink the step by cancelling the plain mean. To limit that, its norm is computed from each update's inner
+    product with the rest, and the ``trim`` lowest of these are raised to the next lowest.
+    """
+    kept = np.flatnonzero(survivors.weights)
+    weights, vectors = (survivors.weights * survivors.updates.scales)[kept], cast("Vectors", survivors.vectors).subset(kept)
+    agreements = vectors.cross_products(weights)
+    lifts = np.maximum(np.sort(agreements)[trim] - agreements, 0)
+    plain = math.sqrt(max(0.0, float(weights @ (agreements + weights * vectors.squares + 2 * lifts))))
+    return max(plain / length, shortest) if plain < length else 1.0

@@ -1,0 +1,135 @@
+"""The default stages that limit an update's norm, its arrays and its coordinates.
+
+With t attackers, any t + 1 nodes include an honest one. So each limit follows from the (t + 1)-th largest value.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar
+
+import numpy as np
+from flwr.app import RecordDict
+
+from flwr_robustcomp.compressors.by_array import Clipping
+from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.filters.base import shortening
+from flwr_robustcomp.packing.spared import is_small_model
+from flwr_robustcomp.randomness import generator
+from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.summation import clip_arrays
+from flwr_robustcomp.strategies.defence.survivors import Survivors
+
+__all__ = ["ArrayLimit", "CoordinateLimit", "NormLimit"]
+
+
+@dataclass(frozen=True)
+class NormLimit(Stage):
+    """Clip each update to the (t + 1)-th largest norm. If at most t nodes move, the last radius stays.
+
+    Parameters
+    ----------
+    declared_margin : float
+        A factor on the radius where the operator vouches for all sizes. Norms are then divided by what a size explains, which
+        is only an estimate.
+    sampled_margin : float
+        A sample often holds more than t attackers. So its radius is at most this multiple of the median of the non-zero norms.
+    """
+
+    declared_margin: float = 1.5
+    sampled_margin: float = 1.5
+
+    name: ClassVar[str] = "norm-limit"
+    limits_norms: ClassVar[bool] = True
+
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Clip the updates. The state holds the radius."""
+        trim = survivors.expected(self.trim)
+        if not trim:
+            return survivors, state
+        norms = survivors.updates.norms * survivors.length_factors
+        # The server has shortened the stand-ins, so only their full norms say how long an honest update is.
+        full_norms = np.array([survivors.round_.full_norms.get(node, 0.0) for node in survivors.round_.nodes])
+        radius = self._radius(np.maximum(norms, full_norms * survivors.length_factors), trim, survivors)
+        if radius == 0:
+            radius = float(state.get("radius", 0.0))
+        return survivors.shortened(shortening(norms, radius), self.name), {"radius": np.array(radius)}
+
+    def _radius(self, norms: Matrix, trim: int, survivors: Survivors) -> float:
+        weights = survivors.updates.weights
+        if weights is not None and not weights.by_count:
+            trim = weights.longest_suspects(norms)
+        radius = float(np.sort(norms)[-1 - trim])
+        if survivors.updates.believed.all():
+            radius *= self.declared_margin
+        elif survivors.context.sampled and radius > 0:
+            radius = min(radius, self.sampled_margin * float(np.median(norms[norms > 0])))
+        return min(radius, survivors.limit)
+
+    def norm_bound(self, bound: float, context: RunContext) -> float:
+        """Return at most 1, since the radius is at most an honest norm."""
+        return min(bound, 1.0)
+
+    def load(self, records: RecordDict) -> Any:
+        """Load and validate the last radius."""
+        return self.finite(super().load(records), radius=())
+
+
+@dataclass(frozen=True)
+class ArrayLimit(Stage):
+    """Clip each array to its (t + 1)-th largest norm, so that attackers cannot spend their length on a sensitive layer.
+
+    Parameters
+    ----------
+    widest : float
+        Where the nodes' norms differ, the radius grows by the factor (that norm / the median norm)^2, up to this.
+    small_model_margin : float
+        The factor for a small model. That is often linear, and clipping its intercept but not its weights would ruin the fit.
+    """
+
+    widest: float = 2.0
+    small_model_margin: float = 20.0
+
+    name: ClassVar[str] = "array-limit"
+
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Clip the arrays. The state holds their radii."""
+        if not survivors.expected(self.trim):
+            return survivors, state
+        ascending = np.sort(survivors.array_norms, axis=0)  # (m, arrays)
+        vouched = ascending[-1 - survivors.attackers(self.trim)]
+        median = ascending[(len(ascending) - 1) // 2]
+        if is_small_model(survivors.round_.layout.shapes):
+            radii = vouched * self.small_model_margin
+        else:
+            radii = vouched / np.maximum(shortening(vouched, median) ** 2, 1 / self.widest)
+        survivors, radii = clip_arrays(survivors, radii, state.get("radii"), self)
+        return survivors, {"radii": radii}
+
+    def load(self, records: RecordDict) -> Any:
+        """Load and validate the last radii."""
+        state = super().load(records)
+        return self.finite(state, radii=(np.size(state.get("radii")),))
+
+
+@dataclass(frozen=True)
+class CoordinateLimit(Stage):
+    """Clip each coordinate to the range from its (t + 1)-th smallest to its (t + 1)-th largest value, extended to zero.
+
+    Among non-IID nodes, an extreme value may be all that is known of a class. So the heterogeneity is the range's margin
+    (`ClippedSum`). Small models are not clipped; see `ArrayLimit`.
+    """
+
+    name: ClassVar[str] = "coordinate-limit"
+    reads_directions: ClassVar[bool] = True
+
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Choose the ranges, which the sum applies."""
+        trim = survivors.attackers(self.trim, int(np.count_nonzero(survivors.weights)))
+        if not trim or is_small_model(survivors.round_.layout.shapes):
+            return survivors, state
+        margin = 1.0 if survivors.directions is None else survivors.directions.heterogeneity
+        rng = generator(survivors.context.seed, self.name, round_=survivors.round_.number)
+        clipping = Clipping(trim, margin, draw=int(rng.integers(1 << 16)), stage=self.name)
+        return replace(survivors, coordinate_clipping=clipping), state

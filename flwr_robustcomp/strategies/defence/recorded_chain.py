@@ -1,0 +1,89 @@
+"""The default chain of each release, and the record by which a resumed run keeps the one that it began with."""
+
+from __future__ import annotations
+
+from flwr.app import ConfigRecord, RecordDict
+
+from flwr_robustcomp.strategies.defence.default import LEARNT, default_defence
+from flwr_robustcomp.strategies.defence.limits import CoordinateLimit
+
+__all__ = [
+    "CHAIN_OF_0_5",
+    "FORMER",
+    "FORMER_RECORD",
+    "FORMER_ROOTED",
+    "RECIPE",
+    "chain_of_0_5",
+    "chain_record",
+    "default_chain",
+    "recorded_chain",
+    "staged_defaults",
+]
+
+RECIPE = "loose-clipping+directions+spectral"
+"""The default filters when the aggregation rule is not the mean, or when a strategy filters dense vectors."""
+
+FORMER = "loose-clipping+profile+opposition+groups+array-clipping+coordinate-clipping"
+"""The default filters of release 0.3.0."""
+
+FORMER_ROOTED = "fl-trust"
+"""The default filter with a trusted root up to release 0.4.0, and still where `RECIPE` is the default without one."""
+
+CHAIN_OF_0_5 = "opposition+length-clipping+array-clipping+coordinate-clipping+excess+extrapolation"
+"""The default of release 0.5.0. That of 0.4.0 lacks the last stage."""
+
+FORMER_RECORD = "robustcomp.former-stages"
+"""The checkpoint record whose presence says that the run began before release 0.4.0."""
+
+_RECORD = "robustcomp.chain"
+
+
+def chain_of_0_5(*, sparse: bool, rooted: bool) -> str:
+    """Return the default of release 0.5.0 for sparse or dense updates, with or without a trusted root."""
+    names = CHAIN_OF_0_5
+    if sparse:
+        names = names.replace("+coordinate-clipping", "")
+    if rooted:
+        names = names.replace("opposition", LEARNT)
+    return names
+
+
+def default_chain(*, sparse: bool, rooted: bool) -> str:
+    """Return today's default. With a root, it is learnt weights and the clipping stages of release 0.5.0."""
+    if rooted:
+        return chain_of_0_5(sparse=sparse, rooted=True)
+    return "+".join(stage.name for stage in default_defence() if not (sparse and isinstance(stage, CoordinateLimit)))
+
+
+def staged_defaults(*, rooted: bool) -> list[str]:
+    """Return the default chains of all releases that have stages. These depend on the compressor."""
+    chains = [] if rooted else [FORMER]
+    for sparse in (False, True):
+        of_0_5 = chain_of_0_5(sparse=sparse, rooted=rooted)
+        chains += [of_0_5.removesuffix("+extrapolation"), of_0_5, default_chain(sparse=sparse, rooted=rooted)]
+    return chains
+
+
+def chain_record(names: str) -> RecordDict:
+    """Return the checkpoint record of a chain."""
+    return RecordDict({_RECORD: ConfigRecord({"names": names})})
+
+
+def recorded_chain(state: RecordDict, *, sparse: bool, rooted: bool) -> str:
+    """Return the chain with which a checkpoint resumes if none is configured: its own, if that is any release's default."""
+    if _RECORD not in state:
+        return _inferred_chain(state, sparse=sparse, rooted=rooted)
+    names = str(state[_RECORD].get("names"))
+    if names in (FORMER_ROOTED if rooted else RECIPE, *staged_defaults(rooted=rooted)):
+        return names
+    return default_chain(sparse=sparse, rooted=rooted)
+
+
+def _inferred_chain(state: RecordDict, *, sparse: bool, rooted: bool) -> str:
+    """Infer the chain of a checkpoint of format 5 or earlier from the stages that have left a record."""
+    if "robustcomp.stage.length-clipping" in state:
+        names = chain_of_0_5(sparse=sparse, rooted=rooted)
+        return names if "robustcomp.stage.extrapolation" in state else names.removesuffix("+extrapolation")
+    if rooted:
+        return FORMER_ROOTED
+    return FORMER if "robustcomp.agreement" in state else RECIPE

@@ -1,0 +1,171 @@
+"""The default stages that decide how much each node counts."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, NamedTuple
+
+import numpy as np
+from flwr.app import RecordDict
+
+from flwr_robustcomp.filters.base import shortening
+from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
+from flwr_robustcomp.strategies.defence.summation import clipped_sum
+from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
+
+__all__ = ["Lookalikes", "Overreach", "Reputation", "SizeFading"]
+
+
+@dataclass(frozen=True)
+class SizeFading(Stage):
+    """Let reported sizes give way to equal weights as the median cosine of the updates falls from ``agreement`` to zero.
+
+    While the updates agree, sizes speed training up. Once they cancel, the weights decide where the model settles, and
+    attackers claim the largest size.
+    """
+
+    agreement: float = 0.5
+
+    name: ClassVar[str] = "size-fading"
+    reads_directions: ClassVar[bool] = True
+
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Move the sizes towards their mean."""
+        if survivors.directions is None:
+            return survivors, state
+        belief = np.clip(np.median(survivors.directions.cosines.pairs) / self.agreement, 0, 1)
+        return replace(survivors, updates=survivors.updates.evened(float(belief))), state
+
+
+@dataclass(frozen=True)
+class Lookalikes(Stage):
+    """Lower the weight of updates that deviate from the mean together, as those of colluders do.
+
+    An update with k times as many lookalikes (`Cosines.lookalikes`) as allowed keeps 1 / k^2 of its weight. Allowed is
+    ``margin`` times the median count.
+    """
+
+    margin: float = 1.1
+
+    name: ClassVar[str] = "lookalikes"
+    reads_directions: ClassVar[bool] = True
+
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Weight the updates."""
+        directions = survivors.directions
+        if directions is None:
+            return survivors, state
+        counts = directions.cosines.lookalikes()
+        factors = shortening(counts, self.margin * float(np.median(counts))) ** 2
+        return survivors.weighted(dict(zip(directions.nodes, factors.tolist(), strict=True)), self.name), state
+
+
+class _Scores(NamedTuple):
+    """A decaying sum of a node's scores, and the variance that chance would give it."""
+
+    total: float = 0.0
+    variance: float = 0.0
+
+    @property
+    def standing(self) -> float:
+        """The sum in standard deviations."""
+        return self.total / math.sqrt(max(1.0, self.variance))
+
+
+@dataclass(frozen=True)
+class Reputation(Stage):
+    """Lower the weight of the nodes whose updates the others push back against in the next round.
+
+    An attacker can match its cosines with this round's updates, but it cannot see the next round's in advance. Each update gets
+    a score from those (`Cosines.scores`), and a node's standing sums its scores up. All parameters but ``memory`` are in
+    standard deviations.
+
+    Parameters
+    ----------
+    memory : float
+        The factor by which a node's earlier scores decay with each new one.
+    chance, worst : float
+        A score counts up to ``chance``, and down to minus ``worst``, so that help between strikes buys little. An update that
+        opposes its own round by more than ``chance`` lowers the standing at once, also that of a node without a past.
+    tolerance, exclusion : float
+        Where a standing is over ``tolerance`` below the (t + 1)-th lowest, the excess is the doubt. The node keeps exp(-doubt)
+        of its weight, and none from a doubt of ``exclusion`` on. Its updates are still scored, so it can return.
+    """
+
+    memory: float = 0.95
+    chance: float = 2.0
+    worst: float = 10.0
+    tolerance: float = 1.5
+    exclusion: float = 2.0
+
+    name: ClassVar[str] = "reputation"
+    reads_directions: ClassVar[bool] = True
+
+    def __call__(self, survivors: Survivors, state: Mapping[int, _Scores]) -> tuple[Survivors, Mapping[int, _Scores]]:
+        """Add the scores of the last round's updates to the state, and weight this round's."""
+        directions = survivors.directions
+        if directions is None:
+            return survivors, state
+        state = self._scored(state, directions.hindsight)
+        standings = np.array([state.get(node, _Scores()).standing for node in directions.nodes])
+        standings += np.minimum(0, directions.cosines.scores(conformity=0) + self.chance)
+        trim = min(survivors.expected(self.trim), (len(standings) - 1) // 2)
+        doubts = np.sort(standings)[trim] - self.tolerance - standings
+        suspects = survivors.suspects(dict(zip(directions.nodes, doubts.tolist(), strict=True)), self.trim)
+        factors = {node: math.exp(-doubt) if doubt < self.exclusion else 0.0 for node, doubt in suspects.items()}
+        return survivors.weighted(factors, self.name), state
+
+    def _scored(self, state: Mapping[int, _Scores], scores: Mapping[int, float]) -> dict[int, _Scores]:
+        state = dict(state)
+        for node, score in scores.items():
+            past = state.get(node, _Scores())
+            counted = min(max(score, -self.worst), self.chance)
+            state[node] = _Scores(self.memory * past.total + counted, self.memory**2 * past.variance + 1)
+        return state
+
+    def save(self, state: Mapping[int, _Scores]) -> RecordDict:
+        """Serialise the nodes' scores for a checkpoint."""
+        return super().save({"nodes": ids_to_bytes(state), "scores": [*state.values()]} if state else {})
+
+    def load(self, records: RecordDict) -> Mapping[int, _Scores]:
+        """Load and validate the nodes' scores."""
+        state = super().load(records)
+        if not state:
+            return {}
+        count = np.size(state.get("scores")) // 2
+        self.finite(state, signed=["scores"], nodes=(count, 8), scores=(count, 2))
+        return dict(zip(ids_from_bytes(state["nodes"]), map(_Scores._make, state["scores"].tolist()), strict=True))
+
+
+@dataclass(frozen=True)
+class Overreach(Stage):
+    """Drop an update whose shape the limits on arrays and coordinates change far more than the others'.
+
+    Even when clipped, it would sit at the edge of the same ranges in every round, which is enough for a backdoor. It is dropped
+    if its arrays' mean squared relative error exceeds the (t + 1)-th largest by ``share``. That mean weights an array by its
+    norm and not by the square, because short arrays can be the most sensitive.
+    """
+
+    share: float = 0.15
+
+    name: ClassVar[str] = "overreach"
+
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Drop such updates. If there are none, the sum that this takes is not computed again."""
+        trim = survivors.attackers(self.trim)
+        if not trim or not survivors.is_clipped:
+            return survivors, state
+        norms = survivors.round_.array_norms()
+        cuts = clipped_sum(survivors).errors ** 2 * norms  # (m, arrays)
+        lost = np.divide(cuts.sum(axis=1), norms.sum(axis=1), out=np.zeros(len(cuts)), where=norms.any(axis=1))
+        suspects = survivors.suspects(survivors.by_node(lost - np.sort(lost)[-1 - trim] - self.share), self.trim)
+        if not suspects:
+            return survivors, state
+        names = survivors.array_names
+        worst_arrays = dict(zip(survivors.round_.nodes, cuts.argmax(axis=1), strict=True))
+        causes = {node: Cause(self.name, names[worst_arrays[node]]) for node in suspects}
+        survivors = survivors.weighted(dict.fromkeys(suspects, 0.0), self.name)
+        return replace(survivors, causes={**survivors.causes, **causes}), state
