@@ -31,8 +31,8 @@ def default_defence() -> tuple[Filter | Stage, ...]:
     Examples
     --------
     >>> from flwr_robustcomp.strategies import default_defence
-    >>> default_defence()[0]
-    NormLimit(trim=0)
+    >>> default_defence()[0].name
+    'norm-limit'
     """
     return (
         # How long may an update be?

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import cast
 
@@ -11,7 +12,7 @@ import torch
 from flwr_robustcomp.compressors.by_array import PackedArrays, unmasked_norms
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.strategies.core.terms import Ranges, Terms
 from flwr_robustcomp.strategies.defence.stage import Stage
@@ -92,8 +93,8 @@ def _summed(survivors: Survivors, *, with_terms: bool) -> Clipped:
     terms = Terms([round_.updates[i] for i in kept.tolist()], round_.layout, round_.spans, weights[:, None] * by_array[kept])
     if clipping is not None:
         shortened = 1.0
-        if survivors.shortening is not None:
-            shortened = survivors.shortening(survivors, vector_norm(total, 2), clipping.trim)
+        if survivors.shortest < 1:
+            shortened = _shortening(survivors, vector_norm(total, 2), clipping.trim)
             total.mul_(shortened)
         if bounds is not None:
             terms = Terms.weighted(terms.updates, round_.layout, round_.spans, (shortened * weights / judged).tolist())
@@ -126,3 +127,20 @@ def with_momentum(survivors: Survivors, momentum: Floats) -> Survivors:
     summed, survivors = clipped_sum(survivors), replace(survivors, momentum=momentum)
     survivors.summed.append(_plus_momentum(summed, survivors))
     return survivors
+
+
+def _shortening(survivors: Survivors, length: float, trim: int) -> float:
+    """Return the factor, at most 1, that shrinks the coordinate-clipped mean (norm ``length``) to the plain mean's norm.
+
+    Clipping can lengthen the mean: Adam moves most weights by about its full learning rate, so zeroing the minority's opposite
+    moves adds about a tenth. BatchNorm's statistics then lag behind the weights.
+
+    Attackers could shrink the step by cancelling the plain mean. To limit that, its norm is computed from each update's inner
+    product with the rest, and the ``trim`` lowest of these are raised to the next lowest.
+    """
+    kept = np.flatnonzero(survivors.weights)
+    weights, vectors = (survivors.weights * survivors.updates.scales)[kept], cast("Vectors", survivors.vectors).subset(kept)
+    agreements = vectors.cross_products(weights)
+    lifts = np.maximum(np.sort(agreements)[trim] - agreements, 0)
+    plain = math.sqrt(max(0.0, float(weights @ (agreements + weights * vectors.squares + 2 * lifts))))
+    return max(plain / length, survivors.shortest) if plain < length else 1.0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
@@ -88,7 +88,7 @@ class Survivors:
     lengths: ClippedLengths | None = None
     array_factors: Mapping[str, Matrix] = field(default_factory=dict)  # by stage, (m, arrays)
     coordinate_clipping: Clipping | None = None  # how the sum clips each coordinate
-    shortening: Callable[[Survivors, float, int], float] | None = None  # from that sum's norm and trim to a factor on it
+    shortest: float = 1.0  # the smallest factor by which that sum is then shortened
     momentum: Floats | None = None  # (d,): it is added to the clipped sum
     learnt: Learnt | None = None  # the weights that the server's clean examples give
     context: RunContext = field(default_factory=RunContext)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any, ClassVar, cast
 
 import numpy as np
@@ -82,7 +80,7 @@ class CoordinateClipping(Stage):
             return survivors, state
         vectors = cast("Vectors", survivors.vectors)
         clipping = Clipping(trim, min(self.widest, 1 + _widening(vectors.subset(kept), trim)))
-        return replace(survivors, coordinate_clipping=clipping, shortening=partial(_shortening, self.shortest)), state
+        return replace(survivors, coordinate_clipping=clipping, shortest=self.shortest), state
 
 
 @dataclass(frozen=True)
@@ -133,20 +131,3 @@ def _widening(vectors: Vectors, trim: int) -> float:
     deviation = 1.48 * float(np.median(abs(pairs - np.median(pairs))))  # as a standard deviation
     cancelled = -(len(vectors) - 1) * float(np.sort(agreement_of(vectors, trim))[trim:].mean())
     return 40 * deviation**2 + 3 * max(0.0, cancelled)
-
-
-def _shortening(shortest: float, survivors: Survivors, length: float, trim: int) -> float:
-    """Return the factor, at most 1, that shrinks the coordinate-clipped mean (norm ``length``) to the plain mean's norm.
-
-    Clipping can lengthen the mean: Adam moves most weights by about its full learning rate, so zeroing the minority's opposite
-    moves adds about a tenth. BatchNorm's statistics then lag behind the weights.
-
-    Attackers could shrink the step by cancelling the plain mean. To limit that, its norm is computed from each update's inner
-    product with the rest, and the ``trim`` lowest of these are raised to the next lowest.
-    """
-    kept = np.flatnonzero(survivors.weights)
-    weights, vectors = (survivors.weights * survivors.updates.scales)[kept], cast("Vectors", survivors.vectors).subset(kept)
-    agreements = vectors.cross_products(weights)
-    lifts = np.maximum(np.sort(agreements)[trim] - agreements, 0)
-    plain = math.sqrt(max(0.0, float(weights @ (agreements + weights * vectors.squares + 2 * lifts))))
-    return max(plain / length, shortest) if plain < length else 1.0
