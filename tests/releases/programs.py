@@ -148,7 +148,7 @@ class _Deployed(simulations.InProcessGrid):
 # -- the app's strategy -----------------------------------------------------------------------------------------------------
 
 
-def saving(*, in_evaluate_fn=False):
+def saving(table="", *, in_evaluate_fn=False):
     saved = []
 
     class Saving(FedAvg):
@@ -160,7 +160,7 @@ def saving(*, in_evaluate_fn=False):
     def save(server_round, arrays):
         saved[:] = *_values(arrays), arrays["steps"].dtype
 
-    strategy = ours.configured_strategy((FedAvg if in_evaluate_fn else Saving)(), {})
+    strategy = ours.configured_strategy((FedAvg if in_evaluate_fn else Saving)(), run_config(table))
     strategy.start(_grid(""), _record(SMALL | {"steps": np.arange(3)}), 1, evaluate_fn=save if in_evaluate_fn else None)
     return saved
 

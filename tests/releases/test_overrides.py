@@ -9,6 +9,7 @@ import pytest
 from flwr_robustcomp import CompressionMod, Drive, Policy, RobustCompressed
 from flwr_robustcomp._compat.overrides import GROWN
 from flwr_robustcomp.filters import Spectral
+from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.robust_compressed import FORMER, RECIPE
 from tests.releases import objects, surface
 from tests.releases.conftest import V4, since
@@ -133,6 +134,9 @@ def test_the_overrides_that_a_release_called_are_still_called(kept):
                     table = f'compressor = "drive"\nstrategy.filters = "{RECIPE}"'
                 table = table or f'strategy.filters = "{FORMER}"'
                 table = table.replace('-compressed", trim = 1 }', f'-compressed", trim = 1, filters = "{RECIPE}" }}')
+            else:
+                table = table or f'strategy.filters = "{CHAIN_OF_0_5}"'
+                table = table.replace('-compressed", trim = 1 }', f'-compressed", trim = 1, filters = "{CHAIN_OF_0_5}" }}')
             lost |= set(called) - set(objects.called_overrides(table, only=called))
             seen |= set(called)
     assert sorted(lost) == []

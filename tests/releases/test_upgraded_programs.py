@@ -7,6 +7,7 @@ import pytest
 
 from tests.releases import programs
 from tests.releases.conftest import BESIDE, V1, V2, V2_TRIAL, V3, V4, since
+from tests.releases.test_beside_releases import STAGES_OF_V4
 
 pytestmark = [*BESIDE, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -22,7 +23,7 @@ def case(release, program, step, *, rare=False, **options):
 @pytest.mark.parametrize(
     ("name", "program", "options", "step"),
     [
-        case(V4, "saving", {"in_evaluate_fn": True}),
+        case(V4, "saving", {"in_evaluate_fn": True}, table=STAGES_OF_V4),
         case(V4, "outlying_metric", {"in_function": True}),
         case(V4, "outlying_metric", {"trusted": True}),
         case(V4, "frozen_array", EXACT),
