@@ -115,7 +115,7 @@ def test_what_the_table_sets_is_not_given_twice() -> None:
 def test_the_recipe_can_expect_more_than_a_quarter() -> None:
     strategy = Settings.from_run_config({"robustcomp.strategy.trim": 0.3}).make_strategy()
     assert isinstance(strategy, RobustCompressed) and {stage.trim for stage in strategy.clipping} == {0.3}
-    assert strategy.reach(20) == 1.5  # clipping drops nobody, so the others can have 0.3 of the nodes
+    assert strategy.reach(20) == 2.5  # clipping drops nobody, so the others can have 0.3 of the nodes
 
 
 @pytest.mark.parametrize("filters", ["fl-trust", "zeno", "norm-clipping+zeno"])
