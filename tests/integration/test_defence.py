@@ -34,9 +34,7 @@ def dropped(federation):
 def test_a_node_that_opposes_nearly_orthogonal_ones_is_dropped_and_nobody_else(nodes, attackers, table):
     federation = Federation(drifting(attackers), nodes=nodes, **table)
     federation.run()
-    first, *later = dropped(federation)
-    assert later == [list(range(attackers))] * 3 and not federation.faults
-    assert first == later[0] or (nodes == 3 and not first)  # among three, the attacker is in most pairs, so it takes hindsight
+    assert dropped(federation) == [list(range(attackers))] * 4 and not federation.faults
     report = federation.strategy.reports[-1]
     assert all(report.filtered[node].filter == "reputation" for node in report.trimmed) and not report.weakened
 

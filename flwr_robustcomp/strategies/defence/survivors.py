@@ -141,6 +141,8 @@ class Survivors:
 
         The same nodes are exempt as in `scaled`. A factor of zero drops an update, but later stages expect as many attackers.
         """
+        unknown = [*set(factors).difference(self.round_.nodes, self.causes)]
+        require(not unknown, f"nodes that {stage!r} weights", unknown[:1], "ids from survivors.round_.nodes")
         credits, causes = self._lowered(self.credits, factors, stage)
         return replace(self, credits=credits, causes=causes)
 

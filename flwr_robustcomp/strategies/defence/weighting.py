@@ -10,7 +10,10 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 from flwr.app import RecordDict
 
+from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.filters.base import shortening
+from flwr_robustcomp.filters.cosines import Cosines
+from flwr_robustcomp.strategies.core.budget import FEWEST_DEFENDED
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.summation import clipped_sum
@@ -112,11 +115,23 @@ class Reputation(Stage):
         state = self._scored(state, directions.hindsight)
         standings = np.array([state.get(node, _Scores()).standing for node in directions.nodes])
         standings += np.minimum(0, directions.cosines.scores(conformity=0) + self.chance)
+        if len(standings) == FEWEST_DEFENDED:
+            newcomers = np.array([node not in state for node in directions.nodes])
+            standings[newcomers & self._outvoted(directions.cosines)] = -self.worst
         trim = min(survivors.expected(self.trim), (len(standings) - 1) // 2)
         doubts = np.sort(standings)[trim] - self.tolerance - standings
         suspects = survivors.suspects(dict(zip(directions.nodes, doubts.tolist(), strict=True)), self.trim)
         factors = {node: math.exp(-doubt) if doubt < self.exclusion else 0.0 for node, doubt in suspects.items()}
         return survivors.weighted(factors, self.name), state
+
+    def _outvoted(self, cosines: Cosines) -> Mask:
+        """Mark the update of three that opposes two which agree. It is in most pairs, so their spread hides it from the scores.
+
+        Honest non-IID nodes come to look like that near the optimum, so this holds only against a node without a past.
+        """
+        usual = float(np.median(cosines.support))
+        beyond_chance = usual > self.chance / math.sqrt(cosines.dimension)
+        return (cosines.support < -usual / 2) & beyond_chance
 
     def _scored(self, state: Mapping[int, _Scores], scores: Mapping[int, float]) -> dict[int, _Scores]:
         state = dict(state)

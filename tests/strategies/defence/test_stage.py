@@ -94,6 +94,7 @@ def test_wrong_factors_skip_the_round_with_one_line(factors, words):
         (lambda survivors, state: survivors, "result of 'mine'"),
         (lambda survivors, state: (survivors, None), "state of 'mine'"),
         (lambda survivors, state: (survivors, {"by node": {1: 2}}), "state of 'mine'"),
+        (lambda survivors, state: (survivors.weighted({0: 0.5}, "mine"), state), "survivors.round_.nodes"),
         (lambda survivors, state: (survivors.without([0], "mine"), state), "survivors.round_.nodes"),
     ],
 )

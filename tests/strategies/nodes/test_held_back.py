@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 from flwr_robustcomp import Settings
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.roster import load_roster
-from tests.strategies.core.test_weighting import FIRST, SIZES, replies_of, similar, step_of, strategy_of, warnings_in
+from tests.strategies.core.test_weighting import FIRST, SIZES, mean_of, replies_of, similar, step_of, strategy_of, warnings_in
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise, record, values
 
@@ -144,8 +144,11 @@ def test_the_line_fits_the_cause_and_keeps_the_roster(claims, factor, key, caplo
     assert list(line) == [key]
     assert key == "roster" or f"({claims[0] / sum(claims):.0%})" in warning
     strategy = Settings.from_run_config(flatten({"robustcomp": table | {"strategy": table["strategy"] | line}})).make_strategy()
-    # The longest of the other updates loses the little by which it exceeds the next.
-    assert step_of(strategy, rows, claims) == pytest.approx(np.average(rows, axis=0, weights=claims), rel=5e-3)
+    counted = rows.copy()
+    if key == "roster":  # the other nodes are still clipped to the third largest norm
+        norms = np.linalg.norm(rows, axis=1)
+        counted[1:] *= np.minimum(1, np.sort(norms)[-3] / norms[1:, None])
+    assert step_of(strategy, rows, claims) == mean_of(counted, claims)
     assert strategy.reports[-1].names == {FIRST + 3: "Saint Mary's"}
 
 
