@@ -27,6 +27,7 @@ from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
 from flwr_robustcomp.simulations.scenario.setup import knowledge_of
+from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 
 APP_NODES = 5
 FIRST_SEED = 100
@@ -40,6 +41,7 @@ COMPRESSORS: dict[str, dict[str, Any]] = {
 
 PLUGIN: dict[str, dict[str, Any]] = {
     "default": {},
+    "0.5.0": {"robustcomp.strategy.filters": CHAIN_OF_0_5},
     **COMPRESSORS,
     **{
         name: {f"robustcomp.strategy.{key}": value for key, value in variant.items()}

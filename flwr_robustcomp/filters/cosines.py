@@ -22,8 +22,8 @@ _ROUNDING = 1e-4
 
 def robust_deviation(values: Matrix) -> float:
     """Estimate a standard deviation from the median absolute deviation, which a minority cannot make arbitrarily large."""
-    centre = np.quantile(values, 0.5, method="higher")  # not a mean of two: one node of four is in half of the pairs
-    return _MAD_TO_DEVIATION * float(np.quantile(abs(values - centre), 0.5, method="lower"))
+    centre = np.sort(values)[len(values) // 2]  # not a mean of two: one node of four is in half of the pairs
+    return _MAD_TO_DEVIATION * float(np.sort(abs(values - centre))[(len(values) - 1) // 2])
 
 
 def _fisher(cosines: Matrix) -> Matrix:
@@ -81,11 +81,11 @@ class Cosines:
         ordinary = np.sort(self.support)[-1 - trim] + robust_deviation(_fisher(self.pairs))
         return np.asarray(np.maximum(0, self.support - ordinary))
 
-    def scores(self, conformity: Matrix | float, lead: Matrix | float = 0.0) -> Matrix:
+    def scores(self, conformity: Matrix | float, lead: Matrix | float = 0.0, leeway: float = 1.0) -> Matrix:
         """Return by how many standard deviations each update's `support` exceeds what is expected of it; shape (m,).
 
         At a ``conformity`` of 1, that is the median support. A site with unusual data never had much in common with the others.
-        So at 0, anything scores zero down to one deviation below zero, or below the median if that is negative.
+        So at 0, anything scores zero down to ``leeway`` deviations below zero, or below the median if that is negative.
 
         An update that had a ``lead`` in its own round must keep it. An attacker who copies from the others' replies agrees with
         their noise, which the next round does not repeat.
@@ -93,7 +93,7 @@ class Cosines:
         usual = np.median(self.support)
         standard_error = robust_deviation(_fisher(self.pairs)) / math.sqrt(self.values.shape[1] - self.trim)
         deviation = max(robust_deviation(self.support), standard_error, self.dimension**-0.5)
-        lowest = np.minimum(usual, conformity * usual) - (1 - conformity) * deviation
+        lowest = np.minimum(usual, conformity * usual) - (1 - conformity) * leeway * deviation
         expected = np.clip(self.support, lowest + lead, usual + lead)
         return np.asarray((self.support - expected) / deviation)
 

@@ -63,6 +63,9 @@ class Comparison(Stage):
         The number of coordinates, if the strategy sets one.
     iid_spread : float
         The heterogeneity is the spread of the cosines as a multiple of this, from 1 up to ``most_heterogeneity``.
+    iid_leeway : float
+        The leeway of an unusual site (`Cosines.scores`) among IID nodes. It falls to 1 as the heterogeneity grows, because the
+        deviation of non-IID nodes already allows for such a site.
     """
 
     witnesses: int = 32
@@ -70,6 +73,7 @@ class Comparison(Stage):
     sketch: int | None = None
     iid_spread: float = 0.07
     most_heterogeneity: float = 4.0
+    iid_leeway: float = 2.0
 
     name: ClassVar[str] = "comparison"
 
@@ -95,17 +99,17 @@ class Comparison(Stage):
         strata = draw_blocks(round_.layout.shapes, moving, coordinates, rng, len(nodes))
         last = state.last
         last_updates = None if last is None else _comparable(last, round_)
-        hindsight = {}
-        if last is None or last_updates is None:
-            (present,) = cosines_with_witnesses([updates], witnesses, strata)
-        else:
-            present, past = cosines_with_witnesses([updates, last_updates], witnesses, strata)
-            scores = cosines_of(last.nodes, past).scores(last.conformity, last.lead)
-            hindsight = dict(zip(last.nodes, scores.tolist(), strict=True))
+        rounds = [updates] if last_updates is None else [updates, last_updates]
+        present, *past = cosines_with_witnesses(rounds, witnesses, strata)
 
         cosines = cosines_of(nodes, present)
         spread = state.spread.after(cosines.spread())
         heterogeneity = float(np.clip(spread.value / self.iid_spread, 1, self.most_heterogeneity))
+        hindsight = {}
+        if last is not None and past:
+            leeway = max(1.0, self.iid_leeway / heterogeneity)
+            scores = cosines_of(last.nodes, past[0]).scores(last.conformity, last.lead, leeway)
+            hindsight = dict(zip(last.nodes, scores.tolist(), strict=True))
         survivors = replace(survivors, directions=Directions(nodes, cosines, hindsight, heterogeneity))
         return survivors, _State(spread, _LastRound(round_.number, nodes, updates, cosines.conformity, cosines.lead(attackers)))
 

@@ -121,6 +121,17 @@ def test_a_dropped_node_returns_once_it_is_honest():
     assert run.shares[0] > 0.5
 
 
+@pytest.mark.parametrize(("opposition", "kept"), [(0.15, True), (0.5, False)])
+def test_an_unusual_site_keeps_its_weight_while_it_opposes_iid_nodes_only_faintly(opposition, kept):
+    run = Run()
+    for round_ in range(30):
+        rows = noise(round_, shape=(5, D))
+        rows[0] -= opposition
+        rows[1:] += 0.3
+        run.play(rows)
+    assert (run.shares[0] > 0.5) == kept
+
+
 def test_a_node_that_copies_from_the_others_replies_is_dropped():
     run = Run()
     for round_ in range(3):
