@@ -17,7 +17,8 @@ from typing import Any
 from flwr_robustcomp.records.curves import Curves
 from flwr_robustcomp.simulations import Scenario
 from flwr_robustcomp.simulations.runs.sweep import run_cells
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5, RECIPE
+from flwr_robustcomp.strategies.defence.recorded_chain import RECIPE
+from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from flwr_robustcomp.theory import noise_for
 
 __all__ = ["BOTH", "BYZANTINE", "EPSILONS", "GROUPS", "NOISE", "ROWS", "private", "scenarios", "summed", "tables", "written"]
@@ -29,7 +30,7 @@ GROUPS, BYZANTINE = (0, 1, 2, 3), (10, 20, 40)
 
 NOISE = "*standard deviation of the noise, in units of C*"
 
-BOTH = f"directions+spectral+{CHAIN_OF_0_5}"
+BOTH = f"directions+spectral+{DEFENCE}"
 """The spectral filters before the default stages, as the page recommends under local noise."""
 
 _LAST = 3

@@ -15,7 +15,7 @@ _SHAPES = {"0.weight": (126, 784), "0.bias": (126,), "2.weight": (10, 126), "2.b
 
 def measure(quick: bool) -> Section:
     """Measure `aggregate_train` with hundreds to ten thousand replies."""
-    cases = {name: {"strategy": name} for name in ("FedAvg", "default", "root")}
+    cases = {name: {"strategy": name} for name in ("FedAvg", "default", "0.5.0", "root")}
     counts = (20,) if quick else (200, 1000, 2000, 10_000)
     tables = [compared(f"{nodes} replies", f"{__name__}:prepare", cases, nodes=nodes) for nodes in counts]
     by_turns = {f"{nodes} replies": {"nodes": nodes} for nodes in counts}  # the machine's speed drifts between two tables

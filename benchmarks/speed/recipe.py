@@ -30,6 +30,7 @@ from flwr_robustcomp.flower import addressed, private_copy
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.runs.run import quiet_flower
+from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 
 __all__ = ["both_ways", "client", "compared", "costly", "prepare_round", "prepare_server", "scaling", "server", "server_step"]
@@ -45,11 +46,13 @@ class _Subclass(FedAvg):
 
 
 _PACKED_STAGES = DEFENCE.replace("+coordinate-limit", "")
+_UPLINK = {"robustcomp.downlink": "dense"}  # so that nodes without a state can answer two rounds
 _STRATEGIES = {
-    "default": lambda: configured_strategy(FedAvg(), {}),
-    "packed": lambda: configured_strategy(FedAvg(), {"robustcomp.strategy.filters": _PACKED_STAGES}),
+    "default": lambda: configured_strategy(FedAvg(), _UPLINK),
+    "0.5.0": lambda: configured_strategy(FedAvg(), _UPLINK | {"robustcomp.strategy.filters": CHAIN_OF_0_5}),
+    "packed": lambda: configured_strategy(FedAvg(), _UPLINK | {"robustcomp.strategy.filters": _PACKED_STAGES}),
     "drive": lambda: Settings.from_run_config({"robustcomp.compressor": "drive"}).make_strategy(),
-    "subclass": lambda: configured_strategy(_Subclass(), {}),
+    "subclass": lambda: configured_strategy(_Subclass(), _UPLINK),
     "FedAvg": FedAvg,
     "FedTrimmedAvg": FedTrimmedAvg,
 }
@@ -64,7 +67,7 @@ def server(quick: bool) -> Section:
     tables = []
     for model, nodes in (_QUICK if quick else _FEDERATIONS).items():
         cases = {"default": {}, "default, two threads": {"threads": 2}, "without coordinate-limit": {"strategy": "packed"}}
-        others = ("subclass", "root", "drive", "FedAvg", "FedTrimmedAvg")
+        others = ("0.5.0", "subclass", "root", "drive", "FedAvg", "FedTrimmedAvg")
         cases |= {name: {"strategy": name} for name in others}
         tables.append(_compared(f"{model}, {nodes} replies", "server", cases, model=model, nodes=nodes))
     return _section("The server's round, on one thread unless stated", tables)
@@ -140,7 +143,7 @@ def _rooted(start: Weights, models: Iterable[Weights]) -> Any:
     update = {}
     for model in models:
         update = {name: update.get(name, 0) + (start[name] - w) for name, w in model.items()}
-    return configured_strategy(FedAvg(), {}, root=TrustedRoot(lambda *_: update, reply="update"))
+    return configured_strategy(FedAvg(), _UPLINK, root=TrustedRoot(lambda *_: update, reply="update"))
 
 
 def prepare_server(model: str, nodes: int, strategy: str = "default", **options: Any) -> Step:
@@ -155,27 +158,31 @@ def server_step(
     torch.set_num_threads(1)
     server_ = _rooted(start, map(of_node, range(nodes))) if strategy == "root" else _STRATEGIES[strategy]()
     layout, arrays, grid = Layout.of(start), ArrayRecord(start), InProcessGrid(ClientApp(), nodes)
-    with quiet_flower():
-        requests = list(server_.configure_train(2, arrays, ConfigRecord(), grid))
-    replies = []
-    for node, request in enumerate(requests):
+
+    def answer(node: int, request: Message) -> Message:
         local = of_node(node)
         if strategy.startswith("Fed"):
-            replies.append(_reply(request, local))
-            continue
+            return _reply(request, local)
         mod = CompressionMod(_COSTLY[kind] if node < odd else Arraywise())
-        reply = mod(request, _context(), lambda message, _, local=local: _reply(message, local))
+        reply = mod(request, _context(), lambda message, _: _reply(message, local))
         if node < odd and kind == "exact arrays":
             q = server_.receiver.expected.spans[0].compressor.sparing(range(len(layout.compressed)))
             reply.content["arrays"][wire.MODEL_ARRAY] = wire.pack(q.compress(layout.flatten(start) - layout.flatten(local)), q)
-        replies.append(reply)
+        return reply
+
+    def collect(server_round: int) -> list[Message]:
+        requests = server_.configure_train(server_round, arrays, ConfigRecord(), grid)
+        return [answer(node, request) for node, request in enumerate(requests)]
+
+    with quiet_flower():
+        if not strategy.startswith("Fed"):  # so that there is a round to judge in hindsight
+            server_.aggregate_train(1, collect(1))
+        replies = collect(2)
     sent = statistics.mean(_bytes(reply.content) for reply in replies)
     threadpool_limits(threads)
     torch.set_num_threads(threads)
 
     def arm() -> Callable[[], tuple[int, float, int]]:
-        if strategy == "root":  # the same replies, judged again and again, would exclude nodes and save their clipping
-            server_.defence._states = {}
         copies = [copy.copy(reply) for reply in replies]
         for reply in copies:  # FedTrimmedAvg takes the arrays out of the replies that it is given
             reply.content = private_copy(reply.content)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
@@ -89,6 +90,8 @@ _MOST_NODES = 30_000
 
 _WANTED_NODES = 5
 """The first round waits briefly for this many nodes to connect, so that early Byzantine nodes are not a majority."""
+
+_MOMENTUM = "catch-up begins to add momentum, because the nodes differ in their data or sizes. Early rounds can overshoot"
 
 _UNDEFENDED = (
     f"none, because it takes {FEWEST_DEFENDED} nodes to outvote a Byzantine one. Updates are still compressed and screened. "
@@ -469,11 +472,11 @@ class RobustCompressed(CompressedStrategy):
             trim = max(trim_of(trim, m) for trim in self._trims)
             self._warn("uncovered", uncovered_warning(sizes, self.roster, weight_budget(trim / m, sizes.values())))
 
-    def _warn(self, topic: str, warning: str | None) -> None:
+    def _warn(self, topic: str, warning: str | None, level: int = logging.WARNING) -> None:
         """Log the first warning on a topic."""
         if warning is not None and topic not in self._warned:
             self._warned.add(topic)
-            LOG.warning("%s", warning)
+            LOG.log(level, "%s", warning)
 
     @in_content_order
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
@@ -510,7 +513,14 @@ class RobustCompressed(CompressedStrategy):
                 self._warn(topic, warning)
             counted = dict.fromkeys(counted, 0.0) | survivors.by_node(learnt.sizes(survivors))
             return replace(outcome, sizes=counted, buffers=learnt.buffers, threshold=None)
-        return replace(outcome, sizes=counted) if self.weighting != "equal" or self.roster.smallest else outcome
+        if survivors.momentum is not None and survivors.directions is not None:
+            self._warn("momentum", _MOMENTUM, logging.INFO)
+        if self.weighting == "equal" and not self.roster.smallest:
+            return outcome
+        if survivors.credits:
+            self.history.evidence.sizes = counted
+            outcome = replace(outcome, credited_sizes=survivors.by_node(survivors.credited_sizes))
+        return replace(outcome, sizes=counted)
 
     def _run(self, stage: Stage, survivors: Survivors) -> Survivors:
         survivors, state = stage.run(survivors, self._state_of(stage))

@@ -245,7 +245,9 @@ def _defend(
         return None, replace(report, kept=(), delta=None, skipped=str(error), quorum=False)
     if (why := check_outcome(outcome, round_, defence.name)) is not None:
         return None, replace(report, kept=(), delta=None, skipped=why)
-    weight_of, total = dict(zip(round_.nodes, outcome.weights, strict=True)), sum(outcome.sizes.values())
+    weight_of = dict(zip(round_.nodes, outcome.weights, strict=True))
+    sizes = {**outcome.sizes, **outcome.credited_sizes}
+    total = sum(sizes.values())
     report = replace(
         report,
         kept=tuple(node for node, weight in weight_of.items() if weight > 0),
@@ -256,7 +258,7 @@ def _defend(
         filtered=dict(outcome.filtered),
         survived=dict(outcome.survived),
         spread=outcome.spread,
-        weights={node: size / total for node, size in outcome.sizes.items()},
+        weights={node: size / total for node, size in sizes.items()},
     )
     if not is_finite_model(outcome.state):
         return None, replace(report, kept=(), skipped="what the step carries overflows")

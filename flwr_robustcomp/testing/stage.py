@@ -80,7 +80,12 @@ def _hold_equal(expected: Tensor, actual: Tensor) -> None:
 _seeds = st.integers(0, 1000)
 
 
-@promise("the order of the nodes does not matter", seed=_seeds)
+@promise("every round ends with a finite step", seed=_seeds)
+def _finite(stage: Stage, seed: int) -> None:
+    hold(bool(_steps(stage, _updates(seed, factor=0.5)).isfinite().all()), "a step holds NaN or an infinity")
+
+
+@promise("neither the order nor the ids of the nodes matter", seed=_seeds)
 def _order(stage: Stage, seed: int) -> None:
     updates = _updates(seed, factor=0.5)
     _hold_equal(_steps(stage, updates), _steps(stage, updates, rng(seed).permutation(_NODES).tolist()))
@@ -101,7 +106,7 @@ def _bound(stage: Stage, seed: int, factor: float) -> None:
     hold(ratio <= bound * (1 + 1e-5), f"a step is {ratio:.3g} times the longest honest update, and the bound is {bound:g}")
 
 
-STAGE_PROMISES: tuple[Promise[Stage], ...] = (_order, _checkpoint, _bound)
+STAGE_PROMISES: tuple[Promise[Stage], ...] = (_finite, _order, _checkpoint, _bound)
 """The contract checks for a stage."""
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -28,6 +28,9 @@ __all__ = ["PackedUpdates", "Stratum", "cosines_with_witnesses", "draw_blocks"]
 _ENTRIES = 1 << 18
 """About so many entries, over all updates, are decoded at a time. They fit a core's cache."""
 
+_BATCH = _ENTRIES // MAX_BLOCK
+"""The most updates that are decoded together."""
+
 
 class Stratum(NamedTuple):
     """Ranges of coordinates within one array. Each coordinate stands for ``weight`` of that array's."""
@@ -45,6 +48,17 @@ class PackedUpdates:
     spans: Sequence[Span]
     payloads: Sequence[Sequence[Payload]]
     factors: Matrix
+
+    def __len__(self) -> int:
+        return len(self.payloads)
+
+    def take(self, rows: npt.NDArray[np.intp]) -> PackedUpdates:
+        """Return the updates at these rows."""
+        return replace(self, payloads=[self.payloads[row] for row in rows.tolist()], factors=self.factors[rows])
+
+    def batches(self) -> list[PackedUpdates]:
+        """Split the updates, in order, into parts of at most `_BATCH`."""
+        return [self.take(rows) for rows in np.array_split(np.arange(len(self)), math.ceil(len(self) / _BATCH))]
 
     def decoded(self, strata: Sequence[Stratum]) -> Iterator[Floats]:
         """Yield the updates' values in each range of each stratum, shape (m, n)."""
@@ -84,14 +98,23 @@ def draw_blocks(shapes: Shapes, moving: npt.NDArray[np.bool_], size: int, rng: n
     return strata
 
 
-@np.errstate(all="ignore")  # an update that overflows as it is decoded gets cosines of zero
 def cosines_with_witnesses(
     rounds: Sequence[PackedUpdates], witnesses: npt.NDArray[np.intp], strata: Sequence[Stratum]
 ) -> list[Matrix]:
     """Return the cosines of each round's updates, shape (m, w), with the first round's updates at the rows ``witnesses``."""
+    if max(map(len, rounds)) <= _BATCH:
+        return _cosines(rounds, witnesses, strata)
+    batches = [batch for updates in rounds for batch in updates.batches()]
+    _, *by_batch = _cosines([rounds[0].take(witnesses), *batches], np.arange(len(witnesses)), strata)
+    ends = np.cumsum([len(updates) for updates in rounds])
+    return np.split(np.concatenate(by_batch), ends[:-1])
+
+
+@np.errstate(all="ignore")  # an update that overflows as it is decoded gets cosines of zero
+def _cosines(rounds: Sequence[PackedUpdates], witnesses: npt.NDArray[np.intp], strata: Sequence[Stratum]) -> list[Matrix]:
     readers = [updates.decoded(strata) for updates in rounds]
-    products = [np.zeros((len(updates.payloads), len(witnesses))) for updates in rounds]
-    squares = [np.zeros(len(updates.payloads)) for updates in rounds]
+    products = [np.zeros((len(updates), len(witnesses))) for updates in rounds]
+    squares = [np.zeros(len(updates)) for updates in rounds]
     for weight in (stratum.weight for stratum in strata for _ in stratum.ranges):
         for index, reader in enumerate(readers):
             values = next(reader)  # (m, n)

@@ -271,6 +271,8 @@ class Outcome:
         If ``step`` is a sum of clipped updates, returns its weighted terms by node id, each of shape (d,).
     sizes : mapping of int to float
         The example counts used as weights, by node id; empty if the updates are not weighted.
+    credited_sizes : mapping of int to float
+        What is left of some ``sizes`` after stages have lowered the nodes' weights.
 
     Examples
     --------
@@ -294,6 +296,7 @@ class Outcome:
     filtered: Mapping[int, Verdict] = field(default_factory=dict)
     terms: Callable[[], Mapping[int, Tensor]] | None = None
     sizes: Mapping[int, float] = field(default_factory=dict)
+    credited_sizes: Mapping[int, float] = field(default_factory=dict)
 
 
 class SkippedRound(Exception):

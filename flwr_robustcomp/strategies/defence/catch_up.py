@@ -15,7 +15,7 @@ from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.context import RunContext
-from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.state import EarlyMean
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, with_momentum
 from flwr_robustcomp.strategies.defence.survivors import Survivors
@@ -55,8 +55,8 @@ class CatchUp(Stage):
     - in a model with running statistics, which attackers could leave behind the weights.
     """
 
-    exponent: float = 3.0
-    most_lag: float = 2.5
+    exponent: float = tuned(3.0, least=0)
+    most_lag: float = tuned(2.5, least=1)
 
     name: ClassVar[str] = "catch-up"
     reads_directions: ClassVar[bool] = True

@@ -17,7 +17,7 @@ from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.defence.context import RunContext
-from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.summation import clip_arrays
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
@@ -37,8 +37,8 @@ class NormLimit(Stage):
         A sample often holds more than t attackers. So its radius is at most this multiple of the median of the non-zero norms.
     """
 
-    declared_margin: float = 1.5
-    sampled_margin: float = 1.5
+    declared_margin: float = tuned(1.5, least=1)
+    sampled_margin: float = tuned(1.5, least=1)
 
     name: ClassVar[str] = "norm-limit"
     limits_norms: ClassVar[bool] = True
@@ -88,8 +88,8 @@ class ArrayLimit(Stage):
         The factor for a small model. That is often linear, and clipping its intercept but not its weights would ruin the fit.
     """
 
-    widest: float = 2.0
-    small_model_margin: float = 20.0
+    widest: float = tuned(2.0, least=1)
+    small_model_margin: float = tuned(20.0, least=1)
 
     name: ClassVar[str] = "array-limit"
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field, fields
+from numbers import Real
 from typing import Any, ClassVar
 
 import numpy as np
@@ -16,7 +18,18 @@ from flwr_robustcomp.filters.base import check_trim
 from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
-__all__ = ["Stage"]
+__all__ = ["Stage", "tuned"]
+
+
+def tuned(default: float, least: float, most: float = math.inf) -> float:
+    """Declare a stage's parameter, a finite number from ``least`` to ``most``."""
+    return field(default=default, metadata={"tuned": (least, most)})
+
+
+def _check_tuned(name: str, value: Any, least: float, most: float) -> None:
+    is_number = isinstance(value, Real) and math.isfinite(value)
+    allowed = f"a finite number from {least:g}" if most == math.inf else f"in [{least:g}, {most:g}]"
+    require(is_number and least <= value <= most, name, value, allowed)
 
 
 @dataclass(frozen=True)
@@ -57,6 +70,9 @@ class Stage(ABC):
 
     def __post_init__(self) -> None:
         check_trim(self.trim)
+        for parameter in fields(self):
+            if "tuned" in parameter.metadata:
+                _check_tuned(f"{parameter.name} of {self.name!r}", getattr(self, parameter.name), *parameter.metadata["tuned"])
 
     @abstractmethod
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:

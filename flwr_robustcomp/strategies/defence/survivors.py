@@ -141,6 +141,7 @@ class Survivors:
 
         The same nodes are exempt as in `scaled`. A factor of zero drops an update, but later stages expect as many attackers.
         """
+        require(isinstance(factors, Mapping), f"factors of {stage!r}", type(factors).__name__, "a mapping by node id")
         unknown = [*set(factors).difference(self.round_.nodes, self.causes)]
         require(not unknown, f"nodes that {stage!r} weights", unknown[:1], "ids from survivors.round_.nodes")
         credits, causes = self._lowered(self.credits, factors, stage)
@@ -229,15 +230,21 @@ class Survivors:
         if not self.credits and not self.norm_factors:
             return self._before_factors
         sizes = np.where(self.shares > 0, self.updates.sizes, 0.0)
-        credited = sizes * self._in_order(self.credits)
+        credited = self.credited_sizes
         if not credited.any():
             return np.zeros((0, len(sizes)))
-        # Attackers must not gain a majority of the weight by bringing honest nodes into doubt.
-        counting = credited > 0
-        trim = min(self.context.trim, (int(counting.sum()) - 1) // 2)
-        credited[counting] = capped(credited[counting], trim, (self.updates.believed | self.spared)[counting])
-        gains = np.divide(credited / credited.sum(), sizes / sizes.sum(), out=np.zeros_like(sizes), where=counting)
+        gains = np.divide(credited / credited.sum(), sizes / sizes.sum(), out=np.zeros_like(sizes), where=credited > 0)
         return np.asarray(self._before_factors.mean(axis=0) * gains * self._in_order(self.norm_factors))[None, :]
+
+    @property
+    def credited_sizes(self) -> Matrix:
+        """The sizes after `weighted`, shape (m,). They are capped again, so that doubts cannot give attackers a majority."""
+        credited = np.where(self.shares > 0, self.updates.sizes * self._in_order(self.credits), 0.0)
+        counting = credited > 0
+        if counting.any():
+            trim = min(self.context.trim, (int(counting.sum()) - 1) // 2)
+            credited[counting] = capped(credited[counting], trim, (self.updates.believed | self.spared)[counting])
+        return credited
 
     @property
     def stage_shares(self) -> Matrix:

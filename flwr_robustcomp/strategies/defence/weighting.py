@@ -14,7 +14,7 @@ from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.cosines import Cosines
 from flwr_robustcomp.strategies.core.budget import FEWEST_DEFENDED
-from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.summation import clipped_sum
 from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
@@ -30,7 +30,7 @@ class SizeFading(Stage):
     attackers claim the largest size.
     """
 
-    agreement: float = 0.5
+    agreement: float = tuned(0.5, least=0.01, most=1)
 
     name: ClassVar[str] = "size-fading"
     reads_directions: ClassVar[bool] = True
@@ -51,7 +51,7 @@ class Lookalikes(Stage):
     ``margin`` times the median count.
     """
 
-    margin: float = 1.1
+    margin: float = tuned(1.1, least=1)
 
     name: ClassVar[str] = "lookalikes"
     reads_directions: ClassVar[bool] = True
@@ -98,11 +98,11 @@ class Reputation(Stage):
         of its weight, and none from a doubt of ``exclusion`` on. Its updates are still scored, so it can return.
     """
 
-    memory: float = 0.95
-    chance: float = 2.0
-    worst: float = 10.0
-    tolerance: float = 1.5
-    exclusion: float = 2.0
+    memory: float = tuned(0.95, least=0, most=1)
+    chance: float = tuned(2.0, least=0)
+    worst: float = tuned(10.0, least=0)
+    tolerance: float = tuned(1.5, least=0)
+    exclusion: float = tuned(2.0, least=0)
 
     name: ClassVar[str] = "reputation"
     reads_directions: ClassVar[bool] = True
@@ -164,7 +164,7 @@ class Overreach(Stage):
     norm and not by the square, because short arrays can be the most sensitive.
     """
 
-    share: float = 0.15
+    share: float = tuned(0.15, least=0, most=1)
 
     name: ClassVar[str] = "overreach"
 

@@ -61,7 +61,7 @@ class Remedies:
                 f"They have kept looking sound. If they do have {examples:,.0f} examples, and no node lies about its size, "
                 'put this in the run config: robustcomp.strategy.weighting = "examples"'
             )
-        check = f"Check that they have {examples:,.0f} examples and load the received model before training."
+        check = f"Check that they have {examples:,.0f} examples in all, and load the received model before training."
         return check + " Clean examples, passed as root=, can give them more weight." * self.takes_root
 
 

@@ -151,7 +151,8 @@ class NodeWatch(BaseModel):
         if self.rounds < _SIZE_ROUNDS or self.unproven or not nodes:
             return None
         sizes = {node: roster[node].examples or report.examples.get(node) or 1 for node in nodes}
-        data, weights = _shares(sizes), report.weights or dict.fromkeys(nodes, 1 / len(nodes))
+        data = _shares(sizes)
+        weights = _shares(evidence.sizes or report.weights or dict.fromkeys(nodes, 1))
         capped = [node for node in nodes if weights.get(node, 0) < 0.9 * data[node] and roster[node].examples is None]
         share, weight = (sum(shares.get(node, 0) for node in capped) for shares in (data, weights))
         clipped = any(2 * weights.get(node, 0) < data[node] and report.survived.get(node, 1) < 0.5 for node in capped)

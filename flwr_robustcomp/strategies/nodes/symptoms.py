@@ -49,6 +49,7 @@ class Evidence:
     symptoms: dict[int, Symptom] = field(default_factory=dict)  # each node's gravest
     fresh: Sequence[int] = ()  # the nodes with a new reply, so that a stand-in is judged once
     collapse: Symptom | None = None  # of the new model's statistics
+    sizes: Mapping[int, float] | None = None  # as counted, if stages have made the report's weights differ from them
 
     @np.errstate(all="ignore")  # a ratio of hostile values may be infinite or undefined
     def compare_variances(self, updates: Sequence[Update], model: Mapping[str, Tensor], new: ArrayRecord | None) -> None:

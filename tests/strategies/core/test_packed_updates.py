@@ -1,5 +1,7 @@
 """Cosines between the packed updates of two rounds are those of the decoded ones."""
 
+import tracemalloc
+
 import numpy as np
 import pytest
 import torch
@@ -35,3 +37,26 @@ def test_all_blocks_give_the_exact_cosines_and_a_sample_about_those(compressor, 
         assert sum(part.stop - part.start for stratum in strata for part in stratum.ranges) == pytest.approx(size, rel=0.15)
         for cosines, rows in zip(cosines_with_witnesses(rounds, witnesses, strata), units, strict=True):
             np.testing.assert_allclose(cosines, rows @ units[0][witnesses].T, atol=tolerance)
+
+
+def test_many_updates_are_decoded_a_few_at_a_time():
+    rng = np.random.default_rng(0)
+    layout = Layout.of({"w": torch.zeros(5, 4096)})
+    spans = Packing(Arraywise(), "model").spans(layout, 1)
+    payloads = [compress_spans(torch.tensor(row).float(), spans, rng) for row in rng.standard_normal((7, layout.dim))]
+    few = PackedUpdates(layout, spans, payloads, np.ones((7, 1)))
+    present = rng.integers(7, size=1000)
+    past = rng.integers(7, size=70)
+    witnesses = np.array([3, 500, 999])
+    strata = draw_blocks(layout.shapes, np.ones(1, bool), layout.dim, rng, len(present))
+    (expected,) = cosines_with_witnesses([few], present[witnesses], strata)
+    tracemalloc.start()
+    try:
+        cosines = cosines_with_witnesses([few.take(present), few.take(past)], witnesses, strata)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    np.testing.assert_allclose(cosines[0], expected[present], atol=1e-5)
+    np.testing.assert_allclose(cosines[1], expected[past], atol=1e-5)
+    one_block_of_each = len(present) * 4096 * 4
+    assert peak < one_block_of_each / 2

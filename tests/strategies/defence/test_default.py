@@ -1,5 +1,7 @@
 """The default's weights, momentum and bounds, over several rounds."""
 
+from dataclasses import fields, replace
+
 import numpy as np
 import pytest
 import torch
@@ -149,6 +151,39 @@ def test_colluders_lose_weight_in_their_first_round(m):
     run.play(rows)
     assert run.shares[: m // 5].max() < 0.4 < 0.9 < run.shares[m // 5 :].min()
     assert run.report.filtered[1000].filter == "lookalikes"
+
+
+class Quartering(Stage):
+    name = "quartering"
+
+    def __call__(self, survivors, state):
+        return survivors.weighted(dict.fromkeys(range(1000, 1004), 0.25), self.name), state
+
+
+def test_the_report_has_the_weights_of_the_step_and_the_log_does_not_blame_them_on_sizes(caplog):
+    run = Run(filters=[*default_defence(), Quartering()])
+    step = run.play(np.eye(10, D))
+    assert [run.report.weights[1000 + node] for node in range(10)] == pytest.approx(step[:10])
+    assert step[0] == pytest.approx(0.25 / 7)
+    for round_ in range(8):
+        run.play(iid(round_))
+    assert "quartering" in caplog.text and "any size" not in caplog.text
+
+
+@pytest.mark.parametrize("value", [-1, np.nan, np.inf, "1"])
+def test_every_parameter_of_a_stage_is_validated(value):
+    for stage in default_defence():
+        for parameter in fields(stage)[1:]:
+            with pytest.raises(ConfigurationError, match=f"{parameter.name} of '{stage.name}' must be .*, got {value!r}"):
+                replace(stage, **{parameter.name: value})
+
+
+@pytest.mark.parametrize(("updates", "lines"), [(iid, 0), (non_iid, 1)])
+def test_the_log_says_when_momentum_begins(updates, lines, caplog):
+    run = Run()
+    for round_ in range(4):
+        run.play(updates(round_))
+    assert caplog.text.count("momentum") == lines
 
 
 @pytest.mark.parametrize(("common", "ratio"), [(3, 2), (0, 1)])

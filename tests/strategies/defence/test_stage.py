@@ -95,6 +95,7 @@ def test_wrong_factors_skip_the_round_with_one_line(factors, words):
         (lambda survivors, state: (survivors, None), "state of 'mine'"),
         (lambda survivors, state: (survivors, {"by node": {1: 2}}), "state of 'mine'"),
         (lambda survivors, state: (survivors.weighted({0: 0.5}, "mine"), state), "survivors.round_.nodes"),
+        (lambda survivors, state: (survivors.weighted(np.ones(5), "mine"), state), "a mapping by node id"),
         (lambda survivors, state: (survivors.without([0], "mine"), state), "survivors.round_.nodes"),
     ],
 )
@@ -109,6 +110,13 @@ def test_a_wrong_result_skips_the_round_and_names_the_stage(call, words):
 @pytest.mark.parametrize("name", ["catch-up", *(name for name in STAGES if ".earlier." in STAGES[name].__module__)])
 def test_the_built_in_stages_keep_the_contract(name):
     check_stage(STAGES[name](), examples=1)  # every check runs all of the default's stages
+
+
+class Silencing(Stage):
+    name = "silencing"
+
+    def __call__(self, survivors, state):
+        return survivors.weighted(dict.fromkeys(survivors.round_.nodes, 0.0), self.name), state
 
 
 class ById(Stage):
@@ -132,8 +140,9 @@ class Pushing(Stage):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("stage", "promise"), [(ById(), "order"), (Forgetful(array="bias"), "checkpoint"), (Pushing(), "bound")]
+    ("stage", "promise"),
+    [(Silencing(), "finite"), (ById(), "order"), (Forgetful(array="bias"), "checkpoint"), (Pushing(), "bound")],
 )
 def test_the_contract_check_finds_each_kind_of_fault(stage, promise):
     with pytest.raises(BrokenPromise, match=promise):
-        check_stage(stage, besides={"order", "checkpoint", "bound"} - {promise}, examples=1)
+        check_stage(stage, besides={"finite", "order", "checkpoint", "bound"} - {promise}, examples=1)
