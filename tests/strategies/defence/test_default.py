@@ -153,21 +153,28 @@ def test_colluders_lose_weight_in_their_first_round(m):
     assert run.report.filtered[1000].filter == "lookalikes"
 
 
-class Quartering(Stage):
-    name = "quartering"
+class Lowering(Stage):
+    name = "lowering"
 
     def __call__(self, survivors, state):
-        return survivors.weighted(dict.fromkeys(range(1000, 1004), 0.25), self.name), state
+        return survivors.weighted({1000: 0.6}, self.name), state
 
 
-def test_the_report_has_the_weights_of_the_step_and_the_log_does_not_blame_them_on_sizes(caplog):
-    run = Run(filters=[*default_defence(), Quartering()])
+def test_the_report_has_the_weights_of_the_step():
+    run = Run(filters=[*default_defence(), Lowering()])
     step = run.play(np.eye(10, D))
     assert [run.report.weights[1000 + node] for node in range(10)] == pytest.approx(step[:10])
-    assert step[0] == pytest.approx(0.25 / 7)
-    for round_ in range(8):
-        run.play(iid(round_))
-    assert "quartering" in caplog.text and "any size" not in caplog.text
+    assert step[0] == pytest.approx(0.6 / 9.6)
+
+
+def test_the_advice_on_sizes_leaves_out_the_weight_that_a_stage_takes():
+    def advice(filters):
+        run = Run(filters=filters)
+        for round_ in range(8):
+            run.play(iid(round_), [1000] + [10] * 9)
+        return [report.roster_warning for report in run.strategy.reports if report.roster_warning]
+
+    assert advice([*default_defence(), Lowering()]) == advice(default_defence()) != []
 
 
 @pytest.mark.parametrize("value", [-1, np.nan, np.inf, "1"])
