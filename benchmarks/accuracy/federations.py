@@ -130,8 +130,7 @@ REVERSALS = ("reversed", f"{MAJORITY}reversed")
 """The attacks under which the uses of clean examples are compared on all seeds."""
 
 ABLATED = (
-    ("silos", "none"),
-    ("dirichlet-0.5", "late-reversed"),
+    ("dirichlet-0.1", "none"),
     ("dirichlet-0.1", "late-inner-product"),
     ("equal", "backdoor"),
 )

@@ -31,7 +31,7 @@ GROUPS, BYZANTINE = (0, 1, 2, 3), (10, 20, 40)
 NOISE = "*standard deviation of the noise, in units of C*"
 
 BOTH = f"directions+spectral+{DEFENCE}"
-"""The spectral filters before the default stages, as the page recommends under local noise."""
+"""The spectral filters before the default stages."""
 
 _LAST = 3
 """Accuracy is the mean over so many last rounds, and over the seeds."""

@@ -31,7 +31,7 @@ _AGAINST_ROOT = (*OMNISCIENT, "ascent-by-array", "late-ascent", "poisoned-fl", "
 _SMALL = [("fedavg", f"{MAJORITY}absent"), *(("root", share + attack) for share in ("", MAJORITY) for attack in _AGAINST_ROOT)]
 _LARGE = [("root", attack) for attack in ("none", *GREEDY_SEARCHES, "hidden-by-coordinate", "poisoned-fl")]
 ROOTED_CASES = {"transformer": _SMALL, "cnn": _SMALL, "resnet18": _LARGE}
-ABLATED = {"transformer": "one-weight-per-array", "cnn": "late-ascent"}
+ABLATED = {"transformer": "one-weight-per-array", "cnn": "search"}
 """The attack under which each part of the default is left out."""
 
 ABLATED_SEEDS = 5

@@ -20,7 +20,7 @@ def test_the_noise_is_the_accountants():
     assert published(NOISE) == {epsilon: round(noise_for(epsilon, ROUNDS), 1) for epsilon in EPSILONS}
 
 
-def test_the_page_has_every_row_and_recommends_the_measured_filters():
+def test_the_page_has_every_row_and_names_the_measured_filters():
     assert all(published(row) for row in ROWS)
     assert f"`{BOTH}`" in (ROOT / "docs/privacy.md").read_text(encoding="utf-8")
 
