@@ -28,7 +28,7 @@ class QuickProblem(Classification):
     def __init__(self, nodes: int, seed: int, flaw: str = "", **options: Any) -> None:
         super().__init__(nodes, seed, **options)
         self._flaw = flaw
-        self._clean: tuple[Tensor, Tensor] | None = None
+        self._clean: dict[int, tuple[Tensor, Tensor]] = {}  # by size, because runs share a problem
         self.models: list[dict[str, Tensor]] = []
         self.with_torch: Collection[int] = () if options.get("model", "mlp") == "mlp" else range(nodes)
         self.is_mlp = not self.with_torch
@@ -77,9 +77,9 @@ class QuickProblem(Classification):
         """Return the weights after the server's training."""
         if not self.is_mlp or epochs > 1:
             return super().train_root(samples, model, round_, epochs)
-        if self._clean is None:
-            self._clean = self._pixels((root := self._root(samples)).pixels), root.labels
-        return self._epoch(model, *self._clean, generator(self._seed, "root minibatches", round_=round_))
+        if samples not in self._clean:
+            self._clean[samples] = self._pixels((root := self._root(samples)).pixels), root.labels
+        return self._epoch(model, *self._clean[samples], generator(self._seed, "root minibatches", round_=round_))
 
     def _epoch(self, model: dict[str, Tensor], images: Tensor, labels: Tensor, rng: np.random.Generator) -> dict[str, Tensor]:
         order = rng.permutation(len(labels))
