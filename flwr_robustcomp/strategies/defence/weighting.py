@@ -48,7 +48,8 @@ class Lookalikes(Stage):
     """Lower the weight of updates that deviate from the mean together, as those of colluders do.
 
     An update with k times as many lookalikes (`Cosines.lookalikes`) as allowed keeps 1 / k^2 of its weight. Allowed is
-    ``margin`` times the median count.
+    ``margin`` times the median count, or the (t + 2)-th largest if that is more: so large a group is more than the attackers
+    and a node that they imitate.
     """
 
     margin: float = tuned(1.1, least=1)
@@ -62,7 +63,9 @@ class Lookalikes(Stage):
         if directions is None:
             return survivors, state
         counts = directions.cosines.lookalikes()
-        factors = shortening(counts, self.margin * float(np.median(counts))) ** 2
+        trim = min(survivors.expected(self.trim), (len(counts) - 1) // 2)
+        allowed = max(self.margin * float(np.median(counts)), float(np.sort(counts)[-2 - trim]))
+        factors = shortening(counts, allowed) ** 2
         return survivors.weighted(dict(zip(directions.nodes, factors.tolist(), strict=True)), self.name), state
 
 

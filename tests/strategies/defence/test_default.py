@@ -357,3 +357,11 @@ def test_a_checkpoint_cannot_name_code_to_run():
     state["robustcomp.chain"]["names"] = "tests.strategies.defence.test_stage:Thaw"
     strategy.restore(state)
     assert "+".join(stage.name for stage in strategy.clipping) == DEFENCE
+
+
+def test_a_group_that_is_too_large_to_be_the_attackers_keeps_its_weight():
+    rows = iid(0, 10)
+    rows[:4] = rows[0]
+    run = Run()
+    run.play(rows)
+    assert [*run.report.weights.values()] == pytest.approx([0.1] * 10, abs=0.01)
