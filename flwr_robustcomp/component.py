@@ -50,6 +50,7 @@ _ONCE_FREE = {
     "coordinate-limit",
     "overreach",
     "catch-up",
+    "root-witness",
 }
 """Built-in names that a user's class may have, because an earlier release allowed them. None of them travels on the wire."""
 

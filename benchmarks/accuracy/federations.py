@@ -19,7 +19,6 @@ from unittest import mock
 from benchmarks.accuracy.quick_problem import FLAWS, QuickProblem
 from benchmarks.harness.defences import (
     BYZFL,
-    GREEDY_SEARCHES,
     MAJORITY,
     PERSISTENT_SEARCHES,
     ROOT_EXAMPLES,
@@ -176,7 +175,7 @@ def cells(federation: str) -> Iterator[Cell]:
         yield from every(ROOTED, ("none",))
     if federation in ATTACKED:
         yield Cell(federation, "fedavg", f"{MAJORITY}absent")
-        searches = GREEDY_SEARCHES if federation.startswith("dirichlet") else ("search",)
+        searches = SEARCHES if federation.startswith("dirichlet") else ("search", *PERSISTENT_SEARCHES)
         yield from every(("root",), [share + attack for share in ("", MAJORITY) for attack in (*UNTARGETED, *searches)])
         yield from every(("fl-trust", "fine-tuned"), REVERSALS)
     if federation == "dirichlet-0.1":

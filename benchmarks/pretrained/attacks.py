@@ -10,7 +10,16 @@ from statistics import fmean, stdev
 
 from benchmarks.harness.defences import BYZFL, GREEDY_SEARCHES, MAJORITY, SEARCHES, VARIANTS, VARIED_SEARCHES, passed_over
 from benchmarks.pretrained.apps import append_run, parse_options, read_runs
-from benchmarks.pretrained.training import COMPRESSORS, FIRST_SEED, LATE, OMNISCIENT, OWN_DATA, measure, prepare_process
+from benchmarks.pretrained.training import (
+    BY_BATCH,
+    COMPRESSORS,
+    FIRST_SEED,
+    LATE,
+    OMNISCIENT,
+    OWN_DATA,
+    measure,
+    prepare_process,
+)
 
 SEEDS = {"transformer": 3, "cnn": 3, "resnet18": 3, "minilm": 2}
 SEARCHED = {"transformer": 3, "cnn": 3, "resnet18": 1, "minilm": 0}
@@ -23,13 +32,13 @@ CASES = [
         (server, attack)
         for server in SERVERS
         for attack in (*OWN_DATA, *OMNISCIENT)
-        if server == "default" or attack not in (*LATE, *VARIED_SEARCHES)
+        if server == "default" or attack not in (*LATE, *BY_BATCH, *VARIED_SEARCHES)
     ),
     *((server, attack) for attack in ("absent", *OWN_DATA, "search") for server in COMPRESSORS),
 ]
 _AGAINST_ROOT = (*OMNISCIENT, "ascent-by-array", "late-ascent", "poisoned-fl", "sign-flip")
 _SMALL = [("fedavg", f"{MAJORITY}absent"), *(("root", share + attack) for share in ("", MAJORITY) for attack in _AGAINST_ROOT)]
-_LARGE = [("root", attack) for attack in ("none", *GREEDY_SEARCHES, "hidden-by-coordinate", "poisoned-fl")]
+_LARGE = [("root", attack) for attack in ("none", *GREEDY_SEARCHES, "hide", "hidden-by-coordinate", "poisoned-fl")]
 ROOTED_CASES = {"transformer": _SMALL, "cnn": _SMALL, "resnet18": _LARGE}
 ABLATED = {"transformer": "one-weight-per-array", "cnn": "search"}
 """The attack under which each part of the default is left out."""
@@ -39,7 +48,7 @@ ABLATED_SEEDS = 5
 
 def seeds_of(app: str, attack: str) -> range:
     """Return the seeds on which an app meets an attack."""
-    return range(FIRST_SEED, FIRST_SEED + (SEARCHED if attack.removeprefix(MAJORITY) in SEARCHES else SEEDS)[app])
+    return range(FIRST_SEED, FIRST_SEED + (SEARCHED if attack.removeprefix(MAJORITY) in (*SEARCHES, *BY_BATCH) else SEEDS)[app])
 
 
 def accuracies(file: Path, app: str, server: str, attacks: Iterable[str]) -> dict[str, list[float]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 import sys
 from collections.abc import Callable
@@ -77,11 +78,15 @@ OWN_DATA: dict[str, Callable[..., Any]] = {
     "sign-flip": SignFlip,
     "late-ascent": partial(GradientAscent, "array"),
 }
+BY_BATCH = {f"{search}-by-batch": search for search in ("search", "search-half", "hide")}
+"""Searches that judge a model by batch statistics, so that they spend nothing on running ones, which a root corrects."""
+
 OMNISCIENT: dict[str, Collusion] = {
     "hidden-by-array": HiddenAscent(),
     "hidden-by-coordinate": HiddenAscent("coordinate"),
     "late-hidden": HiddenAscent(agreement=-0.5),
     **{name: build("attack", ATTACKS, Component(**attack)) for name, attack in SEARCHES.items()},
+    **{name: build("attack", ATTACKS, Component(**SEARCHES[search])) for name, search in BY_BATCH.items()},
 }
 LATE = ("late-ascent", "late-hidden")
 """These are honest in the first round, because the default is lenient with a node that once agreed. No peer has a memory."""
@@ -103,13 +108,18 @@ def _mods(server: str, attack: str, attackers: range) -> list[Any]:
     return mods if attack == "none" else [*mods, OWN_DATA[attack](**who)]
 
 
-def _attacker_data(task: Task | None, config: dict[str, Any]) -> AttackerData:
+def _attacker_data(task: Task | None, config: dict[str, Any], *, by_batch: bool) -> AttackerData:
     """Return some training examples of a task, or else of the ResNet-18 app."""
-    if task is not None:
-        return AttackerData.of_classifier(task.model, *task.stolen)
-    app, network = APPS["resnet18"].module("task"), APPS["resnet18"].module("model").resnet18()
-    images, labels = app.load_data(config["data"], train=True)
-    return AttackerData.of_classifier(network, app.preprocess(images[:128], config["image-size"]), labels[:128])
+    if task is None:
+        app, network = APPS["resnet18"].module("task"), APPS["resnet18"].module("model").resnet18()
+        images, labels = app.load_data(config["data"], train=True)
+        examples = app.preprocess(images[:128], config["image-size"]), labels[:128]
+    else:
+        network, examples = copy.deepcopy(task.model), task.stolen
+    for layer in network.modules():
+        if by_batch and isinstance(layer, torch.nn.BatchNorm2d):
+            layer.register_forward_pre_hook(lambda layer, _: setattr(layer, "training", True))
+    return AttackerData.of_classifier(network, *examples)
 
 
 def _root(task: Task | None, config: dict[str, Any]) -> Callable[[int, ArrayRecord], Any]:
@@ -143,8 +153,8 @@ def measure(data: Path, app: str, server: str, attack: str, seed: int) -> dict[s
         grid: Any = honest_grid
         if attack in OMNISCIENT:
             knowledge = knowledge_of(strategy, nodes) if server in PLUGIN else {}
-            if attack in SEARCHES:
-                knowledge |= {"server": strategy, "data": _attacker_data(task, config)}
+            if attack in SEARCHES or attack in BY_BATCH:
+                knowledge |= {"server": strategy, "data": _attacker_data(task, config, by_batch=attack in BY_BATCH)}
             grid = ColludingGrid(grid, OMNISCIENT[attack], **knowledge)
         if task is None:
             server_app = APPS[app].module("server_app")

@@ -19,7 +19,7 @@ from flwr_robustcomp._internal.files import replace_file
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.console import Bar, at_least, cores, interruptible, say
 from flwr_robustcomp.cli.origin import requirement
-from flwr_robustcomp.errors import require
+from flwr_robustcomp.errors import ConfigurationError, require
 
 if TYPE_CHECKING:
     from flwr_robustcomp.simulations.report.trial import Verdict
@@ -116,6 +116,20 @@ def trial_command(
     say(f"Report: {report(out)[0]}")
     if failure:
         raise failure
+    if root_partition is not None:
+        _check_root(out)
+
+
+def _check_root(out: Path) -> None:
+    """Raise `ConfigurationError` if the root's function fails without an attack, since its runs then say nothing."""
+    from flwr_robustcomp.simulations.report.study import read_study
+    from flwr_robustcomp.simulations.report.trial_results import results_of
+
+    results = results_of(read_study(out))
+    for recipe in results.rooted if results else ():
+        for finding in recipe.root_findings:
+            if finding.level == "broken" and not finding.cleared:
+                raise ConfigurationError(f"the app does not work as the server's root: {finding.seen}")
 
 
 def _repeat(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None) -> None:

@@ -10,10 +10,11 @@ from flwr_robustcomp.errors import printable
 
 __all__ = ["BY_ROUND", "FORMAT", "CellLine", "CostLine", "ProblemFacts", "RoundLine", "StartLine"]
 
-FORMAT = 2
+FORMAT = 3
 """The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``; absent means 0.
 
-Format 2 adds ``node_findings`` and ``node_weights``. Earlier readers would skip every round that has them.
+Format 2 adds ``node_findings`` and ``node_weights``, and format 3 findings about the root, under the node -1.
+Earlier readers would skip every round that has them.
 """
 
 _Count = Annotated[int, Field(ge=0, le=2**63 - 1)]
@@ -82,7 +83,7 @@ class RoundLine(_Line):
     spread: _SpreadFacts | None = None
     minority_warning: str | None = None
     roster_warning: str | None = None
-    node_findings: dict[_Node, _FindingFacts] = {}
+    node_findings: dict[_Node | Literal["-1"], _FindingFacts] = {}
     node_names: dict[_Node, str] = {}
     node_examples: dict[_Node, Annotated[float, Field(ge=0, le=2**53)]] = {}
     node_weights: dict[_Node, Annotated[float, Field(ge=0, le=1)]] = {}

@@ -24,7 +24,7 @@ from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.roster import is_inline
 from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, Policy, RobustCompressed, TrustedRoot
-from flwr_robustcomp.strategies.defence.default import LEARNT
+from flwr_robustcomp.strategies.defence.default import LEARNT, WITNESS
 from flwr_robustcomp.strategies.registry import (
     STEPS,
     STRATEGIES,
@@ -99,7 +99,7 @@ class Settings(ClientSettings):
     def _asks_for_root(self) -> bool:
         """Whether a configured filter needs trusted data on the server (`TrustedRoot`), which no run config can supply."""
         names = [name.strip() for name in str(self.strategy.params.get("filters", "")).split("+")]
-        return LEARNT in names or any(FILTERS[name].trusts_root for name in names if name in FILTERS)
+        return WITNESS in names or LEARNT in names or any(FILTERS[name].trusts_root for name in names if name in FILTERS)
 
     def make_strategy(self, **options: Any) -> CompressedStrategy | Decompressed:
         """Build the server's strategy.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import statistics
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import torch
 from flwr.app import ArrayRecord, RecordDict
@@ -117,13 +117,20 @@ class Defended(Decoded):
     All decoded replies share the aggregated ``buffers`` (uncompressed arrays, such as BatchNorm statistics), and tie the arrays
     that most nodes report as tied. Under differential privacy each node keeps its own buffers, which count towards its update's
     norm: the shared ones are medians, and the noise is calibrated for a mean.
+
+    If ``unanimous``, every node's reply carries the whole step, so that a rule such as Bulyan has its quorum and no effect.
     """
 
     outcome: Outcome
     buffers: Mapping[str, Tensor]
+    unanimous: bool = False
 
     def __post_init__(self) -> None:
-        self._kept = {node for node, weight in zip(self.finish.round_.nodes, self.outcome.weights, strict=True) if weight > 0}
+        weights = zip(self.finish.round_.nodes, self.outcome.weights, strict=True)
+        self._kept = {node for node, weight in weights if weight > 0 or self.unanimous}
+        if self.unanimous:
+            step = self.outcome.step
+            self.outcome = replace(self.outcome, step=step.dense() if isinstance(step, PackedSum) else step, terms=None)
         self._total = sum(self.sizes[node] for node in self._kept)
 
     @property

@@ -6,9 +6,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Literal
 
-__all__ = ["Finding", "Level", "ranked", "table"]
+__all__ = ["ROOT", "Finding", "Level", "ranked", "table"]
 
 Level = Literal["broken", "unusual"]
+
+ROOT = -1
+"""What a finding about the server's trusted root has in place of a node id."""
 
 _MOST_ROWS = 20
 
@@ -20,7 +23,7 @@ class Finding:
     Attributes
     ----------
     node : int
-        The node's id.
+        The node's id, or -1 if the finding is about the server's trusted root.
     level : {"broken", "unusual"}
         "unusual" if data that differ from the others' could explain it as well as a bug.
     kind : str
@@ -61,6 +64,10 @@ class Finding:
         if self.cleared:
             return f"cleared in round {self.round_}, {self.level} from round {self.since}"
         return f"{self.level} since round {self.since}"
+
+    def sentence(self, label: str) -> str:
+        """Return the finding as the log has it, about the node with this label."""
+        return f"{label} {self}" if self.node == ROOT else f"node {label} {self}"
 
     def __str__(self) -> str:
         if self.cleared:

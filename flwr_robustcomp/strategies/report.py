@@ -7,16 +7,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from logging import INFO, WARNING
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from flwr.app import MetricRecord
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.filters import VectorSpread
 from flwr_robustcomp.flower import LOG
-
-if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.finding import Finding
+from flwr_robustcomp.strategies.finding import ROOT, Finding
 
 __all__ = [
     "STRANGERS",
@@ -35,6 +33,8 @@ _Key = TypeVar("_Key", int, str)
 
 def node_label(node: int, names: Mapping[int, str] | None) -> str:
     """Return a node's display name from ``names``, or else its id."""
+    if node == ROOT:
+        return "the root"
     return printable(names[node]) if names and node in names else str(node)
 
 
@@ -400,7 +400,7 @@ class RoundReport:
                 self.round_,
                 self.weakened,
             )
-        if cleared := [f"node {label(finding.node)} {finding}" for finding in self.findings if finding.cleared]:
+        if cleared := [finding.sentence(label(finding.node)) for finding in self.findings if finding.cleared]:
             LOG.warning("\t> round %d: %s", self.round_, listed(cleared))
         for warning in filter(None, (self.minority_warning, self.roster_warning)):
             LOG.warning("\t> round %d: %s", self.round_, warning.replace("\n", "\n\t> "))

@@ -20,7 +20,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp._compat.strategies import robust_aliases
 from flwr_robustcomp.component import resolve
-from flwr_robustcomp.compressors import Arraywise, Compressor, Identity
+from flwr_robustcomp.compressors import Arraywise, Compressor, Identity, vector_norm
 from flwr_robustcomp.compressors.by_array import has_ranges
 from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.compressors.payload import Adversary
@@ -50,12 +50,13 @@ from flwr_robustcomp.strategies.core.filtering import (
     longest_left,
     verdicts,
 )
+from flwr_robustcomp.strategies.core.finish import NextModel
 from flwr_robustcomp.strategies.core.memory import Memory, checked_memory, memory_in
 from flwr_robustcomp.strategies.core.next_model import PackedSum
 from flwr_robustcomp.strategies.core.order import in_content_order
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence.context import RunContext
-from flwr_robustcomp.strategies.defence.default import LEARNT, Chain, default_defence, in_running_order, parse_chain
+from flwr_robustcomp.strategies.defence.default import LEARNT, WITNESS, Chain, default_defence, in_running_order, parse_chain
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
 from flwr_robustcomp.strategies.defence.recorded_chain import (
     FORMER,
@@ -71,6 +72,7 @@ from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.stages import FilterChain, HonestMajority, Sketch
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, clipped_terms
 from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Survivors
+from flwr_robustcomp.strategies.defence.weighting import Reputation
 from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.server import Defence
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
@@ -78,7 +80,8 @@ from flwr_robustcomp.strategies.trusted_root import RootFunction, TrustedRoot, c
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.defence.earlier.agreement import Agreement
-    from flwr_robustcomp.strategies.defence.learnt_weights import LearntWeights
+    from flwr_robustcomp.strategies.defence.earlier.learnt_weights import LearntWeights
+    from flwr_robustcomp.strategies.defence.root_witness import RootWitness
 
 __all__ = ["DEFENCE", "FORMER", "FORMER_ROOTED", "RECIPE", "RobustCompressed", "default_filters"]
 
@@ -105,7 +108,7 @@ _MANY = 1000
 def default_filters(compressors: Iterable[Compressor], *, rooted: bool = False) -> str:
     """Return the default filter names, joined by "+". Coordinate clipping is omitted if every compressor is too sparse.
 
-    With a trusted root (``rooted``), they are learnt weights and the clipping stages of release 0.5.0.
+    With a trusted root (``rooted``), they begin with "root-witness".
     """
     return default_chain(sparse=not any(map(has_ranges, compressors)), rooted=rooted)
 
@@ -136,19 +139,20 @@ class RobustCompressed(CompressedStrategy):
         Stages, such as "norm-limit" and "reputation", end the chain. Empty for none. The default is
         `default_defence`, for sparse updates without "coordinate-limit". With another rule, and for "byz-ef21",
         "node-momentum" and "fed-nl", it is "loose-clipping+directions+spectral". With a ``root``,
-        it is "learnt-weights" and the clipping stages of 0.5.0, and "fl-trust" replaces that other default.
+        "root-witness" comes first, and "fl-trust" replaces that other default.
     rule : str or Rule
         How the kept updates are combined: "mean", "trimmed-mean", "median", an import path or a `Rule`.
     root : callable or TrustedRoot, optional
         ``root(server_round, arrays)`` trains on a small clean server dataset and returns the new model, as clients do. The
-        nodes' weights are then learnt from it, even if most attack. The filters "fl-trust" and "zeno" use it too.
+        server then weights the nodes by it, even if most attack. The filters "fl-trust" and "zeno" use it too.
     step : ServerStep, optional
         The server optimiser: `Plain` by default; `Momentum` and `Adam` have the semantics of FedAvgM and FedAdam.
     step_size : float
         The server learning rate, positive; 1 if clients reply with weights. Excludes ``step``.
     length_screen : float or None or "auto"
         First drop updates whose norm exceeds this multiple, above 1, of the median (`filters.Length`). None or 0 disables it.
-        "auto" is 5 (100 for two nodes), and off with ``trim`` 0 or a ``root``. Default stages use the largest median so far.
+        "auto" is 5 (100 for two nodes), and off with ``trim`` 0 or an earlier release's filters for a ``root``.
+        Default stages use the largest median so far.
     sketch : int, optional
         Estimate inner products from about this many coordinates, at least 64, drawn anew each round, where the model has more.
     memory : float or None
@@ -236,7 +240,7 @@ class RobustCompressed(CompressedStrategy):
         self._default_filters = filters is None
         self.weighting, self._default_weighting = weighting or "equal", weighting is None
         self._use(self._defaults(rooted=root is not None) if filters is None else filters)
-        self.root = checked_root(root, self.filters, learns=self._learning is not None)
+        self.root = checked_root(root, self.filters, learns=self._learning is not None and self._learning.name)
         self.memory = checked_memory(memory, self.filters)
         check_served(self.rule, self.packing, trim, dense=self.sees_dense)
         for stage in self.filters:
@@ -257,7 +261,9 @@ class RobustCompressed(CompressedStrategy):
         self._warned: set[str] = set()
         self._connected: list[int] = []
         screen = checked_length_screen(
-            (LengthScreen.factor if self._trims and not self._learning else None) if length_screen == "auto" else length_screen
+            (LengthScreen.factor if self._trims and not self._learnt_weights else None)
+            if length_screen == "auto"
+            else length_screen
         )
         # The median norm is meaningless if most nodes may be Byzantine; the root is the reference then.
         self.length_screen = None if any(stage.trusts_root for stage in self.filters) else screen
@@ -293,8 +299,20 @@ class RobustCompressed(CompressedStrategy):
         return (HonestMajority(self.trim),)
 
     @property
-    def _learning(self) -> LearntWeights | None:
-        return next((cast("LearntWeights", stage) for stage in self.clipping if stage.learns), None)
+    def _learning(self) -> RootWitness | LearntWeights | None:
+        return next((cast("RootWitness | LearntWeights", stage) for stage in self.clipping if stage.learns), None)
+
+    @property
+    def _witness(self) -> RootWitness | None:
+        if self._learning is None or self._learning.name != WITNESS:
+            return None
+        scores = next((self._state_of(stage) for stage in self.clipping if isinstance(stage, Reputation)), {})
+        standings = {node: score.standing for node, score in scores.items()}
+        return replace(cast("RootWitness", self._learning), root=self.root, standings=standings)
+
+    @property
+    def _learnt_weights(self) -> LearntWeights | None:
+        return None if self._learning is None or self._learning.name == WITNESS else cast("LearntWeights", self._learning)
 
     def _context(self, trim: int) -> RunContext:
         return RunContext(
@@ -322,9 +340,13 @@ class RobustCompressed(CompressedStrategy):
         chain = FilterChain(trim, self._running_filters, reference, self.remember, self._agreement_class())
         sizes = Sizes(trim, self.weighting, self.roster, self._connected, explains_lengths=reference is None)
         last = in_running_order(self.clipping, self.sketch)
-        if learning := self._learning:
+        first: list[Stage] = [sizes]
+        if witness := self._witness:  # a majority that it excludes must not set the length screen
+            first.append(witness)
+            del last[0]
+        elif learning := self._learnt_weights:
             last[0] = replace(learning, root=self.root, step_size=self.step.step_size, reads_sizes=self.weighting != "equal")
-        stages = [sizes, self._screen(trim), Sketch(trim, self.sketch, self.seed), chain, *last]
+        stages = [*first, self._screen(trim), Sketch(trim, self.sketch, self.seed), chain, *last]
         if not self._former_stages:
             return stages
         from flwr_robustcomp.strategies.defence.earlier.former import former_stage  # noqa: PLC0415 - not for the default
@@ -339,7 +361,9 @@ class RobustCompressed(CompressedStrategy):
         return self._states[stage.name] if stage.name in self._states else stage.load(RecordDict())
 
     def _defence(self) -> Defence:
-        return replace(super()._defence(), trims=self._trims, believes_sizes=self.weighting != "equal")
+        return replace(
+            super()._defence(), trims=self._trims, believes_sizes=self.weighting != "equal", rooted=bool(self._learning)
+        )
 
     @property
     def _trims(self) -> list[int | float]:
@@ -383,14 +407,15 @@ class RobustCompressed(CompressedStrategy):
         drops no honest update. It covers equal and capped ("vouched") weights; see docs/threat-model.md for sizes that the
         operator declares. With a ``sketch``, inner products are estimates, so only the screen and a stage that clips
         norms give a bound. With such a stage, the largest honest norm may be from an earlier round. The bound includes a
-        stage's momentum. "learnt-weights" has its own (docs/threat-model.md).
+        stage's momentum. A ``root`` has its own (docs/threat-model.md).
 
         Raises `ConfigurationError` if the filters need more replies.
         """
         self.check_nodes(nodes)
-        if self._learning:
-            return self._learning.most
         trim = trim_of(self.trim, nodes)
+        if self._learning:
+            last = [stage for stage in self.clipping if stage.runs_last and self._witness]
+            return self._learning.most * math.prod(stage.norm_bound(1.0, self._context(trim)) for stage in last)
         bounds = bounds_of(fitted(self.filters, nodes), nodes, yielding=True)
         filter_bound = self.rule.norm_bound(bounds, trim) if self.sketch is None else math.inf
         if 2 * trim < nodes:
@@ -449,7 +474,9 @@ class RobustCompressed(CompressedStrategy):
         self.history.takes_root = self._default_filters and type(self.rule) is Mean and self.root is None
         self._connected = list(grid.get_node_ids()) if self.roster.sites or believed else []
         if self._learning and (root := self.root) and root != TrustedRoot(root.train, reply=root.reply):
-            self._warn("unused", f'{LEARNT} uses neither the loss nor the share of the root: filters = "fl-trust" does')
+            self._warn(
+                "unused", f'{self._learning.name} ignores the loss and the share of the root: filters = "fl-trust" uses them'
+            )
         if self.roster.sites:
             from flwr_robustcomp.strategies.nodes.diagnostics import unlisted_warning  # noqa: PLC0415 - for a roster only
 
@@ -507,6 +534,7 @@ class RobustCompressed(CompressedStrategy):
                 str(error), norms=lengths, trimmed=stopped, filtered=verdicts(causes, lengths, {}, {})
             ) from error
         counted = weighted.by_node(weighted.updates.sizes) | survivors.by_node(survivors.updates.sizes)
+        after_step = self._after_step(survivors)
         outcome = self._outcome(survivors, lengths, trim, dict(state))
         if (learnt := survivors.learnt) is not None:
             for topic, warning in learnt.warnings.items():
@@ -515,12 +543,31 @@ class RobustCompressed(CompressedStrategy):
             return replace(outcome, sizes=counted, buffers=learnt.buffers, threshold=None)
         if survivors.momentum is not None and survivors.directions is not None:
             self._warn("momentum", _MOMENTUM, logging.INFO)
+        if (verdict := survivors.verdict) is not None:
+            self.history.evidence.root = verdict
+            credited = dict.fromkeys(counted, 0.0) | survivors.by_node(survivors.credited_sizes)
+            outcome = replace(outcome, buffers=verdict.buffers, after_step=after_step, threshold=None)
+            return replace(outcome, sizes=counted, credited_sizes=credited)
         if self.weighting == "equal" and not self.roster.smallest:
             return outcome
         if survivors.credits:
             self.history.evidence.sizes = counted
             outcome = replace(outcome, credited_sizes=survivors.by_node(survivors.credited_sizes))
         return replace(outcome, sizes=counted)
+
+    def _after_step(self, survivors: Survivors) -> Callable[[NextModel], NextModel] | None:
+        """Return the function that shows the root the step that the strategy takes."""
+        witness, round_, verdict = self._witness, survivors.round_, survivors.verdict
+        if witness is None or verdict is None:
+            return None
+        aggregate_norm = vector_norm(clipped_sum(survivors).total, 2)
+
+        def after_step(model: NextModel) -> NextModel:
+            model, state = witness.after_step(round_, verdict, aggregate_norm, model, self._state_of(witness))
+            self._states = {**self._states, witness.name: state}
+            return model
+
+        return after_step
 
     def _run(self, stage: Stage, survivors: Survivors) -> Survivors:
         survivors, state = stage.run(survivors, self._state_of(stage))
@@ -533,7 +580,9 @@ class RobustCompressed(CompressedStrategy):
         total: Tensor | None = None
         terms = None
         uncut, unclipped, causes = np.ones(len(rows)), survivors.length_shares, survivors.causes
-        shortened = {left.updates[int(i)].node_id: Cause("length-clipping") for i in np.flatnonzero(unclipped < REPORTED)}
+        braked = survivors.learnt is not None and survivors.learnt.brake < 1
+        cause = Cause(LEARNT if braked else "length-clipping")
+        shortened = {left.updates[int(i)].node_id: cause for i in np.flatnonzero(unclipped < REPORTED)}
         causes = {**shortened, **causes} if survivors.learnt else {**causes, **shortened}
         unclipped = unclipped * survivors.stage_shares
         if survivors.is_clipped:
@@ -632,7 +681,7 @@ class RobustCompressed(CompressedStrategy):
             if type(self.rule) is not Mean or self.sees_dense:
                 chain = self._defaults(rooted=rooted)
             self._use(chain)
-            if chain == FORMER_ROOTED:
+            if chain == FORMER_ROOTED or (self._learnt_weights and self._auto_screen):
                 self.length_screen = None
         self._states = {stage.name: stage.load(state) for stage in self._stages()}
         self._before_round = None

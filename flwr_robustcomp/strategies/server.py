@@ -21,7 +21,7 @@ from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
 from flwr_robustcomp.strategies.defended import Decoded, Defended, sizes_of
-from flwr_robustcomp.strategies.flower.builtin import is_optimiser
+from flwr_robustcomp.strategies.flower.builtin import has_rule, is_optimiser
 from flwr_robustcomp.strategies.hosting import Combined, Host
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.screening import Screened
@@ -47,6 +47,8 @@ class Defence:
         The radius of the l2 ball that the model is projected onto.
     believes_sizes : bool
         Whether reported example counts serve as weights when no Byzantine nodes are expected.
+    rooted : bool
+        Whether a trusted root weights the nodes, in the place of a robust rule of Flower's.
     """
 
     name: str
@@ -56,6 +58,7 @@ class Defence:
     radius: float | None = None
     believes_sizes: bool = False
     step_size: float = 1.0
+    rooted: bool = False
 
 
 @dataclass(frozen=True)
@@ -126,9 +129,10 @@ class Server:
         report = replace(report, kept=kept, skipped=combined.skipped, quorum=combined.quorum)
         if combined.model is None:
             return RoundResult(report, screened, None, combined.metrics)
-        return RoundResult(
-            replace(report, step=combined.model.step), screened, combined.model.arrays, combined.metrics, outcome
-        )
+        model = combined.model
+        if outcome is not None and outcome.after_step is not None:
+            model = outcome.after_step(model)
+        return RoundResult(replace(report, step=model.step), screened, model.arrays, combined.metrics, outcome)
 
     def _round(self, server_round: int, screened: Screened) -> Round:
         transport, receiver = self.transport, self.transport.receiver
@@ -187,7 +191,8 @@ class Server:
             believed = defence.believes_sizes and kept and not defence.trim and not defence.trims
             buffers = new_buffers(round_.updates, round_.layout, start, outcome.weights if believed else None)
         finish = Finish(round_, start, trim, defence.radius)
-        return Defended(screened, expected, finish, sizes, outcome.step_size, outcome, buffers)
+        unanimous = defence.rooted and self.host is not None and has_rule(self.host.core)
+        return Defended(screened, expected, finish, sizes, outcome.step_size, outcome, buffers, unanimous)
 
     def _combine(self, decoded: Decoded, trim: int) -> Combined:
         if self.host is not None:

@@ -48,8 +48,8 @@ class TrustedRoot:
     Notes
     -----
     The callables take the arguments of Flower's ``evaluate_fn``. The root's update is x_0 = w_t - w, with the clients' sign.
-    ``train`` fails if it raises or gives wrong arrays or shapes, NaN or a zero update. The default, "learnt-weights", then
-    warns and keeps its weights. It uses neither ``loss`` nor ``share``; the rest of these notes is about the filters that do.
+    ``train`` fails if it raises or gives wrong arrays or shapes, NaN or a zero update. The default, "root-witness", then
+    goes on without it. It uses neither ``loss`` nor ``share``; the rest of these notes is about the filters that do.
 
     They skip the round, with the reason, if ``train`` fails, or ``loss`` fails on the current model. If ``loss`` fails only
     after a client's update is applied, that update's loss is infinite.
@@ -104,14 +104,15 @@ class TrustedRoot:
 
 
 def checked_root(
-    root: RootFunction | TrustedRoot | None, filters: Sequence[Filter], *, learns: bool = False
+    root: RootFunction | TrustedRoot | None, filters: Sequence[Filter], *, learns: bool | str = False
 ) -> TrustedRoot | None:
     """Return ``root`` as a `TrustedRoot` or None; raise `ConfigurationError` unless a filter uses it or a stage ``learns``."""
     trusted = TrustedRoot.of(root)
     looking = [stage.name for stage in filters if {"root", "losses"} & set(stage.looks_at)]
-    allowed = "left out where no filter looks at it, as learnt-weights, fl-trust and zeno do"
+    allowed = "left out where no filter looks at it, as root-witness, fl-trust and zeno do"
     require(trusted is None or learns or bool(looking), "root", root, allowed)
     if learns:
-        require(trusted is not None, "root", root, "a function that trains on clean examples, for learnt-weights")
-        require(not looking, "filters", looking, "left out beside learnt-weights, which judges by the root itself")
+        stage = learns if isinstance(learns, str) else "learnt-weights"
+        require(trusted is not None, "root", root, f"a function that trains on clean examples, for {stage}")
+        require(not looking, "filters", looking, f"left out beside {stage}, which judges by the root itself")
     return trusted

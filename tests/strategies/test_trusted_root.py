@@ -208,7 +208,7 @@ def test_a_fault_of_the_root_skips_the_round_with_its_reason(root: Any, reason: 
         ({"filters": "norm+fl-trust", "trim": 1}, "filters must be one that works without root"),
         (
             {"filters": "spectral", "root": _raises},
-            "root must be left out where no filter looks at it, as learnt-weights, fl-trust and zeno do",
+            "root must be left out where no filter looks at it, as root-witness, fl-trust and zeno do",
         ),
     ],
 )

@@ -95,7 +95,7 @@ TOPICS = (
         "Weights",
         "Each node's weight",
         "Of one seed, before clipping. 1 is an equal share of the round, and grey means that no weight was recorded. Weights "
-        "follow the nodes' sizes, and the stage learnt-weights favours the nodes that help on the server's clean examples.",
+        "follow the nodes' sizes, and the server's clean examples take weight from the nodes that harm them.",
     ),
     Topic(
         "norms",

@@ -167,6 +167,9 @@ def _defence(results: Results, best: Recipe) -> Card:
 def _root(results: Results, root: Recipe) -> Card:
     """Compare the server that has clean examples with the default on their common seeds, each under its own worst attack."""
     metric, default = results.metrics[0], results.recipes[0]
+    for finding in root.root_findings:
+        if not finding.cleared:
+            return Card("With clean examples", "the root failed", finding.sentence("Without attack, the root"), "beaten")
 
     def gap(ours: str, theirs: str) -> Gap:
         seeds = [seed for seed in root.seeds_of(ours) if seed in default.seeds_of(theirs)]

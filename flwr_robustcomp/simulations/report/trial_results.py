@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from flwr_robustcomp.records.findings import findings_in
 from flwr_robustcomp.records.traffic import volume
 from flwr_robustcomp.simulations.apps.metric import better_of
 from flwr_robustcomp.simulations.report.estimate import Estimate
@@ -19,6 +20,7 @@ from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.verdicts import Grade
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
+from flwr_robustcomp.strategies.finding import ROOT
 
 __all__ = ["REPEATS", "SUITE", "Gap", "Metric", "Recipe", "Results", "results_of"]
 
@@ -105,6 +107,7 @@ class Recipe:
         self.root_partition = self.cells[0].scenario.root_partition
         self.seeds = self.seeds_of(NO_ATTACK)
         self.runs = [self._runs[NO_ATTACK, seed] for seed in self.seeds]
+        self.root_findings = [finding for run in self.runs for finding in findings_in(run.records) if finding.node == ROOT]
         self.up = statistics.fmean(volume(run.records).up for run in self.runs)
         self.down = statistics.fmean(volume(run.records).down or 0 for run in self.runs)
         rounds = [record for run in self.runs for record in run.records]

@@ -7,6 +7,7 @@ import math
 import operator
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -29,6 +30,9 @@ from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.sort_norm import sort_norm
 from flwr_robustcomp.strategies.report import Rejection, Verdict
 from flwr_robustcomp.strategies.server_step import LARGEST_STEP
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.core.finish import NextModel
 
 __all__ = ["Outcome", "Round", "SkippedRound", "check_outcome"]
 
@@ -273,6 +277,8 @@ class Outcome:
         The example counts used as weights, by node id; empty if the updates are not weighted.
     credited_sizes : mapping of int to float
         What is left of some ``sizes`` after stages have lowered the nodes' weights.
+    after_step : callable, optional
+        Gets the next model once the strategy has taken its step, and returns it with any corrections.
 
     Examples
     --------
@@ -297,6 +303,7 @@ class Outcome:
     terms: Callable[[], Mapping[int, Tensor]] | None = None
     sizes: Mapping[int, float] = field(default_factory=dict)
     credited_sizes: Mapping[int, float] = field(default_factory=dict)
+    after_step: Callable[[NextModel], NextModel] | None = None
 
 
 class SkippedRound(Exception):

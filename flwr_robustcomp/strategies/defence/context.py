@@ -1,13 +1,15 @@
-"""The read-only inputs of the defence's stages beside the updates: `RunContext` and `Directions`."""
+"""The read-only inputs of the defence's stages beside the updates: `RunContext`, `Directions` and `RootVerdict`."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+from torch import Tensor
 
 from flwr_robustcomp.filters.cosines import Cosines
 
-__all__ = ["Directions", "RunContext"]
+__all__ = ["Directions", "RootVerdict", "RunContext"]
 
 
 @dataclass(frozen=True)
@@ -31,3 +33,14 @@ class Directions:
     cosines: Cosines
     hindsight: Mapping[int, float]  # by node id, this round's support for its last update, in standard deviations
     heterogeneity: float  # over the run so far: 1 for IID nodes, and more for others
+
+
+@dataclass(frozen=True)
+class RootVerdict:
+    """What `RootWitness` has found in a round, beside the nodes' weights."""
+
+    failure: str | None = None  # why the root's function has failed
+    opposed: bool = False  # whether even the best third of the nodes point against it
+    cosines: Mapping[int, float] = field(default_factory=dict)  # by node id, with the root's update
+    buffers: Mapping[str, Tensor] | None = None  # the next values of the uncompressed arrays
+    statistics: Mapping[str, Tensor] = field(default_factory=dict)  # the running statistics after the root's training

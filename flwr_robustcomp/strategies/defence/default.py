@@ -19,7 +19,7 @@ from flwr_robustcomp.strategies.defence.limits import ArrayLimit, CoordinateLimi
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.weighting import Lookalikes, Overreach, Reputation, SizeFading
 
-__all__ = ["LEARNT", "STAGES", "Chain", "default_defence", "in_running_order", "parse_chain"]
+__all__ = ["LEARNT", "STAGES", "WITNESS", "Chain", "default_defence", "in_running_order", "parse_chain"]
 
 Chain = str | Filter | Stage | Sequence[Filter | Stage | str]
 """A defence specification: filters followed by stages, as objects, names or import paths. Strings may be joined by ``+``."""
@@ -50,13 +50,15 @@ def default_defence() -> tuple[Filter | Stage, ...]:
     )
 
 
-LEARNT = "learnt-weights"
+WITNESS, LEARNT = "root-witness", "learnt-weights"
+"""The stages that need a root: today's, and that of release 0.5.0."""
 
 STAGES = ChainMap[str, Any](
     {stage.name: type(stage) for stage in default_defence()},
     Registry.of(
         {
-            LEARNT: "strategies.defence.learnt_weights:LearntWeights",
+            WITNESS: "strategies.defence.root_witness:RootWitness",
+            LEARNT: "strategies.defence.earlier.learnt_weights:LearntWeights",
             "array-clipping": "strategies.defence.earlier.clipping:ArrayClipping",
             "coordinate-clipping": "strategies.defence.earlier.clipping:CoordinateClipping",
             "excess": "strategies.defence.earlier.clipping:Excess",
@@ -91,7 +93,8 @@ def parse_chain(chain: Chain, trim: int | float) -> tuple[tuple[Filter, ...], tu
     names = [stage.name for stage in stages]
     require(len(set(names)) == len(names), "filters", names, "stages with different names")
     require((*filters, *stages) == tuple(built), "filters", chain, f"a chain with {'+'.join(names)} at its end")
-    require(not any(stage.learns for stage in stages[1:]), "filters", chain, f"a chain with {LEARNT} before the other stages")
+    for stage in stages[1:]:
+        require(not stage.learns, "filters", chain, f"a chain with {stage.name} before the other stages")
     return filters, stages
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from flwr.app import ConfigRecord, RecordDict
 
-from flwr_robustcomp.strategies.defence.default import LEARNT, default_defence
+from flwr_robustcomp.strategies.defence.default import LEARNT, WITNESS, default_defence
 from flwr_robustcomp.strategies.defence.limits import CoordinateLimit
 
 __all__ = [
@@ -49,10 +49,9 @@ def chain_of_0_5(*, sparse: bool, rooted: bool) -> str:
 
 
 def default_chain(*, sparse: bool, rooted: bool) -> str:
-    """Return today's default. With a root, it is learnt weights and the clipping stages of release 0.5.0."""
-    if rooted:
-        return chain_of_0_5(sparse=sparse, rooted=True)
-    return "+".join(stage.name for stage in default_defence() if not (sparse and isinstance(stage, CoordinateLimit)))
+    """Return today's default for sparse or dense updates, with or without a trusted root."""
+    names = [stage.name for stage in default_defence() if not (sparse and isinstance(stage, CoordinateLimit))]
+    return "+".join([WITNESS, *names] if rooted else names)
 
 
 def staged_defaults(*, rooted: bool) -> list[str]:

@@ -63,7 +63,7 @@ class Stage(ABC):
 
     trim: int | float = 0
     name: ClassVar[str]
-    learns: ClassVar[bool] = False  # marks `LearntWeights`, which is imported only where there is a root
+    learns: ClassVar[bool] = False  # whether it weights the nodes by a root, and so comes first
     limits_norms: ClassVar[bool] = False  # whether it clips long updates, so that reported sizes can count
     reads_directions: ClassVar[bool] = False  # whether `Comparison` must run before it
     runs_last: ClassVar[bool] = False  # whether it changes the sum, and so runs after the stages that are listed behind it

@@ -23,11 +23,11 @@ from flwr_robustcomp.strategies.core.filtering import WeightedUpdates
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.sketch import Runs
 from flwr_robustcomp.strategies.core.terms import Terms
-from flwr_robustcomp.strategies.defence.context import Directions, RunContext
+from flwr_robustcomp.strategies.defence.context import Directions, RootVerdict, RunContext
 
 if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.defence.earlier.learnt_weights import Learnt
     from flwr_robustcomp.strategies.defence.earlier.lengths import ClippedLengths
-    from flwr_robustcomp.strategies.defence.learnt_weights import Learnt
     from flwr_robustcomp.strategies.root.reference import AskedRoot
 
 __all__ = ["REPORTED", "Cause", "Clipped", "Survivors"]
@@ -96,6 +96,7 @@ class Survivors:
     norm_factors: Mapping[int, float] = field(default_factory=dict)  # by node id, the factors of `shortened`
     credits: Mapping[int, float] = field(default_factory=dict)  # by node id, the factors of `weighted`
     silenced: Mapping[str, list[int]] = field(default_factory=dict)  # the arrays that too few nodes move, with these nodes
+    verdict: RootVerdict | None = None
     summed: list[Clipped] = field(default_factory=list, init=False)  # that sum, once it is made; a changed copy has none
 
     @property

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from flwr_robustcomp.roster import Roster, quoted
-from flwr_robustcomp.strategies.finding import Finding
+from flwr_robustcomp.strategies.finding import ROOT, Finding
 
 __all__ = ["USE_DEFAULTS", "Remedies"]
 
@@ -20,6 +20,10 @@ _CHECKS = {
     "no training": "steps its optimiser and returns the trained weights",
     "frozen layers": "freezes the same layers as the others",
     "false size": "reports its number of training examples",
+    "root function": "trains the model that it gets, and returns all of its arrays",
+    "used examples": "has examples that the first model was not trained on",
+    "class shares": "has the classes in about the nodes' proportions",
+    "other training": "uses the nodes' labels, loss and preprocessing",
 }
 
 _MOST_ENTRIES = 20
@@ -42,6 +46,8 @@ class Remedies:
         """
         *others, last = (_CHECKS[cause] for cause in finding.causes)
         check = f"Check that it {', '.join([*others, f'and {last}']) if others else last}."
+        if finding.node == ROOT:
+            return f"{check} Meanwhile the server goes on without it."
         if self.roster is not None and self.roster[finding.node].trusted:
             remedy = " Remove its trust from the roster until it is mended." * (finding.level == "broken")
             return f"{check} It is trusted, so the defence does not hold it back.{remedy}"

@@ -15,12 +15,12 @@ from pydantic import BaseModel, Field, ValidationError
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.finding import ranked, table
+from flwr_robustcomp.strategies.finding import ROOT, ranked, table
 from flwr_robustcomp.strategies.nodes.advice import USE_DEFAULTS, Remedies
 from flwr_robustcomp.strategies.nodes.findings import Findings, times
 from flwr_robustcomp.strategies.nodes.steps import StepWatch
 from flwr_robustcomp.strategies.nodes.symptoms import FAR_OUT, Evidence
-from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, RoundReport, listed
+from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, RoundReport, listed, node_label
 
 __all__ = ["Drops", "NodeWatch", "StepWatch", "common_fault", "standing_out", "uncovered_warning", "unlisted_warning"]
 
@@ -97,7 +97,7 @@ class NodeWatch(BaseModel):
             trusted=lambda node: roster is not None and roster[node].trusted,
             advice=lambda finding: remedies.for_node(finding, self.findings.trustable),
         )
-        lines = [f"node {_label(finding.node, roster)} {finding}" for finding in changes if not finding.cleared]
+        lines = [finding.sentence(_label(finding.node, roster)) for finding in changes if not finding.cleared]
         if len(lines) > _MOST_LINES:
             lines[_MOST_LINES:] = [f"and {len(lines) - _MOST_LINES} more in RoundReport.findings: a common bug, or an attack"]
         self.rounds += not report.skipped
@@ -223,6 +223,8 @@ def _shares(sizes: Mapping[int, float]) -> dict[int, float]:
 
 def _label(node: int, roster: Roster | None) -> str:
     """Return a node's name or key in the roster, with its id."""
+    if node == ROOT:
+        return node_label(node, None)
     name = printable(str(node if roster is None else roster[node].name or roster.key(node)))
     return name if name == str(node) else f"{name} [{node}]"
 

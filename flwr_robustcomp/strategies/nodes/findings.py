@@ -45,6 +45,10 @@ KINDS = {
     "pair": _Kind("unusual", "its reply is {ratio} times the only other node's, and either may be wrong", (_SCALE, _RATE)),
     "size": _Kind("unusual", "it reports {ratio} times the others' examples, with an ordinary update", ("false size",)),
     "lone array": _Kind("unusual", "too few others train {array}, which stays unchanged", ("frozen layers",)),
+    "root fails": _Kind("broken", "{detail}", ("root function",), replies=1),
+    "root opposed": _Kind(
+        "unusual", "even the best third of the nodes point against it", ("used examples", "class shares", "other training")
+    ),
 }
 """The meaning of each kind of symptom. A node is only unusual if honest data can have the same effect."""
 
@@ -92,7 +96,7 @@ class Findings(BaseModel):
                 if node not in self.latest and all(name == "aligned" for _, name in streak):
                     self.trustable.add(node)
                 self.calm[node] = 0
-                seen = kind.seen.format(ratio=times(symptom.ratio), array=repr(printable(symptom.array)))
+                seen = kind.seen.format(ratio=times(symptom.ratio), array=repr(printable(symptom.array)), detail=symptom.detail)
                 return Finding(node, kind.level, symptom.kind, seen, since, kind.causes, round_)
         if current is not None and lapsed:
             del self.calm[node]

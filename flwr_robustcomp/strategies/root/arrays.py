@@ -19,7 +19,7 @@ from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.packing.buffers import statistics_of
 from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.root.reputation import middle_third
+from flwr_robustcomp.strategies.root.testimony import middle_third
 
 __all__ = ["array_factors", "bounded_buffers"]
 

@@ -133,10 +133,10 @@ def test_a_suite_gives_each_strategy_its_own_root() -> None:
     cells = Suite.model_validate({"title": "", "base": {"nodes": 10}, "strategies": strategies}).cells()
     assert [cell.scenario.root_samples for cell in cells] == [0, 20]
     strategy = make_strategy(cells[1].scenario)
-    assert isinstance(strategy, RobustCompressed) and strategy.clipping[0].name == "learnt-weights"
+    assert isinstance(strategy, RobustCompressed) and strategy.clipping[0].name == "root-witness"
 
 
-@pytest.mark.parametrize(("stored", "first"), [({"filters": None}, "fl-trust"), ({}, "learnt-weights")], ids=["0.4.0", "today"])
+@pytest.mark.parametrize(("stored", "first"), [({"filters": None}, "fl-trust"), ({}, "root-witness")], ids=["0.4.0", "today"])
 def test_a_resumed_sweep_keeps_the_filter_that_it_began_with(stored, first, tmp_path):
     scenario = Scenario.parse({"nodes": 10, "strategy": "robust-compressed", "root_samples": 20})
     (settings := resolved(scenario))["strategy"] |= stored

@@ -40,7 +40,7 @@ def test_the_root_trains_on_its_partition_with_the_rounds_config_even_if_not_sam
     app = {"path": str(write_app(tmp_path, changes, old=old)), "run_config": {"robustcomp.reply": reply}}
     records = run(None, app=app, nodes=10, **ROOTED)
     optimum = np.arange(512) % 7 - 2.5 + 0.3 * np.random.default_rng(2).normal(size=512)
-    assert len(calls) == 3 and losses(records)[-1] < losses(records)[0] / 2
+    assert len(calls) == 2 * 3 and losses(records)[-1] < losses(records)[0] / 2
     assert not all("2" in record["node_weights"] for record in records[1:])
     for call in calls:
         (model,), (result,) = (arrays.to_numpy_ndarrays() for arrays in call)
@@ -71,7 +71,7 @@ def test_the_root_does_not_notice_the_attackers_calls(tmp_path, calls, monkeypat
         return calls[-1][1].to_numpy_ndarrays()[0]
 
     assert attacked([2, -2]) == pytest.approx(attacked([]), rel=1e-12)
-    assert len(calls) == 3 * 3 + 3
+    assert len(calls) == 2 * (3 * 3 + 3)
 
 
 def test_a_root_that_fails_is_not_passed_off_as_a_result(tmp_path):

@@ -17,7 +17,7 @@ from flwr_robustcomp.strategies.nodes.findings import KINDS
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
 from tests.docs.blocks import ROOT
 from tests.strategies.core.test_weighting import similar, strategy_of
-from tests.strategies.defence.test_learnt_weights import play, steady
+from tests.strategies.defence.rooted import play, steady
 from tests.strategies.nodes.sites import BUGS, FIRST, HONEST, START, Site, Sites
 from tests.strategies.rounds import MODEL, answer, ask
 from tests.support import old_apps

@@ -21,13 +21,14 @@ from flwr_robustcomp.strategies.core.filtering import LONGEST
 from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.next_model import stepped
 from flwr_robustcomp.strategies.defence.earlier.agreement import RECORD, Agreement
+from flwr_robustcomp.strategies.defence.earlier.root_reputation import Evidence, Reputation, Standing, middle_third
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.stages import FilterChain
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Survivors
 from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffers
-from flwr_robustcomp.strategies.root.reputation import Evidence, Reputation, Standing, middle_third
+from flwr_robustcomp.strategies.root.measures import full_norms
 from flwr_robustcomp.strategies.root.training import trained_update
 from flwr_robustcomp.strategies.trusted_root import TrustedRoot
 
@@ -121,7 +122,7 @@ class LearntWeights(Stage):
         """Try the present weights on the root, and revise them. If it fails, run the stages that this one replaces."""
         round_, trim = survivors.round_, survivors.expected(self.trim)
         before = state.reputation.of(round_.nodes)
-        usual = float(np.clip(state.root_norm, *middle_third(_full_norms(survivors)))) or state.root_norm
+        usual = float(np.clip(state.root_norm, *middle_third(full_norms(survivors)))) or state.root_norm
         survivors = replace(survivors, limit=min(survivors.limit, self.most * usual))
         try:
             update, trained = self._tried(self._granted(survivors, before, usual))
@@ -168,7 +169,7 @@ class LearntWeights(Stage):
     @np.errstate(over="ignore")  # a ratio of hostile norms may be infinite, and is then clipped
     def _granted(self, survivors: Survivors, standing: Standing, usual: float) -> Survivors:
         """Give the updates the weights and lengths of this standing, and drop those without weight."""
-        updates, nodes, norms = survivors.updates, survivors.round_.nodes, _full_norms(survivors)
+        updates, nodes, norms = survivors.updates, survivors.round_.nodes, full_norms(survivors)
         trusted = np.zeros(len(nodes), np.bool_) if updates.weights is None else updates.weights.trusted
         vouched = _MARGIN * np.sort(norms)[-1 - survivors.expected(self.trim)]
         factors, curbed = np.where(trusted, 1.0, standing.factors), standing.curbed >= 0.5
@@ -224,19 +225,13 @@ class LearntWeights(Stage):
         return _State(Reputation(dict(zip(nodes, signed.tolist(), strict=True)), noise, int(rounds)), root_norm, agreement)
 
 
-def _full_norms(survivors: Survivors) -> Matrix:
-    """Return the norms before any stand-in was shortened, as if all declared sizes were equal; shape (m,)."""
-    updates = survivors.updates
-    return np.maximum(updates.lengths, [survivors.round_.full_norms.get(node, 0.0) for node in updates.nodes] / updates.scales)
-
-
 def _amended(survivors: Survivors, **fields: Any) -> Survivors:
     return replace(survivors, learnt=replace(cast("Learnt", survivors.learnt), **fields))
 
 
 def _evidence(survivors: Survivors, update: Tensor) -> Evidence:
     """Compare the packed updates with the root's ``update``, which is scaled to unit length in place."""
-    updates, norms, norm = survivors.updates, _full_norms(survivors), vector_norm(update, 2)
+    updates, norms, norm = survivors.updates, full_norms(survivors), vector_norm(update, 2)
     require(0 < norm <= LONGEST, "norm of the root's update", norm, "above 0 and finite")
     update.div_(norm)
     products = sum(rough_dots(s.compressor, payloads, update[s.start : s.stop]) for s, payloads in survivors.round_.by_span())

@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.strategies.root.testimony import middle_third
 
 __all__ = ["Evidence", "Reputation", "Standing", "middle_third"]
 
@@ -42,15 +43,6 @@ _NOISE_ROUNDS = 10
 
 _TERCILE = 0.43
 """The upper tercile of a standard normal distribution."""
-
-
-def middle_third(values: Matrix) -> tuple[Matrix, Matrix]:
-    """Return the lower and the upper tercile along the first axis.
-
-    If a third of the values are honest, the lower one is at most an honest value, and the upper one at least one.
-    """
-    ordered, rank = np.sort(values, axis=0), (len(values) - 1) // 3
-    return ordered[rank], ordered[-1 - rank]
 
 
 class Evidence(NamedTuple):

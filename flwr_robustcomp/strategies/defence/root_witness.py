@@ -1,0 +1,257 @@
+"""`RootWitness`, the stage in which the server's clean examples testify about the nodes, and the nodes about them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import ClassVar, NamedTuple, cast
+
+import numpy as np
+from flwr.app import ArrayRecord, RecordDict
+from torch import Tensor
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.compressors import vector_norm
+from flwr_robustcomp.compressors.coding.masks import Mask
+from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.filters.base import shortening
+from flwr_robustcomp.filters.weights import Weights
+from flwr_robustcomp.strategies.core.filtering import LONGEST
+from flwr_robustcomp.strategies.core.finish import Finish, NextModel
+from flwr_robustcomp.strategies.core.next_model import stepped
+from flwr_robustcomp.strategies.core.round import Round
+from flwr_robustcomp.strategies.defence.context import RootVerdict
+from flwr_robustcomp.strategies.defence.length_screen import LengthScreen, claimed_sizes
+from flwr_robustcomp.strategies.defence.limits import ArrayLimit, NormLimit
+from flwr_robustcomp.strategies.defence.stage import Stage, tuned
+from flwr_robustcomp.strategies.defence.state import EarlyMean, ids_from_bytes, ids_to_bytes
+from flwr_robustcomp.strategies.defence.summation import clipped_sum
+from flwr_robustcomp.strategies.defence.survivors import Survivors
+from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffers
+from flwr_robustcomp.strategies.root.measures import alignments, chance_cosine, cosines_with, full_norms
+from flwr_robustcomp.strategies.root.statistics import Model, moved_statistics, renewal_rates
+from flwr_robustcomp.strategies.root.testimony import Judge, Records, Testimony, Trust, middle_third
+from flwr_robustcomp.strategies.root.training import trained_update
+from flwr_robustcomp.strategies.trusted_root import TrustedRoot
+
+__all__ = ["RootWitness"]
+
+
+class _State(NamedTuple):
+    trust: Trust = Trust()
+    server_rate: float = 0.0  # the norm of the last step over that of its aggregate; 0 before the first
+    renewal: Matrix = np.zeros(0)  # the `renewal_rates` of the statistics, once they are known
+
+
+@dataclass(frozen=True)
+class RootWitness(Stage):
+    """Weight the nodes by a `TrustedRoot`, before the stages that need an honest majority. Its update never enters the model.
+
+    The root trains from the round's model, and from a candidate on the way of the planned step. If even the best third of the
+    nodes point against it, this stage changes nothing.
+
+    Parameters
+    ----------
+    ordinary, most : float
+        An update's norm and size count up to ``most`` times the usual ones if it helps at the candidate, and otherwise up to
+        ``ordinary`` times. The usual norm is the root's, within the nodes' middle third.
+    probe : float
+        The share of the step at which the candidate lies. At its end, even the best step has stopped helping.
+    judge : Judge
+        The rule for doubt and favour.
+    """
+
+    ordinary: float = tuned(3.0, least=1)
+    most: float = tuned(15.0, least=1)
+    probe: float = tuned(0.75, least=0, most=1)
+    judge: Judge = field(default_factory=Judge, repr=False)
+    root: TrustedRoot | None = field(default=None, repr=False)  # the strategy sets this and the next
+    standings: Mapping[int, float] = field(default_factory=dict, repr=False, compare=False)  # in hindsight, by node id
+
+    name: ClassVar[str] = "root-witness"
+    learns: ClassVar[bool] = True
+
+    @np.errstate(over="ignore")  # a ratio of hostile norms may be infinite, and is then clipped
+    def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
+        """Hear the root, and weight and limit the updates. While it fails, the nodes keep their last weights."""
+        survivors, _ = LengthScreen(factor=None)(survivors, {})
+        round_ = survivors.round_
+        if not survivors.updates.norms.any():
+            return survivors, state
+        before = state.trust.of(round_.nodes)
+        try:
+            direction, root_norm, trained = self._direction(round_, wire.to_arrays(round_.model))
+        except ConfigurationError as error:
+            return replace(self._weighted(survivors, before), verdict=RootVerdict(failure=str(error))), state
+
+        norms = full_norms(survivors)
+        usual = float(np.clip(root_norm, *middle_third(norms[norms > 0])))
+        at_model = cosines_with(survivors, direction)
+        trust = state.trust.checked(at_model)
+        if trust.agreement.value < -chance_cosine(round_):
+            opposed = replace(trust, nodes={})
+            return replace(survivors, verdict=RootVerdict(opposed=True)), state._replace(trust=opposed)
+
+        survivors = survivors.scaled(array_factors(round_, direction, survivors.expected(self.trim)), self.name)
+        buffers = bounded_buffers(round_, trained)
+        statistics = _changed(round_.model, trained, buffers)
+        verdict = RootVerdict(cosines=survivors.by_node(at_model), buffers=buffers, statistics=statistics)
+        del direction, trained
+        planned = self._granted(survivors, before, usual, helping=at_model > 0)
+        at_candidate = self._at_candidate(survivors, planned, state.server_rate)
+        if at_candidate is None:
+            at_candidate, helping = at_model, np.zeros(len(round_), np.bool_)
+        else:
+            helping = (at_model > 0) & (at_candidate > max(0.0, middle_third(at_candidate)[1] / 2))
+        trust = self.judge(trust, round_.nodes, self._testimony(survivors, at_model, at_candidate, usual))
+
+        # The root has not tried a step with what a node gains in this round, so only its losses count at once.
+        records = before._replace(doubt=np.maximum(before.doubt, trust.of(round_.nodes).doubt))
+        kept = self._granted(survivors, records, usual, helping)
+        return replace(kept, verdict=verdict), state._replace(trust=trust)
+
+    def _testimony(self, survivors: Survivors, at_model: Matrix, at_candidate: Matrix, usual: float) -> Testimony:
+        norms = full_norms(survivors)
+        effort = np.minimum(1, self.ordinary * norms / usual)  # a very short update neither helps nor harms
+        return Testimony(
+            effort * at_model,
+            effort * at_candidate,
+            alignment=alignments(survivors),
+            standings=np.array([self.standings.get(node, 0.0) for node in survivors.round_.nodes]),
+            long=norms > self.ordinary * np.median(norms),
+            fresh=np.divide(survivors.updates.lengths, norms, out=np.ones_like(norms), where=norms > 0),
+            trim=survivors.expected(self.trim),
+            chance=chance_cosine(survivors.round_),
+        )
+
+    def _direction(self, round_: Round, arrays: ArrayRecord) -> tuple[Tensor, float, Model]:
+        """Let the root train from a model; return its update at unit length, that update's norm, and the trained model."""
+        update, trained = self._train(round_, arrays)
+        norm = vector_norm(update, 2)
+        require(0 < norm <= LONGEST, "norm of the root's update", norm, "above 0 and finite")
+        return update.div_(norm), norm, trained
+
+    def _train(self, round_: Round, arrays: ArrayRecord) -> tuple[Tensor, Model]:
+        return trained_update(cast("TrustedRoot", self.root), replace(round_, model=wire.shared_tensors(arrays)), arrays)
+
+    def _at_candidate(self, survivors: Survivors, planned: Survivors, server_rate: float) -> Matrix | None:
+        """Return the cosines on the way of the ``planned`` step; None if its length is unknown, or the root fails there."""
+        round_, context = survivors.round_, survivors.context
+        if not server_rate and not context.plain_steps:
+            return None
+        # Momentum and Adam make a step longer only in flat directions. Along the mean, such a length would overshoot.
+        rate = min(server_rate or context.step_size, max(1.0, context.step_size))
+        for limit in (NormLimit(self.trim), ArrayLimit(self.trim)):
+            planned, _ = limit(planned, {})
+        arrays = stepped(round_.model, round_.layout, round_.spans, clipped_sum(planned).total, self.probe * rate)
+        buffers = {slot.name: round_.model[slot.name] for slot in round_.layout.uncompressed}
+        candidate = Finish(round_, round_.model, survivors.expected(self.trim))(arrays, buffers)
+        del planned
+        try:
+            return None if candidate is None else cosines_with(survivors, self._direction(round_, candidate.arrays)[0])
+        except ConfigurationError:
+            return None
+
+    def _granted(self, survivors: Survivors, records: Records, usual: float, helping: Mask) -> Survivors:
+        """Limit the norms and sizes, which a majority could vouch for, lift later limits for a few nodes, and weight all."""
+        updates = survivors.updates
+        sound = records.weights == 1
+        multiples = np.where(sound & helping, self.most, self.ordinary**records.weights**2)
+        factors = shortening(updates.lengths, multiples * usual)
+        survivors = survivors.shortened(factors, self.name)
+        usual_size = middle_third(updates.sizes)[0]
+        sizes = np.where(updates.believed, updates.sizes, np.minimum(updates.sizes, multiples * usual_size))
+
+        ratios = factors * updates.lengths / max(usual, np.median(full_norms(survivors)[sound]))
+        large = sound & helping & (records.lead > 0) & (ratios > self.ordinary)
+        believed = large & ~updates.believed & survivors.context.caps_sizes
+        explained = np.minimum(ratios**2, self.most) * usual_size  # noisy steps add up like a random walk
+        sizes = np.where(believed, np.minimum(claimed_sizes(survivors), explained), sizes)
+        favoured = sound & (records.favour > 0)
+        favoured[np.argsort(np.where(favoured, -records.lead, np.inf))[survivors.expected(self.trim) :]] = False
+
+        if updates.weights is not None or (favoured | large).any():
+            weights = updates.weights or Weights(sizes, favoured, np.inf)
+            shares = np.maximum(sizes / sizes.sum(), np.finfo(float).tiny)
+            updates = replace(
+                updates,
+                scales=updates.scales * np.where(large, ratios, 1),
+                sizes=sizes,
+                believed=updates.believed | believed,
+                weights=Weights(shares, weights.trusted | favoured, weights.budget),
+            )
+        return self._weighted(replace(survivors, updates=updates), records)
+
+    def _weighted(self, survivors: Survivors, records: Records) -> Survivors:
+        """Apply the nodes' weights. The excluded ones are removed, so that they are no witnesses and set no limit."""
+        weights = survivors.updates.weights
+        factors = survivors.by_node(np.where(weights is not None and weights.trusted, 1.0, records.weights))
+        excluded = [node for node, factor in factors.items() if not factor]
+        kept = survivors.weighted(factors, self.name).without(excluded, self.name)
+        # They may be honest, and a backdoor among the rest. So later stages expect as many attackers as they can outvote.
+        surplus = survivors.budget.left(self.trim) - (len(kept.round_) - 1) // 2
+        return replace(kept, budget=survivors.budget.charged(int(np.clip(surplus, 0, len(excluded)))))
+
+    def after_step(
+        self, round_: Round, verdict: RootVerdict, aggregate_norm: float, model: NextModel, state: _State
+    ) -> tuple[NextModel, _State]:
+        """Note how far the strategy has followed the aggregate, and move the statistics along with the weights."""
+        if model.step and aggregate_norm and math.isfinite(model.step / aggregate_norm):
+            state = state._replace(server_rate=model.step / aggregate_norm)
+        if not model.step or not verdict.statistics:
+            return model, state
+
+        def train(given: Model) -> Model:
+            return self._train(round_, wire.to_arrays(given))[1]
+
+        names = [*verdict.statistics]
+        new = wire.shared_tensors(model.arrays)
+        try:
+            if len(state.renewal) != len(names):
+                state = state._replace(renewal=np.zeros(len(names)))  # so that a probe that fails is not repeated
+                state = state._replace(renewal=renewal_rates(train, round_.model, verdict.statistics, names))
+            trained = train(new) if state.renewal.any() else {}
+        except ConfigurationError:
+            return model, state
+        moved = {
+            name: moved_statistics(rate, (round_.model[name], verdict.statistics[name]), (new[name], trained[name]))
+            for name, rate in zip(names, state.renewal.tolist(), strict=True)
+            if rate
+        }
+        return replace(model, arrays=ArrayRecord({**model.arrays, **wire.to_arrays(moved)})), state
+
+    def save(self, state: _State) -> RecordDict:
+        """Serialise the nodes' records, and what is known of the root, for a checkpoint."""
+        trust = state.trust
+        return super().save(
+            {
+                "nodes": ids_to_bytes(trust.nodes),
+                "records": np.reshape([*trust.nodes.values()], (-1, len(Records._fields))),
+                "agreement": [trust.agreement.value, trust.consensus.value],
+                "scalars": [*trust.agreement[1:], trust.noise, trust.alert, state.server_rate],
+                "renewal": state.renewal,
+            }
+        )
+
+    def load(self, records: RecordDict) -> _State:
+        """Load and validate the state from a checkpoint; return the initial state if there is none."""
+        state = super().load(records)
+        if not state:
+            return _State()
+        count = np.size(state.get("nodes")) // 8
+        shapes = {"nodes": (count, 8), "records": (count, len(Records._fields)), "renewal": (np.size(state.get("renewal")),)}
+        self.finite(state, signed=["records", "agreement"], agreement=(2,), scalars=(5,), **shapes)
+        nodes = dict(zip(ids_from_bytes(state["nodes"]), state["records"].tolist(), strict=True))
+        weight, rounds, noise, alert, server_rate = state["scalars"].tolist()
+        agreement, consensus = (EarlyMean(value, weight, rounds) for value in state["agreement"].tolist())
+        trust = Trust(nodes, agreement, consensus, noise, alert)
+        return _State(trust, server_rate, state["renewal"])
+
+
+def _changed(model: Model, trained: Model, buffers: Model) -> dict[str, Tensor]:
+    """Return the root's values of the floating buffers that both it and the nodes change, in the model's order."""
+    names = [name for name in model if name in buffers and model[name].is_floating_point()]
+    own = {name: trained[name].to(model[name].dtype, copy=True) for name in names}  # the root may reuse its tensors
+    return {name: own[name] for name in names if not (model[name].equal(own[name]) or model[name].equal(buffers[name]))}

@@ -1,0 +1,50 @@
+"""Moves running statistics, such as BatchNorm's, along with the weights.
+
+The nodes measure them before the step. Training does not read them, so attackers can shift a layer's inputs unnoticed, until
+the statistics no longer fit. The root measures them before and after the step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from flwr_robustcomp.filters import Matrix
+
+__all__ = ["Model", "moved_statistics", "renewal_rates"]
+
+Model = Mapping[str, Tensor]
+
+_SHIFT = 1000.0
+"""The probe shifts an array by this multiple of its size, beside which the noise of minibatches vanishes."""
+
+
+def renewal_rates(train: Callable[[Model], Model], model: Model, trained: Model, names: Sequence[str]) -> Matrix:
+    """Return the share of each named array that training replaces, such as 1 - 0.9^steps; 0 if it is no moving average."""
+    shifts = {name: _SHIFT * float(max(model[name].abs().max(), trained[name].abs().max())) for name in names}
+    probed = train({**model, **{name: model[name] + shift for name, shift in shifts.items()}})
+    rates = []
+    for name, shift in shifts.items():
+        by_entry = 1 - (probed[name].double() - trained[name].double()) / shift
+        rate = float(by_entry.median())
+        is_average = 1 / _SHIFT < rate < 2 and bool(((by_entry - rate).abs() < rate / 2).all())
+        rates.append(min(rate, 1.0) if is_average else 0.0)
+    return np.array(rates)
+
+
+def moved_statistics(rate: float, old: tuple[Tensor, Tensor], new: tuple[Tensor, Tensor]) -> Tensor:
+    """Return an array of the new model, moved towards what the root measures, by at most what the step has changed.
+
+    So the examples' bias stays out of a model that has settled. ``old`` and ``new`` hold the array in the two models, before
+    and after the root's training, which renews the share ``rate`` of it.
+    """
+    before, after = (torch.lerp(given.double(), trained.double(), 1 / rate) for given, trained in (old, new))
+    of_nodes = new[0].double()
+    moved = torch.stack([of_nodes, of_nodes + after - before, after]).median(dim=0).values.to(new[0].dtype)
+    usable = moved.isfinite()
+    if (of_nodes >= 0).all():  # it may be a variance
+        usable &= moved > 0
+    return torch.where(usable, moved, new[0])
