@@ -306,7 +306,7 @@ class RobustCompressed(CompressedStrategy):
     def _witness(self) -> RootWitness | None:
         if self._learning is None or self._learning.name != WITNESS:
             return None
-        scores = next((self._state_of(stage) for stage in self.clipping if isinstance(stage, Reputation)), {})
+        scores: Any = next((self._state_of(stage) for stage in self.clipping if isinstance(stage, Reputation)), {})
         standings = {node: score.standing for node, score in scores.items()}
         return replace(cast("RootWitness", self._learning), root=self.root, standings=standings)
 
@@ -544,7 +544,7 @@ class RobustCompressed(CompressedStrategy):
         if survivors.momentum is not None and survivors.directions is not None:
             self._warn("momentum", _MOMENTUM, logging.INFO)
         if (verdict := survivors.verdict) is not None:
-            self.history.evidence.root = verdict
+            self.history.evidence.hear_root(verdict.cosines, verdict.failure, opposed=verdict.opposed)
             credited = dict.fromkeys(counted, 0.0) | survivors.by_node(survivors.credited_sizes)
             outcome = replace(outcome, buffers=verdict.buffers, after_step=after_step, threshold=None)
             return replace(outcome, sizes=counted, credited_sizes=credited)

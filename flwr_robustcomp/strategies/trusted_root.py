@@ -110,7 +110,7 @@ def checked_root(
     trusted = TrustedRoot.of(root)
     looking = [stage.name for stage in filters if {"root", "losses"} & set(stage.looks_at)]
     allowed = "left out where no filter looks at it, as root-witness, fl-trust and zeno do"
-    require(trusted is None or learns or bool(looking), "root", root, allowed)
+    require(trusted is None or bool(learns or looking), "root", root, allowed)
     if learns:
         stage = learns if isinstance(learns, str) else "learnt-weights"
         require(trusted is not None, "root", root, f"a function that trains on clean examples, for {stage}")

@@ -13,10 +13,10 @@ from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
-from flwr_robustcomp.strategies.defence.state import EarlyMean
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, with_momentum
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 

@@ -15,12 +15,13 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.cosines import Cosines
+from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates, cosines_with_witnesses, draw_blocks
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.context import Directions
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.state import EarlyMean, ids_from_bytes, ids_to_bytes
+from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
 __all__ = ["Comparison"]

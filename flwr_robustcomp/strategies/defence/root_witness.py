@@ -17,6 +17,7 @@ from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
+from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.filters.weights import Weights
 from flwr_robustcomp.strategies.core.filtering import LONGEST
 from flwr_robustcomp.strategies.core.finish import Finish, NextModel
@@ -25,12 +26,12 @@ from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.context import RootVerdict
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen, claimed_sizes
 from flwr_robustcomp.strategies.defence.limits import ArrayLimit, NormLimit
+from flwr_robustcomp.strategies.defence.root_measures import alignments, chance_cosine, cosines_with, full_norms
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
-from flwr_robustcomp.strategies.defence.state import EarlyMean, ids_from_bytes, ids_to_bytes
-from flwr_robustcomp.strategies.defence.summation import clipped_sum
+from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
+from flwr_robustcomp.strategies.defence.summation import clipped_sum, masked
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffers
-from flwr_robustcomp.strategies.root.measures import alignments, chance_cosine, cosines_with, full_norms
 from flwr_robustcomp.strategies.root.statistics import Model, moved_statistics, renewal_rates
 from flwr_robustcomp.strategies.root.testimony import Judge, Records, Testimony, Trust, middle_third
 from flwr_robustcomp.strategies.root.training import trained_update
@@ -75,7 +76,7 @@ class RootWitness(Stage):
 
     @np.errstate(over="ignore")  # a ratio of hostile norms may be infinite, and is then clipped
     def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
-        """Hear the root, and weight and limit the updates. While it fails, the nodes keep their last weights."""
+        """Hear the root, and weight and limit the updates. While it fails, it only keeps the excluded nodes out."""
         survivors, _ = LengthScreen(factor=None)(survivors, {})
         round_ = survivors.round_
         if not survivors.updates.norms.any():
@@ -84,7 +85,8 @@ class RootWitness(Stage):
         try:
             direction, root_norm, trained = self._direction(round_, wire.to_arrays(round_.model))
         except ConfigurationError as error:
-            return replace(self._weighted(survivors, before), verdict=RootVerdict(failure=str(error))), state
+            excluded = before._replace(doubt=np.floor(before.doubt))
+            return replace(self._weighted(survivors, excluded), verdict=RootVerdict(failure=str(error))), state
 
         norms = full_norms(survivors)
         usual = float(np.clip(root_norm, *middle_third(norms[norms > 0])))
@@ -94,7 +96,7 @@ class RootWitness(Stage):
             opposed = replace(trust, nodes={})
             return replace(survivors, verdict=RootVerdict(opposed=True)), state._replace(trust=opposed)
 
-        survivors = survivors.scaled(array_factors(round_, direction, survivors.expected(self.trim)), self.name)
+        survivors = masked(survivors, self).scaled(array_factors(round_, direction, survivors.expected(self.trim)), self.name)
         buffers = bounded_buffers(round_, trained)
         statistics = _changed(round_.model, trained, buffers)
         verdict = RootVerdict(cosines=survivors.by_node(at_model), buffers=buffers, statistics=statistics)
@@ -104,7 +106,7 @@ class RootWitness(Stage):
         if at_candidate is None:
             at_candidate, helping = at_model, np.zeros(len(round_), np.bool_)
         else:
-            helping = (at_model > 0) & (at_candidate > max(0.0, middle_third(at_candidate)[1] / 2))
+            helping = (at_model > 0) & (at_candidate > max(0.0, float(middle_third(at_candidate)[1]) / 2))
         trust = self.judge(trust, round_.nodes, self._testimony(survivors, at_model, at_candidate, usual))
 
         # The root has not tried a step with what a node gains in this round, so only its losses count at once.
@@ -130,7 +132,9 @@ class RootWitness(Stage):
         """Let the root train from a model; return its update at unit length, that update's norm, and the trained model."""
         update, trained = self._train(round_, arrays)
         norm = vector_norm(update, 2)
-        require(0 < norm <= LONGEST, "norm of the root's update", norm, "above 0 and finite")
+        if not norm:
+            raise ConfigurationError("the root returned the model unchanged")
+        require(norm <= LONGEST, "norm of the root's update", norm, "finite")
         return update.div_(norm), norm, trained
 
     def _train(self, round_: Round, arrays: ArrayRecord) -> tuple[Tensor, Model]:

@@ -1,31 +1,13 @@
-"""Values that several stages keep between rounds."""
+"""Node ids as the stages store them in a checkpoint."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["EarlyMean", "ids_from_bytes", "ids_to_bytes"]
-
-
-class EarlyMean(NamedTuple):
-    """A running mean in which the n-th value has the weight 1 / n.
-
-    The nodes' differences show best in the first rounds. Near the optimum, noise makes even IID updates differ.
-    """
-
-    value: float = 0.0
-    weight: float = 0.0
-    rounds: float = 0.0
-
-    def after(self, value: float) -> EarlyMean:
-        """Return the mean with one more value."""
-        rounds = self.rounds + 1
-        weight = self.weight + 1 / rounds
-        return EarlyMean(self.value + (value - self.value) / rounds / weight, weight, rounds)
+__all__ = ["ids_from_bytes", "ids_to_bytes"]
 
 
 def ids_to_bytes(nodes: Iterable[int]) -> npt.NDArray[np.uint8]:

@@ -18,7 +18,7 @@ from flwr_robustcomp.strategies.core.terms import Ranges, Terms
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Clipped, Survivors
 
-__all__ = ["clip_arrays", "clipped_sum", "clipped_terms", "with_momentum"]
+__all__ = ["clip_arrays", "clipped_sum", "clipped_terms", "masked", "with_momentum"]
 
 
 def clip_arrays(survivors: Survivors, radii: Matrix, last_radii: Matrix | None, stage: Stage) -> tuple[Survivors, Matrix]:
@@ -31,14 +31,19 @@ def clip_arrays(survivors: Survivors, radii: Matrix, last_radii: Matrix | None, 
     radii = np.where(np.count_nonzero(norms, axis=0) > trim, radii, 0.0)
     if np.count_nonzero(survivors.updates.norms) <= trim and last_radii is not None and last_radii.shape == radii.shape:
         radii = last_radii
-    if (_unmasked(survivors) > radii)[:, norms.any(axis=0)].any():  # with factors, the sum applies each update's own mask
-        survivors = replace(survivors, array_factors={stage.name: np.ones_like(norms), **survivors.array_factors})
+    if not survivors.array_factors and (_unmasked(survivors) > radii)[:, norms.any(axis=0)].any():
+        survivors = masked(survivors, stage)
     factors = shortening(norms, radii)
     zeroed = (factors == 0) & ~survivors.spared[:, None]
     nodes = survivors.round_.nodes
     columns = zip(survivors.array_names, zeroed.T, strict=True)
     silenced = {name: [nodes[i] for i in np.flatnonzero(column)] for name, column in columns if column.any()}
     return replace(survivors.scaled(factors, stage.name), silenced=silenced), radii
+
+
+def masked(survivors: Survivors, stage: Stage) -> Survivors:
+    """Make the sum apply each update's own row mask, as it does wherever arrays have factors."""
+    return replace(survivors, array_factors={stage.name: np.ones_like(survivors.factors), **survivors.array_factors})
 
 
 def _unmasked(survivors: Survivors) -> Matrix:

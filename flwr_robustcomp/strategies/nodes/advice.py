@@ -23,7 +23,7 @@ _CHECKS = {
     "root function": "trains the model that it gets, and returns all of its arrays",
     "used examples": "has examples that the first model was not trained on",
     "class shares": "has the classes in about the nodes' proportions",
-    "other training": "uses the nodes' labels, loss and preprocessing",
+    "other training": "uses the nodes' labels and preprocessing and returns weights, not an update",
 }
 
 _MOST_ENTRIES = 20
@@ -47,7 +47,7 @@ class Remedies:
         *others, last = (_CHECKS[cause] for cause in finding.causes)
         check = f"Check that it {', '.join([*others, f'and {last}']) if others else last}."
         if finding.node == ROOT:
-            return f"{check} Meanwhile the server goes on without it."
+            return f"{check} Meanwhile the nodes judge each other."
         if self.roster is not None and self.roster[finding.node].trusted:
             remedy = " Remove its trust from the roster until it is mended." * (finding.level == "broken")
             return f"{check} It is trusted, so the defence does not hold it back.{remedy}"

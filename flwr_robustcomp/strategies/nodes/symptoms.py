@@ -18,7 +18,6 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.strategies.defence.context import RootVerdict
 from flwr_robustcomp.strategies.finding import ROOT
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import Screened
@@ -54,7 +53,7 @@ class Evidence:
     fresh: Sequence[int] = ()  # the nodes with a new reply, so that a stand-in is judged once
     collapse: Symptom | None = None  # of the new model's statistics
     sizes: Mapping[int, float] | None = None  # as counted, if stages have made the report's weights differ from them
-    root: RootVerdict | None = None
+    heard_root: bool = False
 
     @np.errstate(all="ignore")  # a ratio of hostile values may be infinite or undefined
     def compare_variances(self, updates: Sequence[Update], model: Mapping[str, Tensor], new: ArrayRecord | None) -> None:
@@ -78,12 +77,21 @@ class Evidence:
             if self.collapse is None and now > _FAR * max(usual, last):
                 self.collapse = Symptom("statistics", now / last, name)
 
+    def hear_root(self, cosines: Mapping[int, float], failure: str | None, *, opposed: bool) -> None:
+        """Note the root's symptom, if any. The nodes that it has excluded are judged by their ``cosines`` with it."""
+        self.heard_root = True
+        if self.agreement:
+            self.agreement = {**cosines, **self.agreement}
+        if failure is not None:
+            self.symptoms[ROOT] = Symptom("root fails", detail=printable(failure, 400))
+        elif opposed:
+            self.symptoms[ROOT] = Symptom("root opposed")
+
     def examine(self, report: RoundReport, screened: Screened, *, learns: bool = False) -> None:
         """Complete the ``symptoms``, in O(m log m) for m replies. ``learns`` says that clean examples set the weights."""
         nodes = report.norms or report.kept
         self.fresh = [node for node in nodes if node not in report.staleness or node in report.overdue]
-        if self.root is not None and self.agreement:  # the nodes that it excludes are compared with it alone
-            self.agreement = {**self.root.cosines, **self.agreement}
+        self.fresh += [ROOT] if self.heard_root else []
         of_updates = self._compare_updates(report, {**report.norms, **screened.norms, **screened.full_norms}, learns)
         lone = {node: Symptom("lone array", array=name) for name, trainers in self.silenced.items() for node in trainers}
         huge = {node: symptom for node, symptom in of_updates.items() if symptom.kind == "huge"}
@@ -94,12 +102,6 @@ class Evidence:
         for rejection in report.rejected if screened.accepted else ():  # if all diverge, the app is at fault
             if "NaN" in rejection.detail and rejection.node_id in screened.asked:
                 self.symptoms[rejection.node_id] = Symptom("diverged")
-        if self.root is not None:
-            self.fresh = [*self.fresh, ROOT]
-            if self.root.failure is not None:
-                self.symptoms[ROOT] = Symptom("root fails", detail=printable(self.root.failure, 400))
-            elif self.root.opposed:
-                self.symptoms[ROOT] = Symptom("root opposed")
 
     def _compare_updates(self, report: RoundReport, norm_of: Mapping[int, float], learns: bool) -> dict[int, Symptom]:
         """Return the symptoms in the updates' norms, directions and surviving shares, and move the ``peak``."""
@@ -124,7 +126,7 @@ class Evidence:
             # Wrong labels show in the direction before they show in the norm. Small nodes are noisy, and few give no spread.
             apart = (agreement < -typical or typical - agreement > far) and length > 0.7 and size > 0.5 and m > 4
             # Large nodes are clipped for no fault of their own.
-            held = 2 * share < usual_share and (share == 0 or size < 2 or (learns and self.root is None))
+            held = 2 * share < usual_share and (share == 0 or size < 2 or (learns and not self.heard_root))
             if held and ratio <= 1.2 and node in report.filtered:  # that filter drops the longest updates, however ordinary
                 held = report.filtered[node].filter != "norm"
             tests = {  # the gravest first

@@ -38,13 +38,26 @@ def renewal_rates(train: Callable[[Model], Model], model: Model, trained: Model,
 def moved_statistics(rate: float, old: tuple[Tensor, Tensor], new: tuple[Tensor, Tensor]) -> Tensor:
     """Return an array of the new model, moved towards what the root measures, by at most what the step has changed.
 
-    So the examples' bias stays out of a model that has settled. ``old`` and ``new`` hold the array in the two models, before
-    and after the root's training, which renews the share ``rate`` of it.
+    The nodes check the root on the old model. It moves the array only by what exceeds twice its error there, and not at all if
+    that error is half as large as the array. ``old`` and ``new`` hold the array in the two models, before and after the
+    root's training, which renews the share ``rate`` of it.
     """
     before, after = (torch.lerp(given.double(), trained.double(), 1 / rate) for given, trained in (old, new))
     of_nodes = new[0].double()
-    moved = torch.stack([of_nodes, of_nodes + after - before, after]).median(dim=0).values.to(new[0].dtype)
+    measured = _measured_by_nodes(old[0].double(), of_nodes, before, rate)
+    error, distance = float(before.dist(measured)), float(after.dist(of_nodes))
+    if not 2 * error < min(distance, float(measured.norm())):
+        return new[0]
+    target = torch.lerp(after, of_nodes, 2 * error / distance)
+    moved = torch.stack([of_nodes, of_nodes + after - before, target]).median(dim=0).values.to(new[0].dtype)
     usable = moved.isfinite()
     if (of_nodes >= 0).all():  # it may be a variance
         usable &= moved > 0
     return torch.where(usable, moved, new[0])
+
+
+def _measured_by_nodes(old: Tensor, new: Tensor, of_root: Tensor, rate: float) -> Tensor:
+    """Return where the nodes' average is heading. Their rate is unknown, so take the one from ``rate`` / 2 that fits best."""
+    change = new - old
+    stretch = ((of_root - old) * change).sum() / change.square().sum()
+    return old + stretch.nan_to_num(1).clamp(1, 2 / rate) * change

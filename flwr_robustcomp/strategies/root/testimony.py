@@ -12,7 +12,7 @@ import numpy as np
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.cosines import robust_deviation
-from flwr_robustcomp.strategies.defence.state import EarlyMean
+from flwr_robustcomp.filters.early_mean import EarlyMean
 
 __all__ = ["Judge", "Records", "Testimony", "Trust", "middle_third"]
 
@@ -66,6 +66,11 @@ class Records(NamedTuple):
     def lost(self) -> float:
         """The share of all weight that doubt has taken."""
         return 1 - float(self.weights.mean())
+
+    @property
+    def best(self) -> Mask:
+        """A mask of the third of the nodes with the highest average cosines."""
+        return self.cosine >= middle_third(self.cosine)[1]
 
     @property
     def best_third(self) -> float:
@@ -164,7 +169,7 @@ class Judge:
         scatter = min(max(noise, robust_deviation(average)), self.most_noise)
         deviation = max(scatter, self.spread * (average.max() - now.best_third), testimony.chance)
         collusion = self._collusion(trust, now, testimony)
-        alert = 1.0 if self._many_attack(trust, now, collusion) else (1 - self.smoothing / 2) * trust.alert
+        alert = 1.0 if self._many_attack(trust, now, testimony, collusion) else (1 - self.smoothing / 2) * trust.alert
 
         # The more of a majority is caught, the more is expected of the rest, and the less does collusion itself pass.
         severity = alert * min(1.0, 2 * now.lost)
@@ -185,16 +190,21 @@ class Judge:
 
     def _collusion(self, trust: Trust, records: Records, testimony: Testimony) -> Matrix:
         """Return, from 0 to 1, how far each update moves with the other nodes but without the best third."""
-        best = records.cosine >= middle_third(records.cosine)[1]
         explained = min((self.kinship * trust.agreement.value) ** 2, 1 - self.spread)
-        return np.interp(testimony.alignment - np.median(testimony.alignment[best]), (explained, 1), (0, 1))
+        return np.interp(testimony.alignment - np.median(testimony.alignment[records.best]), (explained, 1), (0, 1))
 
-    def _many_attack(self, trust: Trust, records: Records, collusion: Matrix) -> bool:
+    def _many_attack(self, trust: Trust, records: Records, testimony: Testimony, collusion: Matrix) -> bool:
+        """Whether half of the nodes are caught, collude, cancel the best third, or form a camp far below it."""
+        if records.lost >= 1 / 2 or np.median(collusion) > self.split:
+            return True
         is_early = trust.agreement.rounds <= 2 / self.smoothing  # later on, honest nodes cancel too
-        is_stalemate = (is_early or trust.alert == 1) and trust.consensus.value < self.stalemate * trust.agreement.value
+        cancel = trust.consensus.value < self.stalemate * trust.agreement.value
+        best_agree_with_rest = np.median(testimony.alignment[records.best]) > self.split
+        if cancel and (is_early or trust.alert == 1) and not best_agree_with_rest:
+            return True
         upper = max(0.0, float(middle_third(records.cosine)[1]))
-        is_split = upper * (upper - np.median(records.cosine)) > self.split
-        return bool(is_stalemate or is_split or np.median(collusion) > self.split or records.lost > 1 / 3)
+        gap = upper - np.median(records.cosine)
+        return bool(upper * gap > self.split and gap > np.ptp(records.cosine) / 2)
 
     def _evidence(self, records: Records, testimony: Testimony, deviation: float, severity: float) -> Matrix:
         """Return the log-likelihood ratio of each update being useless."""

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+import traceback
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Protocol
 
 import torch
@@ -55,7 +57,11 @@ def trained_update(root: Functions, round_: Round, arrays: ArrayRecord) -> tuple
     except ConfigurationError:
         raise
     except Exception as error:  # the user's function may raise anything, and that must not end the run
-        raise ConfigurationError(f"the root raised {_told(error)} (called as train(server_round, arrays))") from error
+        frame = traceback.extract_tb(error.__traceback__, limit=2)[-1]
+        place = f"{Path(frame.filename).name}:{frame.lineno}"
+        raise ConfigurationError(
+            f"the root raised {_told(error)} (called as train(server_round, arrays)) at {place}"
+        ) from error
     if root_arrays.keys() != layout.names:
         raise ConfigurationError(f"the root must return the model's arrays {sorted(layout.order)}, got {sorted(root_arrays)}")
     for slot in (*layout.compressed, *layout.uncompressed):

@@ -172,10 +172,21 @@ def test_the_statistics_are_true_to_the_new_weights(bias, rounds):
     assert model["bn.running_mean"] == pytest.approx(model["w"][0, :3], abs=0.1 if bias else 1e-6)
 
 
+@pytest.mark.parametrize("scale", [-1, 16, 255])
+def test_a_root_with_other_inputs_leaves_the_statistics_to_the_nodes(scale):
+    def unscaled(number, arrays):
+        model = values(arrays)
+        return normalised(model, number, 99, bias=(scale - 1) * model["w"][0, :3] + 0.1)
+
+    with_root, without = (run(5, normalised, rounds=4, root=given)[0] for given in (unscaled, None))
+    assert with_root["bn.running_mean"] == pytest.approx(without["bn.running_mean"])
+
+
 @pytest.mark.parametrize("seed", range(effort(5, 100)))
 def test_a_moved_variance_stays_positive(seed):
-    arrays = torch.from_numpy(np.random.default_rng(seed).lognormal(0, 2, (4, 100)))
-    assert moved_statistics(0.1, arrays[:2], arrays[2:]).min() > 0
+    old, trained = torch.from_numpy(np.random.default_rng(seed).lognormal(0, 2, (2, 100)))
+    moved = moved_statistics(0.1, (old, 1.01 * old), (1.01 * old, trained))
+    assert moved.min() > 0 and not moved.equal(1.01 * old)
 
 
 def test_only_moving_averages_are_moved():
