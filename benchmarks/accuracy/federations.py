@@ -130,7 +130,7 @@ REVERSALS = ("reversed", f"{MAJORITY}reversed")
 
 ABLATED = (
     ("dirichlet-0.1", "none"),
-    ("small-model", "under-threshold"),
+    ("dirichlet-0.1", "praise"),
     ("dirichlet-0.1", "late-inner-product"),
     ("equal", "backdoor"),
 )

@@ -13,6 +13,7 @@ from flwr_robustcomp import RobustCompressed, TrustedRoot
 from flwr_robustcomp.clients import FewWeights
 from flwr_robustcomp.clients.exchange import Exchange
 from flwr_robustcomp.strategies import ByzFL, Outcome, Round
+from flwr_robustcomp.strategies.defence.recorded_chain import chain_of_0_5
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 
 VARIANTS: dict[str, dict[str, Any]] = {
@@ -47,6 +48,7 @@ ROOT_EXAMPLES = 128
 
 ROOTED: dict[str, dict[str, Any]] = {
     "root": {},
+    "learnt-weights": {"filters": chain_of_0_5(sparse=False, rooted=True)},
     "fl-trust": {"filters": "fl-trust"},
     "fine-tuned": {"name": "benchmarks.harness.defences:FineTuned"},
 }
@@ -66,7 +68,7 @@ def passed_over(accuracies: Mapping[str, float]) -> set[str]:
 
 
 class FineTuned(RobustCompressed):
-    """The control for learnt weights: the default without a root, and then one pass of training on the clean examples."""
+    """The control for a root: the default without one, and then one pass of training on the clean examples."""
 
     def __init__(self, *, root: Any = None, **options: Any) -> None:
         super().__init__(**options)
