@@ -19,6 +19,7 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.filters.weights import Weights
+from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.core.filtering import LONGEST
 from flwr_robustcomp.strategies.core.finish import Finish, NextModel
 from flwr_robustcomp.strategies.core.next_model import stepped
@@ -155,14 +156,15 @@ class RootWitness(Stage):
         del planned
         try:
             return None if candidate is None else cosines_with(survivors, self._direction(round_, candidate.arrays)[0])
-        except ConfigurationError:
+        except ConfigurationError as error:
+            LOG.warning("\t> round %d: the planned step goes unchecked: %s", round_.number, error)
             return None
 
     def _granted(self, survivors: Survivors, records: Records, usual: float, helping: Mask) -> Survivors:
         """Limit the norms and sizes, which a majority could vouch for, lift later limits for a few nodes, and weight all."""
         updates = survivors.updates
         sound = records.weights == 1
-        multiples = np.where(sound & helping, self.most, self.ordinary**records.weights**2)
+        multiples = np.where(sound & helping, self.most, self.ordinary ** np.square(records.weights))
         factors = shortening(updates.lengths, multiples * usual)
         survivors = survivors.shortened(factors, self.name)
         usual_size = middle_third(updates.sizes)[0]
@@ -174,7 +176,8 @@ class RootWitness(Stage):
         explained = np.minimum(ratios**2, self.most) * usual_size  # noisy steps add up like a random walk
         sizes = np.where(believed, np.minimum(claimed_sizes(survivors), explained), sizes)
         favoured = sound & (records.favour > 0)
-        favoured[np.argsort(np.where(favoured, -records.lead, np.inf))[survivors.expected(self.trim) :]] = False
+        by_lead = np.argsort(np.where(favoured, -records.lead, np.inf))
+        favoured[by_lead[survivors.expected(self.trim) :]] = False
 
         if updates.weights is not None or (favoured | large).any():
             weights = updates.weights or Weights(sizes, favoured, np.inf)
@@ -217,7 +220,8 @@ class RootWitness(Stage):
                 state = state._replace(renewal=np.zeros(len(names)))  # so that a probe that fails is not repeated
                 state = state._replace(renewal=renewal_rates(train, round_.model, verdict.statistics, names))
             trained = train(new) if state.renewal.any() else {}
-        except ConfigurationError:
+        except ConfigurationError as error:
+            LOG.warning("\t> round %d: the running statistics go uncorrected: %s", round_.number, error)
             return model, state
         moved = {
             name: moved_statistics(rate, (round_.model[name], verdict.statistics[name]), (new[name], trained[name]))

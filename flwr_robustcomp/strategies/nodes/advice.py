@@ -23,7 +23,7 @@ _CHECKS = {
     "root function": "trains the model that it gets, and returns all of its arrays",
     "used examples": "has examples that the first model was not trained on",
     "class shares": "has the classes in about the nodes' proportions",
-    "other training": "uses the nodes' labels and preprocessing and returns weights, not an update",
+    "other training": "uses the nodes' labels and preprocessing (and returns weights, unless its TrustedRoot says otherwise)",
 }
 
 _MOST_ENTRIES = 20

@@ -71,6 +71,12 @@ def test_a_wrong_root_is_set_aside_and_named_to_the_end(wrong, kind, caplog):
     assert model["w"] == pytest.approx(run(1, nodes=9, root=None, rounds=4)[0]["w"])
 
 
+def test_a_root_that_fails_only_in_its_later_calls_is_logged(caplog):
+    functions = iter([root, raises, raises])
+    model, _ = run(root=lambda *given: next(functions)(*given), rounds=1)
+    assert len(warnings_of(caplog, "the disk is gone")) == 2 and error(model) < 0.8
+
+
 def test_the_records_keep_a_finding_about_the_root():
     line = {"cell": "a", "round": 1} | deployed_record(run(root=raises, rounds=1)[1].reports[0])
     RoundLine.check(line)
