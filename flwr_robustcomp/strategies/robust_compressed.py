@@ -72,7 +72,6 @@ from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.stages import FilterChain, HonestMajority, Sketch
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, clipped_terms
 from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Survivors
-from flwr_robustcomp.strategies.defence.weighting import Reputation
 from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.server import Defence
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
@@ -306,9 +305,7 @@ class RobustCompressed(CompressedStrategy):
     def _witness(self) -> RootWitness | None:
         if self._learning is None or self._learning.name != WITNESS:
             return None
-        scores: Any = next((self._state_of(stage) for stage in self.clipping if isinstance(stage, Reputation)), {})
-        standings = {node: score.standing for node, score in scores.items()}
-        return replace(cast("RootWitness", self._learning), root=self.root, standings=standings)
+        return replace(cast("RootWitness", self._learning), root=self.root)
 
     @property
     def _learnt_weights(self) -> LearntWeights | None:

@@ -42,5 +42,7 @@ class RootVerdict:
     failure: str | None = None  # why the root's function has failed
     opposed: bool = False  # whether even the best third of the nodes point against it
     cosines: Mapping[int, float] = field(default_factory=dict)  # by node id, with the root's update
+    scores: Mapping[int, float] = field(default_factory=dict)  # by node id, for `Reputation`, in standard deviations
+    favoured: Sequence[int] = ()  # the nodes that help it far more than most
     buffers: Mapping[str, Tensor] | None = None  # the next values of the uncompressed arrays
     statistics: Mapping[str, Tensor] = field(default_factory=dict)  # the running statistics after the root's training

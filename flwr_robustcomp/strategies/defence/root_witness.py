@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, NamedTuple, cast
 
@@ -33,8 +32,9 @@ from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_byte
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, masked
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffers
+from flwr_robustcomp.strategies.root.judge import Judge
 from flwr_robustcomp.strategies.root.statistics import Model, moved_statistics, renewal_rates
-from flwr_robustcomp.strategies.root.testimony import Judge, Records, Testimony, Trust, middle_third
+from flwr_robustcomp.strategies.root.testimony import FAVOURED, Records, Testimony, Trust, middle_third
 from flwr_robustcomp.strategies.root.training import trained_update
 from flwr_robustcomp.strategies.trusted_root import TrustedRoot
 
@@ -69,8 +69,7 @@ class RootWitness(Stage):
     most: float = tuned(15.0, least=1)
     probe: float = tuned(0.75, least=0, most=1)
     judge: Judge = field(default_factory=Judge, repr=False)
-    root: TrustedRoot | None = field(default=None, repr=False)  # the strategy sets this and the next
-    standings: Mapping[int, float] = field(default_factory=dict, repr=False, compare=False)  # in hindsight, by node id
+    root: TrustedRoot | None = field(default=None, repr=False)  # the strategy sets this
 
     name: ClassVar[str] = "root-witness"
     learns: ClassVar[bool] = True
@@ -108,7 +107,10 @@ class RootWitness(Stage):
             at_candidate, helping = at_model, np.zeros(len(round_), np.bool_)
         else:
             helping = (at_model > 0) & (at_candidate > max(0.0, float(middle_third(at_candidate)[1]) / 2))
-        trust = self.judge(trust, round_.nodes, self._testimony(survivors, at_model, at_candidate, usual))
+        testimony = self._testimony(survivors, at_model, at_candidate, usual)
+        trust = self.judge(trust, round_.nodes, testimony)
+        favoured = [node for node, favour in survivors.by_node(before.favour).items() if favour == FAVOURED]
+        verdict = replace(verdict, scores=survivors.by_node(testimony.scores), favoured=favoured)
 
         # The root has not tried a step with what a node gains in this round, so only its losses count at once.
         records = before._replace(doubt=np.maximum(before.doubt, trust.of(round_.nodes).doubt))
@@ -122,10 +124,8 @@ class RootWitness(Stage):
             effort * at_model,
             effort * at_candidate,
             alignment=alignments(survivors),
-            standings=np.array([self.standings.get(node, 0.0) for node in survivors.round_.nodes]),
             long=norms > self.ordinary * np.median(norms),
             fresh=np.divide(survivors.updates.lengths, norms, out=np.ones_like(norms), where=norms > 0),
-            trim=survivors.expected(self.trim),
             chance=chance_cosine(survivors.round_),
         )
 
@@ -175,9 +175,7 @@ class RootWitness(Stage):
         believed = large & ~updates.believed & survivors.context.caps_sizes
         explained = np.minimum(ratios**2, self.most) * usual_size  # noisy steps add up like a random walk
         sizes = np.where(believed, np.minimum(claimed_sizes(survivors), explained), sizes)
-        favoured = sound & (records.favour > 0)
-        by_lead = np.argsort(np.where(favoured, -records.lead, np.inf))
-        favoured[by_lead[survivors.expected(self.trim) :]] = False
+        favoured = records.spared(survivors.expected(self.trim))
 
         if updates.weights is not None or (favoured | large).any():
             weights = updates.weights or Weights(sizes, favoured, np.inf)
@@ -237,7 +235,7 @@ class RootWitness(Stage):
             {
                 "nodes": ids_to_bytes(trust.nodes),
                 "records": np.reshape([*trust.nodes.values()], (-1, len(Records._fields))),
-                "agreement": [trust.agreement.value, trust.consensus.value],
+                "agreement": [trust.agreement.value],
                 "scalars": [*trust.agreement[1:], trust.noise, trust.alert, state.server_rate],
                 "renewal": state.renewal,
             }
@@ -250,11 +248,11 @@ class RootWitness(Stage):
             return _State()
         count = np.size(state.get("nodes")) // 8
         shapes = {"nodes": (count, 8), "records": (count, len(Records._fields)), "renewal": (np.size(state.get("renewal")),)}
-        self.finite(state, signed=["records", "agreement"], agreement=(2,), scalars=(5,), **shapes)
+        shapes["agreement"] = (max(1, np.size(state.get("agreement"))),)  # format 6 has a second value
+        self.finite(state, signed=["records", "agreement"], scalars=(5,), **shapes)
         nodes = dict(zip(ids_from_bytes(state["nodes"]), state["records"].tolist(), strict=True))
         weight, rounds, noise, alert, server_rate = state["scalars"].tolist()
-        agreement, consensus = (EarlyMean(value, weight, rounds) for value in state["agreement"].tolist())
-        trust = Trust(nodes, agreement, consensus, noise, alert)
+        trust = Trust(nodes, EarlyMean(float(state["agreement"][0]), weight, rounds), noise, alert)
         return _State(trust, server_rate, state["renewal"])
 
 

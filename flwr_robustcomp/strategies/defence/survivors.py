@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
@@ -178,7 +179,10 @@ class Survivors:
         rows = dropped + sorted(rows, key=lambda i: -suspicion[nodes[i]])
         if self.updates.weights is not None:
             rows = self.updates.weights.droppable(rows)
-        return {nodes[i]: suspicion[nodes[i]] for i in rows[: self.attackers(trim)] if self.weights[i]}
+        most = self.attackers(trim)
+        if self.verdict is not None:  # the root may have excluded many, and a third of all must stay
+            most = min(most, max(0, len(nodes) - math.ceil(len({*nodes, *self.causes}) / 3)))
+        return {nodes[i]: suspicion[nodes[i]] for i in rows[:most] if self.weights[i]}
 
     def without(self, nodes: Collection[int], stage: str) -> Survivors:
         """Drop the updates of ``nodes``, with ``stage`` as the cause. Later stages expect that many fewer attackers."""

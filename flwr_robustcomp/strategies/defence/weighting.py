@@ -14,6 +14,7 @@ from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.cosines import Cosines
 from flwr_robustcomp.strategies.core.budget import FEWEST_DEFENDED
+from flwr_robustcomp.strategies.defence.context import RootVerdict
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.summation import clipped_sum
@@ -86,8 +87,8 @@ class Reputation(Stage):
     """Lower the weight of the nodes whose updates the others push back against in the next round.
 
     An attacker can match its cosines with this round's updates, but it cannot see the next round's in advance. Each update gets
-    a score from those (`Cosines.scores`), and a node's standing sums its scores up. All parameters but ``memory`` are in
-    standard deviations.
+    a score from those (`Cosines.scores`), and from the root if there is one. A node's standing sums its scores up. All
+    parameters but ``memory`` are in standard deviations.
 
     Parameters
     ----------
@@ -115,7 +116,7 @@ class Reputation(Stage):
         directions = survivors.directions
         if directions is None:
             return survivors, state
-        state = self._scored(state, directions.hindsight)
+        state = self._scored(state, self._with_root(directions.hindsight, survivors.verdict))
         standings = np.array([state.get(node, _Scores()).standing for node in directions.nodes])
         standings += np.minimum(0, directions.cosines.scores(conformity=0) + self.chance)
         if len(standings) == FEWEST_DEFENDED:
@@ -123,9 +124,18 @@ class Reputation(Stage):
             standings[newcomers & self._outvoted(directions.cosines)] = -self.worst
         trim = min(survivors.expected(self.trim), (len(standings) - 1) // 2)
         doubts = np.sort(standings)[trim] - self.tolerance - standings
+        if survivors.verdict is not None:
+            doubts[[node in survivors.verdict.favoured for node in directions.nodes]] = 0
         suspects = survivors.suspects(dict(zip(directions.nodes, doubts.tolist(), strict=True)), self.trim)
         factors = {node: math.exp(-doubt) if doubt < self.exclusion else 0.0 for node, doubt in suspects.items()}
         return survivors.weighted(factors, self.name), state
+
+    def _with_root(self, hindsight: Mapping[int, float], verdict: RootVerdict | None) -> Mapping[int, float]:
+        """Add the root's blame beyond chance to the scores."""
+        if verdict is None:
+            return hindsight
+        blame = {node: score + self.chance for node, score in verdict.scores.items() if score < -self.chance}
+        return {**hindsight, **{node: hindsight.get(node, 0.0) + score for node, score in blame.items()}}
 
     def _outvoted(self, cosines: Cosines) -> Mask:
         """Mark the update of three that opposes two which agree. It is in most pairs, so their spread hides it from the scores.

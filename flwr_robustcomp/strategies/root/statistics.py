@@ -21,6 +21,9 @@ Model = Mapping[str, Tensor]
 _SHIFT = 1000.0
 """The probe shifts an array by this multiple of its size, beside which the noise of minibatches vanishes."""
 
+_ERRORS = (0.2, 0.4)
+"""Between these relative errors, the root's statistics cease to count. A random sample has about 0.1, and one class 0.6."""
+
 
 def renewal_rates(train: Callable[[Model], Model], model: Model, trained: Model, names: Sequence[str]) -> Matrix:
     """Return the share of each named array that training replaces, such as 1 - 0.9^steps; 0 if it is no moving average."""
@@ -38,18 +41,16 @@ def renewal_rates(train: Callable[[Model], Model], model: Model, trained: Model,
 def moved_statistics(rate: float, old: tuple[Tensor, Tensor], new: tuple[Tensor, Tensor]) -> Tensor:
     """Return an array of the new model, moved towards what the root measures, by at most what the step has changed.
 
-    The nodes check the root on the old model. It moves the array only by what exceeds twice its error there, and not at all if
-    that error is half as large as the array. ``old`` and ``new`` hold the array in the two models, before and after the
-    root's training, which renews the share ``rate`` of it.
+    The nodes check the root on the old model (`_ERRORS`). ``old`` and ``new`` hold the array in the two models, before and
+    after the root's training, which renews the share ``rate`` of it.
     """
     before, after = (torch.lerp(given.double(), trained.double(), 1 / rate) for given, trained in (old, new))
     of_nodes = new[0].double()
     measured = _measured_by_nodes(old[0].double(), of_nodes, before, rate)
-    error, distance = float(before.dist(measured)), float(after.dist(of_nodes))
-    if not 2 * error < min(distance, float(measured.norm())):
-        return new[0]
-    target = torch.lerp(after, of_nodes, 2 * error / distance)
-    moved = torch.stack([of_nodes, of_nodes + after - before, target]).median(dim=0).values.to(new[0].dtype)
+    error = float(before.dist(measured) / measured.norm())
+    belief = float(np.interp(error, _ERRORS, (1, 0)))
+    target = torch.stack([of_nodes, of_nodes + after - before, after]).median(dim=0).values
+    moved = torch.lerp(of_nodes, target, belief).to(new[0].dtype)
     usable = moved.isfinite()
     if (of_nodes >= 0).all():  # it may be a variance
         usable &= moved > 0

@@ -15,6 +15,7 @@ from flwr_robustcomp.records.schema import RoundLine
 from flwr_robustcomp.strategies.defence.recorded_chain import chain_of_0_5
 from flwr_robustcomp.strategies.finding import ROOT
 from flwr_robustcomp.strategies.root import testimony
+from flwr_robustcomp.strategies.root.judge import Judge
 from flwr_robustcomp.strategies.root.statistics import moved_statistics, renewal_rates
 from tests.strategies.defence.rooted import (
     SHAPE,
@@ -99,15 +100,13 @@ def test_two_thirds_cannot_have_a_sound_root_set_aside(seed):
     assert not any(map(root_findings, strategy.reports))
 
 
-def judged(cosines_of, m, rounds, standings=0.0):
+def judged(cosines_of, m, rounds):
     """Return the nodes' weights by round. Their cosines with the root may depend on the round and the weights."""
     trust, nodes, history = testimony.Trust(), [*range(m)], []
     for number in range(rounds):
         cosines = np.clip(cosines_of(number, trust.of(nodes).weights), -1, 1)
-        heard = testimony.Testimony(
-            cosines, cosines, np.zeros(m), np.zeros(m) + standings, np.zeros(m, bool), np.ones(m), m // 5, 1e-3
-        )
-        trust = testimony.Judge()(trust.checked(cosines), nodes, heard)
+        heard = testimony.Testimony(cosines, cosines, np.zeros(m), np.zeros(m, bool), np.ones(m), 1e-3)
+        trust = Judge()(trust.checked(cosines), nodes, heard)
         history.append(trust.of(nodes).weights)
     return np.array(history)
 
@@ -125,10 +124,44 @@ def test_a_useless_update_is_caught_where_all_cosines_are_tiny():
     assert judged(lambda *_: rng.normal([0, 0.03, 0.03, 0.03, 0.03], 0.004), 5, 6)[-1].tolist() == [0, 1, 1, 1, 1]
 
 
-@pytest.mark.parametrize(("standing", "weight"), [(0, 1), (-4, 0)])
-def test_mild_opposition_among_non_iid_nodes_needs_both_witnesses(standing, weight):
-    cosines = np.array([-0.3, *np.linspace(0, 0.4, 9)])
-    assert judged(lambda *_: cosines, 10, 10, standing * np.eye(10)[0])[-1].tolist() == [weight] + [1] * 9
+@pytest.mark.parametrize(("lowest", "weight"), [(-0.3, 1), (0.1, 0)])
+def test_opposition_counts_only_as_far_as_the_median_node_bears_the_root_out(lowest, weight):
+    cosines = np.array([-0.3, *np.linspace(lowest, 0.4, 9)])
+    assert judged(lambda *_: cosines, 10, 10)[-1].tolist() == [weight] + [1] * 9
+
+
+def test_a_node_that_the_sample_lacks_returns_once_the_others_have_settled():
+    history = judged(lambda number, _: np.array([-0.3, *np.linspace(-0.2, 0.2, 9) + 0.3 * (number < 5)]), 10, 35)
+    assert history[4, 0] == 0 and history[-1].all()
+
+
+def test_a_majority_cannot_hover_below_the_best_third():
+    assert judged(lambda *_: np.array([0.4, 0.4, 0.4, 0.5, 0.5]), 5, 25)[-1].tolist() == [0, 0, 0, 1, 1]
+
+
+def test_an_excluded_group_returns_at_once_if_the_model_misses_its_data():
+    rounds = [(0.0, 0.5), (0.8, -0.3)]
+    history = judged(lambda number, _: np.repeat(rounds[number], (6, 4)), 10, 2)
+    assert history[:, 0].tolist() == [0, 1]
+
+
+def test_the_later_stages_leave_a_third_too():
+    rng = np.random.default_rng(0)
+    rows = np.repeat([1, -1], (3, 6))[:, None] + 0.3 * rng.normal(size=(9, 20_000))
+    rows[0, :200] += 10
+    assert len(play(steady(np.ones(20_000)), rows, [1] * 9, 1).kept) == 3
+
+
+@pytest.mark.parametrize("seen_by_root", [False, True])
+def test_the_roots_blame_adds_to_the_reputation(seen_by_root):
+    rng = np.random.default_rng(0)
+    aside = rng.choice([-1, 1], 20_000)  # no other node moves along it, so hindsight sees nothing
+    strategy = steady(1.0 + seen_by_root * aside)
+    for round_ in range(1, 5):
+        rows = 1 + 3 * rng.normal(size=(7, 20_000))
+        rows[0] -= 0.25 * aside
+        report = play(strategy, rows, [1] * 7, round_)
+    assert [report.filtered[node].filter for node in report.trimmed] == ["reputation"] * seen_by_root
 
 
 def test_the_root_does_not_swing_between_two_honest_groups():
