@@ -109,10 +109,10 @@ class Judge:
         return np.where(has_helped & ~is_hostile, np.minimum(change, self.smoothing / 2), np.maximum(change, -self.smoothing))
 
     def _missed(self, records: Records, testimony: Testimony, deviation: float) -> Mask:
-        """Mark the nodes that clearly help while those with full weight do harm. The model lacks their data, so they return."""
+        """Mark the excluded nodes that clearly help while those with full weight do harm: the model lacks their data."""
         others_harm = np.median(testimony.at_model[records.weights == 1]) < -deviation
         helps = np.minimum(testimony.at_model, testimony.at_candidate) > self.clear * deviation
-        return np.asarray(helps & (records.merit > 0) & others_harm)
+        return np.asarray((records.doubt >= 1) & (records.merit > 0) & helps & others_harm)
 
     def _favour(self, records: Records, testimony: Testimony, deviation: float) -> Matrix:
         """Favour a node from a clear lead on, until it is doubted. Bar it for good after an exclusion or a suspect start.
