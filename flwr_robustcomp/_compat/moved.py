@@ -117,6 +117,7 @@ MOVED = {
     "rules.mean": "rules.base",
     "rules.median": "rules.trimmed_mean",
     "rules.trimming": "rules.trimmed_mean",
+    "simulations.attacks.variables": "strategies.flower.variables",
     "simulations.attacks.bounce": "simulations.attacks.over_time",
     "simulations.attacks.cancelling_pairs": "simulations.attacks.outliers",
     "simulations.attacks.clip_aware": "simulations.attacks.against_norms",

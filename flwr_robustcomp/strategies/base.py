@@ -252,7 +252,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         result = self._server.aggregate_train(server_round, replies, self._defence())
         report, screened = result.report, result.screened
         if result.arrays is None or result.outcome is None:
-            return self._skip(report, screened, report.skipped or "", quorum=report.quorum)
+            arrays, metrics = self._skip(report, screened, report.skipped or "", quorum=report.quorum)
+            return arrays, MetricRecord({**result.metrics, **metrics}) if result.metrics else metrics
         self.carried = result.outcome.state  # a skipped round keeps the previous state
         if result.metrics is not None:
             return result.arrays, MetricRecord({**result.metrics, **self.history.publish(report, screened)})

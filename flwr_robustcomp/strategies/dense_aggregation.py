@@ -29,7 +29,7 @@ from flwr_robustcomp.strategies.flower.builtin import (
 from flwr_robustcomp.strategies.flower.dense_replies import for_numpy, readable
 from flwr_robustcomp.strategies.flower.handing_over import odd_ones
 from flwr_robustcomp.strategies.flower.hooks import Hooks
-from flwr_robustcomp.strategies.flower.optimisers import Pin, hold
+from flwr_robustcomp.strategies.flower.optimisers import Pin, follow, hold
 from flwr_robustcomp.strategies.flower.private import is_clipped
 from flwr_robustcomp.strategies.handed import Handed
 from flwr_robustcomp.strategies.hosting import NO_RESULT, Combined, Host, attributes_of, reject
@@ -63,10 +63,15 @@ class DenseAggregation:
         while True:
             suspect = self._outliers(decoded, trim)
             clipped = [outlier for outlier in suspect if labels or not outlier.label]
+            odd = self._odd_ones(decoded, trim)
+            undo = self.host.undoing(decoded.expected.layout.dim, needed=bool(odd or len(clipped) < len(suspect)))
             combined = self.host.attempt(functools.partial(self._combine_once, decoded, clipped))
-            odd = self._odd_ones(decoded, trim) if combined.error else {}
+            if combined.failed:
+                undo()
+            if combined.error is None:
+                odd = {}
             if not (combined.failed and retries and (odd or len(clipped) < len(suspect))):
-                return replace(combined, suspects=bool(odd))
+                return replace(combined, suspects=bool(odd), outliers=bool(suspect))
             why = combined.skipped
             reject(screened, {node: f"its records differ from most, it {how}, and {why}" for node, how in odd.items()})
             if (shortfall := decoded.finish.round_.policy.shortfall(len(screened.accepted), screened.voters)) is not None:
@@ -80,8 +85,9 @@ class DenseAggregation:
         self.host.warn_once("metrics", {outlier.name for outlier in clipped})
         with self._before_the_noise(handed):
             arrays, metrics = self.host.aggregate(decoded.finish.round_.number, handed)
-        if not arrays:  # a strategy with a model for each group of nodes need not return a global one
-            return Combined(None, metrics or {}, NO_RESULT, bool(decoded.expected.personal), self.host.wrapper is not None)
+        if not arrays:  # an override may choose to keep the model, or have one for each group of nodes
+            chosen = self.host.has_own_code or bool(decoded.expected.personal)
+            return Combined(None, metrics or {}, NO_RESULT, quorum=chosen, counted=self.host.wrapper is not None)
         return self.host.checked(decoded, self._finish(handed, arrays), metrics or {})
 
     def _hand_over(self, decoded: Decoded) -> Handed:
@@ -137,6 +143,9 @@ class DenseAggregation:
         counters = {name: array for name, array in buffers.items() if not array.is_floating_point()}
         counters |= decoded.unclipped if isinstance(decoded, Defended) else {}  # their mean is a float, and got noise
         model = decoded.finish(((name, combined(name)) for name in tensors), counters, pruned=True)
+        if model is not None and self.host.keeps_iterate:
+            with contextlib.suppress(Exception):  # a subclass may keep its state in another form
+                follow(self.host.core, arrays, readable(model.arrays))
         if model is not None and self.host.has_own_code and not is_update:
             arrays.update(readable(model.arrays))  # as in Flower, the record that the strategy keeps is the model
         return model

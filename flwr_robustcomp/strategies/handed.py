@@ -15,7 +15,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.flower import UNKNOWN_ERROR, Parameters, error_reply, reply_to
 from flwr_robustcomp.flower.aggregates import pending_aggregates
 from flwr_robustcomp.strategies.defence.attachments import Outlier
-from flwr_robustcomp.strategies.defended import Decoded
+from flwr_robustcomp.strategies.defended import Decoded, Defended
 from flwr_robustcomp.strategies.flower.consensus import Consensus
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent, model_key, reply_content, with_content
 from flwr_robustcomp.strategies.flower.optimisers import Pin
@@ -83,7 +83,8 @@ class Handed:
 
     def _arrays(self, node: int, update: Update | None) -> ArrayRecord:
         model = functools.cache(functools.partial(self.decoded.model_of, node, update))
-        pins, consensus = self._pins, self._consensus  # not self: a cycle would keep the updates until a full collection
+        # Not self: a cycle would keep the updates until a full collection.
+        decoded, pins, consensus = self.decoded, self._pins, self._consensus
 
         def read(name: str, dtype: torch.dtype) -> Tensor:
             array = model()(name)
@@ -91,7 +92,7 @@ class Handed:
             if name in consensus:
                 consensus[name].add(array)
             else:
-                consensus[name] = Consensus(array)
+                consensus[name] = Consensus(array, _settled(decoded, pins, name, array))
             return array
 
         return record_of(
@@ -187,6 +188,20 @@ class Handed:
         same_size = [noted for noted in self._aggregates if len(noted) == len(returned) == len(expected.model)]
         is_copy = any(all(noted[i] == returned[i] for i in places) for noted in same_size)
         return is_copy and any(expected.model[name].any() for name in compressed)
+
+
+def _settled(decoded: Decoded, pins: Mapping[str, Pin], name: str, array: Tensor) -> Tensor | None:
+    """Mark the entries of a reply that a consensus may restore: in half precision the unmoved and pinned ones, else all (None).
+
+    There a mean's rounding error is as large as a step, so it cannot be told from what an override does to a step.
+    """
+    start = decoded.finish.start.get(name)
+    if array.dtype != torch.float16 or start is None or start.shape != array.shape:
+        return None
+    if isinstance(decoded, Defended) and name in decoded.buffers:
+        return None
+    unmoved = array == (0 if decoded.differences else start)
+    return unmoved | pins[name].mask if name in pins else unmoved
 
 
 def _bytes_in(model: ArrayRecord | Parameters) -> list[bytes]:

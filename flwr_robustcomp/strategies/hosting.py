@@ -36,8 +36,9 @@ from flwr_robustcomp.strategies.flower.handing_over import (
     has_check,
     odd_ones,
 )
-from flwr_robustcomp.strategies.flower.hooks import Hooks
+from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further, with_names_of
 from flwr_robustcomp.strategies.flower.private import check_model, is_private, leave_out
+from flwr_robustcomp.strategies.flower.stopping import means_to_stop
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
@@ -72,6 +73,7 @@ class Combined:
     failed: bool = False
     error: Exception | None = None
     suspects: bool = False
+    outliers: bool = False  # whether a metric was far from the others
 
 
 class Host:
@@ -137,6 +139,11 @@ class Host:
         return any(is_overridden(layer, self.method, CHECK) for layer in layers_of(self.strategy))
 
     @property
+    def keeps_iterate(self) -> bool:
+        """Whether the strategy is an optimiser whose iterate may differ from the model, as a look-ahead's does."""
+        return is_optimiser(self.core) and self.has_own_code and not self.private
+
+    @property
     def may_sum(self) -> bool:
         """Whether the app's custom aggregation might treat the replies' arrays as increments to sum, as SCAFFOLD does."""
         return self.has_own_code and not (self.differences or self.replaced or self.private)
@@ -173,11 +180,14 @@ class Host:
             self._nodes = max(self._nodes, len(list(grid.get_node_ids())))
         return messages
 
+    def _restarts_optimiser(self, server_round: int) -> bool:
+        return is_optimiser(self.core) and (server_round == 1 or not self.keeps_iterate)
+
     def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
         """Call ``configure_train`` with the model in NumPy-compatible dtypes; the messages get the original dtypes back."""
         check_model(self.strategy, wire.shared_tensors(arrays))
         given = readable(arrays)
-        if is_optimiser(self.core) and isinstance(self.core.current_arrays, ArrayRecord):
+        if self._restarts_optimiser(server_round) and isinstance(self.core.current_arrays, ArrayRecord):
             self.core.current_arrays = given  # or FedAvgM would continue from its last result, before `Finish`
         messages = list(self._run("configure_train", server_round, given, config, grid))
         for message in messages if given is not arrays else ():
@@ -228,6 +238,21 @@ class Host:
             vars(layer).update(attributes)
         return combined
 
+    def undoing(self, largest: int, *, needed: bool) -> Callable[[], None]:
+        """Return a function that undoes what the app's code changes in place from now on, in arrays up to ``largest`` entries.
+
+        That takes a copy of its state. So the function does nothing unless it is ``needed``, because the code may run again.
+        """
+        if not needed:
+            return lambda: None
+        from flwr_robustcomp.strategies.flower.variables import Variables  # noqa: PLC0415 - only where replies differ
+
+        return Variables([vars(layer) for layer in layers_of(self.strategy)], largest).restore
+
+    def means_to_stop(self, error: Exception, *, faultless: bool, trusting: bool) -> bool:
+        """Whether the strategy has raised in order to stop the run; see `stopping.means_to_stop`."""
+        return means_to_stop(error, layers_of(self.strategy), faultless=faultless, trusting=trusting and self.wrapper is None)
+
     def combine_packed(self, defended: Defended) -> Combined:
         """Do what a stock mean or optimiser does, from the defence's mean."""
         if self.replaced or not is_optimiser(self.core):
@@ -239,9 +264,10 @@ class Host:
     def aggregate(self, server_round: int, handed: Handed) -> Aggregate:
         """Call the strategy's ``aggregate_train``."""
 
-        def sum_up(contents: Sequence[RecordDict], key: str | None = None) -> Mapping[str, Any]:
+        def sum_up(contents: Sequence[RecordDict], key: str | None = None, *args: Any, **options: Any) -> Mapping[str, Any]:
             handed.note_aggregate()
-            return self._metrics(handed.decoded, functools.partial(handed.as_sent, contents), key)
+            function = with_further(self.core.train_metrics_aggr_fn, args, options)
+            return self._metrics(handed.decoded, functools.partial(handed.as_sent, contents), key, function)
 
         replies = [*handed.replies.values(), *(handed.errors() if self.wrapper is None else ())]
         with self._hooks({"train_metrics_aggr_fn": sum_up}, replies):
@@ -257,9 +283,10 @@ class Host:
             arrays: ArrayRecord = optimiser.aggregate_train(defended.finish.round_.number, [reply])[0]
         return arrays
 
-    def _metrics(self, decoded: Decoded, chosen: Any = None, key: str | None = None) -> Mapping[str, Any]:
+    def _metrics(self, decoded: Decoded, chosen: Any = None, key: str | None = None, function: Any = None) -> Mapping[str, Any]:
         """Call the strategy's metrics function on what the nodes sent. ``chosen`` supplies the replies that it has picked."""
-        function, key = self.core.train_metrics_aggr_fn, key or decoded.expected.weight_key
+        function = function or self.core.train_metrics_aggr_fn
+        key = key or decoded.expected.weight_key
         if function is FLOWERS_MEAN and self.wrapper is not None:
             return median_metrics(decoded.as_sent(bare=True), key)  # of all, not of Krum's choice
         sent = (chosen or decoded.as_sent)(bare=function in (FLOWERS_MEAN, median_metrics))
@@ -269,6 +296,7 @@ class Host:
         """Return a context in which a FedAvg has these metrics functions, and accepts the ``replies`` even if they differ."""
         if not isinstance(core := self.core, self.base):
             return Hooks(core, {})
+        functions = {name: with_names_of(getattr(core, name, None), function) for name, function in functions.items()}
         # With differences, the check also restores a hook that the app has replaced: `Handed.note_aggregate` needs it.
         if replies and (self.differences or not conform(replies, self.core.weighted_by_key)) and has_check():
             functions = {**functions, CHECK: functools.partial(check_leniently, self.core)}
@@ -281,19 +309,27 @@ class Host:
         what = "the inner strategy's result" if model is None else "what the inner strategy carries to the next round"
         return Combined(None, metrics, f"{what} is not finite", counted=self.wrapper is not None, failed=True)
 
-    def sum_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
+    def sum_up(
+        self, server_round: int, accepted: Sequence[Evaluation], *, complete: bool = False, trusting: bool = False
+    ) -> MetricRecord:
         """Call the strategy's ``aggregate_evaluate``; if it raises, retry without the replies that differ from the majority.
 
-        If that fails too, return the metrics' medians. Re-raise if the method has never succeeded and no reply differs.
+        If that fails too, return the metrics' medians. Re-raise if the method has never succeeded and no reply differs, or
+        if it `means_to_stop`. ``complete`` says that every node that was asked is among the ``accepted``.
         """
         odd = odd_ones([reply.message.content for reply in accepted])
         usual = [reply for index, reply in enumerate(accepted) if index not in odd]
         for replies in filter(None, (accepted, usual if len(accepted) / 2 < len(usual) < len(accepted) else ())):
+            may_retry = replies is accepted and len(accepted) / 2 < len(usual) < len(accepted)
+            undo = self.undoing(0, needed=may_retry)
             try:
                 summary = self._evaluate(server_round, replies)
             except Exception as error:
                 if not odd and not self._evaluated:
                     raise
+                if not may_retry and self.means_to_stop(error, faultless=complete and not odd, trusting=trusting):
+                    raise
+                undo()
                 LOG.warning("aggregate_evaluate raised %s on %d of %d replies", in_words(error), len(replies), len(accepted))
             else:
                 self._evaluated = True
@@ -303,8 +339,8 @@ class Host:
         return medians([reply.metrics for reply in accepted], self.sampling().get("weighted_by_key", "num-examples"))
 
     def _evaluate(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
-        def sum_up(contents: Sequence[RecordDict], weight_key: str) -> MetricRecord:
-            function = self.core.evaluate_metrics_aggr_fn
+        def sum_up(contents: Sequence[RecordDict], weight_key: str, *args: Any, **options: Any) -> MetricRecord:
+            function = with_further(self.core.evaluate_metrics_aggr_fn, args, options)
             function = median_metrics if function is FLOWERS_MEAN and self.wrapper is not None else function
             return aggregate_metrics(function, contents, weight_key, "evaluate_metrics_aggr_fn")
 

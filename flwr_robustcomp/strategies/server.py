@@ -205,7 +205,8 @@ class Server:
     def _combine_in(self, host: Host, decoded: Decoded, trim: int) -> Combined:
         """Aggregate with the app's strategy. If it raises, the round is skipped, unless no client can be at fault.
 
-        That is so while no round has succeeded, if no reply was rejected or differs from the majority.
+        That is so while no round has succeeded, if no reply was rejected or differs from the majority. An exception by
+        which the app means to stop the run passes too.
         """
         blameless = not decoded.screened.rejected and all(report.skipped for report in self.transport.history.reports)
         if isinstance(decoded, Defended) and host.stays_packed:
@@ -216,6 +217,11 @@ class Server:
             combined = DenseAggregation(host, self.transport.history.roster or Roster()).combine(decoded, trim)
         if combined.error is not None:
             if blameless and not combined.suspects:
+                raise combined.error
+            screened = decoded.screened
+            complete = len(decoded.updates) == screened.voters and not screened.rejected
+            faultless = complete and not (combined.suspects or combined.outliers)
+            if host.means_to_stop(combined.error, faultless=faultless, trusting=not any(self.transport.trims)):
                 raise combined.error
             LOG.warning("Where the inner strategy raised:\n%s", where(combined.error))
         return combined
@@ -230,7 +236,10 @@ class Server:
         accepted, evaluation = self.transport.receive_evaluations(replies), self.transport.evaluation
         if not accepted and not evaluation.rejected:
             return None
-        result = (sum_up if self.host is None else self.host.sum_up)(server_round, accepted)
+        if self.host is not None:
+            complete = len(accepted) == len(evaluation.nodes)
+            sum_up = functools.partial(self.host.sum_up, complete=complete, trusting=not any(self.transport.trims))
+        result = sum_up(server_round, accepted)
         self.transport.history.evaluated(server_round, result, "nodes")
         result.update(evaluation.counts(len(accepted)))
         result.update(self.transport.outgoing.traffic.evaluation_metrics())

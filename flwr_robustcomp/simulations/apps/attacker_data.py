@@ -20,10 +20,10 @@ from flwr_robustcomp.flower import private_copy
 from flwr_robustcomp.protocol.old_api_records import named
 from flwr_robustcomp.simulations.apps.metric import better_of
 from flwr_robustcomp.simulations.attacks.base import AttackerData, Model
-from flwr_robustcomp.simulations.attacks.variables import Traced
 from flwr_robustcomp.simulations.scenario.attacker_data import loss_of
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
+from flwr_robustcomp.strategies.flower.variables import Traced
 from flwr_robustcomp.strategies.streaming.grid import kind_of
 
 __all__ = ["AppData", "model_key"]

@@ -24,7 +24,7 @@ import numpy as np
 import torch
 
 from flwr_robustcomp.randomness import seeded_globals
-from flwr_robustcomp.simulations.attacks.variables import Variables
+from flwr_robustcomp.strategies.flower.variables import Variables
 
 __all__ = ["unnoticed"]
 

@@ -18,7 +18,7 @@ from flwr_robustcomp.simulations.attacks.base import AttackerData, Model, Tried
 from flwr_robustcomp.simulations.attacks.isolation import unnoticed
 from flwr_robustcomp.simulations.attacks.sent import Form
 from flwr_robustcomp.simulations.attacks.server_copy import Aggregator, ServerCopy
-from flwr_robustcomp.simulations.attacks.variables import Variables
+from flwr_robustcomp.strategies.flower.variables import Variables
 
 __all__ = ["Rehearsal"]
 

@@ -20,12 +20,12 @@ from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations.attacks.isolation import unnoticed
-from flwr_robustcomp.simulations.attacks.variables import Variables
 from flwr_robustcomp.strategies.collector import Collected
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.downlink.contents import Contents
 from flwr_robustcomp.strategies.downlink.outgoing import Sent
 from flwr_robustcomp.strategies.flower.builtin import layers_of
+from flwr_robustcomp.strategies.flower.variables import Variables
 from flwr_robustcomp.strategies.hosting import Host
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.observer import Observer

@@ -10,7 +10,7 @@ __all__ = ["Consensus"]
 
 
 class Consensus:
-    """Tracks the entries of one array that have had the same value in all replies so far.
+    """Tracks the entries of one array that have had the same value in all replies so far, if given ``among`` a mask.
 
     Examples
     --------
@@ -21,9 +21,11 @@ class Consensus:
     [1.0, 0.5, 2.0]
     """
 
-    def __init__(self, first: Tensor) -> None:
+    def __init__(self, first: Tensor, among: Tensor | None = None) -> None:
         self._values: Tensor | None = first  # None once no entry is left
         self._agreed = np.ones(first.shape, np.bool_)
+        if among is not None:
+            self._agreed &= among.numpy()
 
     def add(self, array: Tensor) -> None:
         """Take another reply's array into account."""

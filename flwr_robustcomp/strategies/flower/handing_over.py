@@ -13,6 +13,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp.errors import in_words, printable
 from flwr_robustcomp.flower import LOG, private_copy, warn_once
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
+from flwr_robustcomp.strategies.flower.stopping import means_to_stop
 from flwr_robustcomp.strategies.replies.common import common_to_most, shown
 from flwr_robustcomp.strategies.replies.metrics import all_finite, filled_contents, finite_metrics, median_metrics
 
@@ -47,7 +48,9 @@ def aggregate_metrics(
     result: MetricRecord | None = None
     try:
         result = call(contents)
-    except Exception as error:  # noqa: BLE001 - the user's function, on what clients chose to send
+    except Exception as error:  # the user's function, on what clients chose to send
+        if means_to_stop(error, [function]):
+            raise
         problem = f"raised {in_words(error)}"
         odd = odd_ones(contents)
         usual = [content for index, content in enumerate(contents) if index not in odd]

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-__all__ = ["Hooks"]
+__all__ = ["Hooks", "with_further", "with_names_of"]
 
 
 class Hooks:
@@ -72,6 +73,25 @@ class _Hook:
 
     def __reduce__(self) -> Any:
         return next, (iter([self.__wrapped__]),)
+
+
+def with_names_of(original: Any, function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return ``function`` such that it also takes its arguments under the names that they have in ``original``."""
+
+    def call(*args: Any, **options: Any) -> Any:
+        if not options:
+            return function(*args)
+        bound = inspect.signature(original).bind(*args, **options)
+        return function(*bound.args, **bound.kwargs)
+
+    return call
+
+
+def with_further(function: Any, args: tuple[Any, ...], options: Mapping[str, Any]) -> Any:
+    """Return ``function`` with these arguments after those of each call; the function itself if there are none."""
+    if not args and not options:
+        return function
+    return lambda *first: function(*first, *args, **options)
 
 
 def _reduced(target: object, protocol: int) -> Any:

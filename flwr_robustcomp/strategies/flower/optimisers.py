@@ -12,7 +12,7 @@ from torch import Tensor
 from flwr_robustcomp.flower import Parameters, parameters_to_ndarrays
 from flwr_robustcomp.wire.dense import each_stored, record_of
 
-__all__ = ["Pin", "hold"]
+__all__ = ["Pin", "follow", "hold"]
 
 _MODELS = ("current_arrays", "current_weights", "initial_parameters")
 _MOMENTA = ("m_t", "momentum_vector")
@@ -38,6 +38,15 @@ def hold(optimiser: Any, names: Sequence[str], pins: Mapping[str, Pin]) -> None:
                 mask, values = pins[name]
                 arrays[name] = np.where(mask.numpy(), values.numpy() if attribute == model else 0, arrays[name])
             setattr(optimiser, attribute, _in_form_of(state, arrays))
+
+
+def follow(optimiser: Any, returned: ArrayRecord, finished: ArrayRecord) -> None:
+    """Let an optimiser go on from the ``finished`` model, unless it keeps another iterate than the one that it ``returned``."""
+    attribute = next(name for name in _MODELS if hasattr(optimiser, name))
+    state = getattr(optimiser, attribute)
+    iterate = _arrays_in(state, [*returned])
+    if all(np.array_equal(iterate[name], array.numpy(), equal_nan=True) for name, array in returned.items()):
+        setattr(optimiser, attribute, _in_form_of(state, {name: array.numpy() for name, array in finished.items()}))
 
 
 def _arrays_in(state: Any, names: Sequence[str]) -> dict[str, Any]:

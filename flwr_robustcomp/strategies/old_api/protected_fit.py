@@ -17,10 +17,10 @@ from flwr_robustcomp.flower.old_strategies import OldFedAvg
 from flwr_robustcomp.protocol.old_api_records import WEIGHT_KEY, numbers_of
 from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.defended import Decoded, Defended
-from flwr_robustcomp.strategies.flower.builtin import SAMPLING, is_optimiser
+from flwr_robustcomp.strategies.flower.builtin import SAMPLING
 from flwr_robustcomp.strategies.flower.dense_replies import readable
 from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
-from flwr_robustcomp.strategies.flower.hooks import Hooks
+from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further
 from flwr_robustcomp.strategies.handed import Handed
 from flwr_robustcomp.strategies.hosting import NO_RESULT, Aggregate, Combined, Host
 from flwr_robustcomp.strategies.old_api.replies import (
@@ -89,7 +89,7 @@ class OldHost(Host):
 
     def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
         core, parameters = self.core, parameters_in(arrays)
-        if is_optimiser(core):  # else it would continue from its last result, before `Finish` corrected it
+        if self._restarts_optimiser(server_round):  # else it would continue from its last result, before `Finish` corrected it
             model = [array.numpy() for array in readable(arrays).values()]
             vars(core).update(
                 {"current_weights": model} if "current_weights" in vars(core) else {"initial_parameters": parameters}
@@ -134,9 +134,10 @@ class OldHost(Host):
             results.append((self.call["proxies"][node], result))
         given = [(result.num_examples, dict(result.metrics)) for _, result in results]
 
-        def sum_up(pairs: _Pairs) -> Mapping[str, Any]:
+        def sum_up(pairs: _Pairs, *args: Any, **options: Any) -> Mapping[str, Any]:
             handed.note_aggregate()
-            return self._metrics(handed.decoded, None if pairs == given else pairs)
+            function = with_further(getattr(self.core, _FIT_METRICS), args, options)
+            return self._metrics(handed.decoded, None if pairs == given else pairs, function=function)
 
         with self._hooks(
             {_FIT_METRICS: sum_up} if getattr(self.core, _FIT_METRICS, None) or handed.decoded.differences else {}
@@ -152,8 +153,10 @@ class OldHost(Host):
         with Hooks(optimiser, {_FIT_METRICS: lambda pairs: {}}):
             return _named(optimiser.aggregate_fit(defended.finish.round_.number, [(None, result)], [])[0], defended)
 
-    def _metrics(self, decoded: Decoded, chosen: _Pairs | None = None, key: str | None = None) -> Mapping[str, Any]:
-        if not (function := getattr(self.core, _FIT_METRICS)):
+    def _metrics(
+        self, decoded: Decoded, chosen: _Pairs | None = None, key: str | None = None, function: Any = None
+    ) -> Mapping[str, Any]:
+        if not (function := function or getattr(self.core, _FIT_METRICS)):
             return {}
         if chosen is None:
             sent, screened = self._sent(), decoded.screened

@@ -1,4 +1,4 @@
-"""`Variables`, a snapshot of the state that the app's code keeps outside its strategy."""
+"""`Variables`, a snapshot of the state that the app's code can reach."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import Strategy
 from torch.optim import Optimizer
@@ -24,14 +25,15 @@ from flwr_robustcomp.flower import OldApiStrategy
 from flwr_robustcomp.randomness import rewinder
 from flwr_robustcomp.strategies.flower.builtin import is_user_code
 
-__all__ = ["Traced", "Variables"]
+__all__ = ["Traced", "Variables", "is_local"]
 
 
 class Traced:
     """Base class of this package's objects through which `Variables` finds the app's code."""
 
 
-_HOLDERS = (Strategy, OldApiStrategy, ClientApp, Traced, SimpleNamespace, torch.nn.Module, Optimizer, LRScheduler)
+_RECORDS = (ArrayRecord, MetricRecord, ConfigRecord, RecordDict)
+_HOLDERS = (Strategy, OldApiStrategy, ClientApp, Traced, SimpleNamespace, *_RECORDS, torch.nn.Module, Optimizer, LRScheduler)
 """The classes besides the app's own whose attributes are restored."""
 
 
@@ -85,7 +87,7 @@ class Variables:
         """Note and yield the globals that a function names, in its own module and in the app's modules that it uses."""
         names = set(_names(function.__code__))
         modules = (function.__globals__.get(name) for name in names)
-        for space in (function.__globals__, *(vars(m) for m in modules if isinstance(m, ModuleType) and _is_local(m))):
+        for space in (function.__globals__, *(vars(m) for m in modules if isinstance(m, ModuleType) and is_local(m))):
             named = {name: space[name] for name in names & space.keys()}
             self._undo.append(functools.partial(space.update, named))
             yield from named.values()
@@ -150,7 +152,8 @@ def _reset_class(cls: type, before: dict[str, object]) -> None:
 _LIBRARIES = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
 
 
-def _is_local(module: ModuleType) -> bool:
+def is_local(module: ModuleType) -> bool:
+    """Whether a module is a file of the user's, and not an installed one."""
     file = vars(module).get("__file__")
     return module.__name__ == "__main__" or (isinstance(file, str) and not file.startswith(_LIBRARIES))
 
@@ -158,4 +161,4 @@ def _is_local(module: ModuleType) -> bool:
 def _is_of_the_app(definition: type | FunctionType) -> bool:
     """Whether a class or a function is the app's, and not that of an installed library."""
     module = sys.modules.get(definition.__module__)
-    return is_user_code(definition) and (module is None or _is_local(module))
+    return is_user_code(definition) and (module is None or is_local(module))

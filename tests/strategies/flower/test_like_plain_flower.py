@@ -1,0 +1,187 @@
+"""With nothing to compress or trim, an override gives the models, calls and exceptions of plain Flower."""
+
+import numpy as np
+import pytest
+import torch
+from flwr.app import Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, FedYogi
+
+from flwr_robustcomp import configured_mod, configured_strategy
+from flwr_robustcomp.simulations import InProcessGrid
+from tests.strategies.defence.rooted import record, values
+
+NODES = 6
+START = np.random.default_rng(0).normal(size=(10, 8))
+BASES = {FedAvg: {}, FedAvgM: {"server_momentum": 0.7}, FedAdam: {"tau": 0.1}, FedYogi: {"tau": 0.1}}
+
+
+class Enough(Exception):
+    pass
+
+
+def weights(arrays):
+    return values(arrays)["w"]
+
+
+def passes_on(self, number, replies, inherited):
+    return inherited(number, replies)
+
+
+def keeps_the_model(self, number, replies, inherited):
+    arrays, metrics = inherited(number, replies)
+    return arrays if number == 1 else None, metrics
+
+
+def goes_halfway_to_the_best(self, number, replies, inherited):
+    best = min(replies, key=lambda reply: reply.content["metrics"]["loss"])
+    return record({"w": 0.5 * self.sent + 0.5 * weights(best.content["arrays"])}), None
+
+
+def looks_ahead(self, number, replies, inherited):
+    arrays, metrics = inherited(number, replies)
+    return record({"w": 1.5 * weights(arrays) - 0.5 * self.sent}), metrics
+
+
+def steps_in_place(self, number, replies, inherited):
+    contents = [reply.content for reply in replies if reply.has_content()]
+    step = np.mean([weights(content["arrays"]) - self.sent for content in contents], axis=0)
+    self.sent += step
+    self.nested["steps"][0].add_(1)
+    self.arrays["w"] = record({"w": weights(self.arrays) + 1})["w"]
+    return record({"w": self.sent}), MetricRecord({"loss": max(content["metrics"]["loss"] for content in contents)})
+
+
+def names_its_arguments(self, number, replies, inherited):
+    metrics = self.train_metrics_aggr_fn(records=[reply.content for reply in replies], weighting_metric_name="num-examples")
+    return inherited(number, replies)[0], metrics
+
+
+def raising(kind, when=lambda number, replies: number == 3):
+    def raises(self, number, replies, inherited):
+        if when(number, replies):
+            raise kind("that will do")
+        return inherited(number, replies)
+
+    return raises
+
+
+def run(train=passes_on, evaluate=passes_on, *, base=FedAvg, dtype="float32", trim=None, fault=lambda metrics: metrics):
+    """Return the strategy, the models, and the metrics or the exception. ``fault`` changes node 0's metrics from round 2."""
+
+    class Own(base):
+        def configure_train(self, server_round, arrays, config, grid):
+            self.sent = weights(arrays)
+            return super().configure_train(server_round, arrays, config, grid)
+
+        def aggregate_train(self, server_round, replies):
+            self.calls.append(("train", server_round, len(replies)))
+            return train(self, server_round, replies, super().aggregate_train)
+
+        def aggregate_evaluate(self, server_round, replies):
+            self.calls.append(("evaluate", server_round, len(replies)))
+            return evaluate(self, server_round, replies, super().aggregate_evaluate)
+
+    def answer(message, context):
+        node, w = context.node_config["partition-id"], weights(message.content["arrays"])
+        metrics = {"num-examples": 10, "loss": 1 + node / 10}
+        if node == 0 and message.content["config"]["server-round"] > 1:
+            metrics = fault(metrics)
+        content = RecordDict({"metrics": MetricRecord(metrics)})
+        if message.metadata.message_type == "train":
+            goal = 2 + np.random.default_rng(node + 1).normal(0, 0.3, w.shape)
+            content["arrays"] = record({"w": (w + 0.01 * (goal - w)).astype(w.dtype)})
+        return Message(content, reply_to=message)
+
+    own, models = Own(**BASES[base]), []
+    vars(own).update(calls=[], nested={"steps": [torch.zeros(1)]}, arrays=record({"w": np.zeros(1)}))
+    config = {} if trim is None else {"robustcomp.strategy.trim": trim, "robustcomp.policy.patience": 4}
+    app = ClientApp(mods=[configured_mod] if config else [])
+    app.train()(answer)
+    app.evaluate()(answer)
+    strategy = configured_strategy(own, config) if config else own
+    rounds = 7 if train is keeps_the_model else 4
+    with InProcessGrid(app, NODES, run_config=config) as grid:
+        try:
+            first = record({"w": START.astype(dtype)})
+            result = strategy.start(grid, first, rounds, evaluate_fn=lambda _, arrays: models.append(weights(arrays)))
+        except (Enough, RuntimeError, ValueError, StopIteration) as error:
+            return own, np.array(models, float), repr(error)
+    losses = {
+        number: round(metrics["loss"], 9) for number, metrics in result.train_metrics_clientapp.items() if "loss" in metrics
+    }
+    return own, np.array(models, float), losses
+
+
+def check_alike(*overrides, dtype="float32", **options):
+    theirs, expected, their_end = run(*overrides, dtype=dtype, **options)
+    ours, models, our_end = run(*overrides, dtype=dtype, trim=0, **options)
+    assert (ours.calls, our_end) == (theirs.calls, their_end)
+    # Flower's own mean is inexact in half precision.
+    tolerance = 0.06 if dtype == "float16" else 1e-4
+    assert np.linalg.norm(models - expected) <= tolerance * np.linalg.norm(expected - expected[0])
+
+
+@pytest.mark.parametrize(
+    ("base", "dtype"),
+    [
+        (FedAvg, "float16"),
+        (FedAvg, "float32"),
+        (FedAvgM, "float16"),
+        (FedAvgM, "float64"),
+        (FedAdam, "float32"),
+        (FedYogi, "float64"),
+    ],
+)
+@pytest.mark.parametrize(
+    "override", [passes_on, keeps_the_model, goes_halfway_to_the_best, looks_ahead, steps_in_place, names_its_arguments]
+)
+def test_an_override_trains_alike(override, base, dtype):
+    check_alike(override, base=base, dtype=dtype)
+
+
+@pytest.mark.parametrize("kind", [Enough, RuntimeError, ValueError, StopIteration])
+def test_an_override_stops_alike(kind):
+    check_alike(raising(kind))
+    check_alike(passes_on, raising(kind))
+
+
+def crash(metrics):
+    raise OSError("the disk is gone")
+
+
+def without_loss(metrics):
+    return {"num-examples": 10}
+
+
+def losses(replies):
+    return [reply.content["metrics"].get("loss") for reply in replies if reply.has_content()]
+
+
+@pytest.mark.parametrize("method", ["train", "evaluate"])
+@pytest.mark.parametrize(
+    ("fault", "override"),
+    [
+        (crash, raising(RuntimeError, lambda _, replies: len(losses(replies)) < NODES)),
+        (without_loss, raising(Enough, lambda _, replies: None in losses(replies))),
+        (lambda metrics: metrics | {"loss": 0.99}, raising(ValueError, lambda _, replies: min(losses(replies)) < 1)),
+        (
+            lambda metrics: metrics | {"loss": 1.1},
+            raising(Enough, lambda _, replies: torch.ones(len({*losses(replies)})).view(NODES) is None),
+        ),
+    ],
+)
+def test_a_clients_fault_does_not_end_the_run(method, fault, override):
+    assert len(run(**{method: override}, trim=1, fault=fault)[1]) == 5
+
+
+@pytest.mark.parametrize("method", ["train", "evaluate"])
+@pytest.mark.parametrize("fault", [crash, without_loss])
+def test_a_faulty_client_cannot_keep_the_app_from_stopping(method, fault):
+    assert "Enough" in run(**{method: raising(Enough)}, trim=1, fault=fault)[2]
+
+
+def test_a_retry_repeats_nothing_in_place():
+    own, models, _ = run(steps_in_place, trim=1, fault=without_loss)
+    assert own.nested["steps"][0].item() == weights(own.arrays).item() == len(own.calls) / 2 == 4
+    assert models == pytest.approx(run(steps_in_place, trim=1)[1], abs=0.02)
