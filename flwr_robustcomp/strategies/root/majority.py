@@ -23,12 +23,15 @@ class MajoritySigns:
         The least alignment at which updates move together.
     stalemate : float
         The share of the best third's cosine that honest nodes reach on average while a new model learns.
+    own_data : float
+        From this cosine on, the examples may be a node's own, to which the others are neutral at best.
     separation : float
         The log-likelihood ratio from which the median node and the best third are two camps.
     """
 
     alignment: float = 0.1
     stalemate: float = 0.22
+    own_data: float = 0.55
     separation: float = 14.0
 
     def collusion(self, records: Records, testimony: Testimony, agreement: float) -> Matrix:
@@ -46,12 +49,16 @@ class MajoritySigns:
 
     def cancel(self, records: Records, testimony: Testimony, deviation: float, *, is_early: bool) -> bool:
         """Whether the nodes undo the best third's help. Honest nodes do once the model has settled, but they do no more."""
+        mean = records.cosine.mean()
         moving = testimony.alignment.mean() > self.alignment / 2
         with_best_third = np.median(testimony.alignment[records.best]) > self.alignment
-        if is_early and moving and not with_best_third:
-            return bool(records.cosine.mean() < self.stalemate * records.best_third)
+        one_sided = records.cosine.max() > self.own_data
+        if is_early and moving and not (with_best_third or one_sided):
+            return bool(mean < self.stalemate * records.best_third)
         opposition = min(records.best_third, -median_low(records.cosine))
-        return bool(records.cosine.mean() < 0 and opposition > 2 * deviation)
+        settled = not (moving or is_early)
+        leeway = deviation if one_sided or settled else 0.0
+        return bool(opposition > 2 * deviation and mean < -leeway)
 
     def split(self, records: Records, deviation: float, strongest: float) -> bool:
         """Whether the nodes form two tight camps, of which the larger one helps the root clearly less."""

@@ -135,6 +135,21 @@ def test_a_node_that_the_sample_lacks_returns_once_the_others_have_settled():
     assert history[4, 0] == 0 and history[-1].all()
 
 
+def test_a_sample_from_one_site_does_not_make_the_others_look_like_a_majority():
+    cosines = np.array([-0.5, -0.5, -0.4, -0.3, -0.3, 0.0, 0.25, 0.3, 0.3, 0.7])
+    assert judged(lambda *_: cosines, 10, 20).all()
+
+
+def test_exactly_half_of_the_nodes_can_be_excluded():
+    assert judged(lambda *_: np.array([-0.6, -0.5, -0.3, 0.3, 0.5, 0.6]), 6, 2)[-1].tolist() == [0, 0, 0, 1, 1, 1]
+
+
+def test_a_group_beyond_the_trim_is_not_spared_in_part():
+    cosines = np.array([0.4, 0.41, 0.42, 0.43, *[-0.2] * 6])
+    records = testimony.Trust().of(range(10))._replace(cosine=cosines, favour=(cosines > 0) * testimony.FAVOURED)
+    assert [records.spared(trim).sum() for trim in (2, 4)] == [0, 4]
+
+
 def test_a_majority_cannot_hover_below_the_best_third():
     assert judged(lambda *_: np.array([0.4, 0.4, 0.4, 0.5, 0.5]), 5, 25)[-1].tolist() == [0, 0, 0, 1, 1]
 
