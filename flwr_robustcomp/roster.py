@@ -18,7 +18,7 @@ from typing import Any
 from flwr_robustcomp._internal.user_files import parse_toml, user_path
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable, require, require_one_of
 
-__all__ = ["PARTITION", "Roster", "RosterSource", "Site", "fingerprint", "is_inline", "load_roster", "quoted"]
+__all__ = ["PARTITION", "Roster", "RosterSource", "Site", "fingerprint", "is_inline", "load_roster", "node_key", "quoted"]
 
 RosterSource = Mapping[Any, Mapping[str, Any]] | str | Path
 """The operator's list of nodes: ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, inline TOML, or a file path."""
@@ -196,7 +196,7 @@ def _from_mapping(entries: Mapping[Any, Any], origin: str) -> Roster:
     sites: dict[int | str, Site] = {}
     for key, fields in entries.items():
         try:
-            node = _node_key(key)
+            node = node_key(key)
             require(isinstance(fields, Mapping), "its entry", fields, f"a table of {', '.join(_FIELDS)}")
             for name in fields:
                 require_one_of(_FIELDS, "a field", name)
@@ -228,7 +228,7 @@ def _from_csv(path: Path) -> Roster:
         try:
             require(is_missing(trust) or trust.lower() in _TRUTH, "trusted", trust, "true or false, yes or no, 1 or 0")
             site = Site(name or None, None if size is None else int(size), _TRUTH.get(trust.lower(), False))
-            _enter(sites, _node_key(_unrounded(node)), site)
+            _enter(sites, node_key(_unrounded(node)), site)
         except ConfigurationError as error:
             raise table.error(row, str(error)) from error
     return Roster(sites)
@@ -247,7 +247,8 @@ def _unrounded(cell: str) -> str:
     return cell
 
 
-def _node_key(key: object) -> int | str:
+def node_key(key: object, field: str = "its key") -> int | str:
+    """Return the usual form of a node's id or alias; raise `ConfigurationError` about ``field`` if it is neither."""
     text = str(key)
     if partition := re.fullmatch("partition[-_]([0-9]+)", text):  # keys of the run config arrive with underscores
         return f"{PARTITION}{partition[1]}"
@@ -257,7 +258,7 @@ def _node_key(key: object) -> int | str:
         return text
     valid = re.fullmatch("[0-9]{1,20}", text) is not None and int(text) < 2**64
     others = f"{PARTITION}N, a public key, its SHA256 fingerprint, or @account/name (anybody can register a bare name)"
-    require(valid, "its key", key, f"a node id from 0 to 2^64 - 1, {others}")
+    require(valid, field, key, f"a node id from 0 to 2^64 - 1, {others}")
     return int(text)
 
 

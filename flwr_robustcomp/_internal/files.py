@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, cast
 
-__all__ = ["foreign_link", "open_own", "open_regular", "replace_file", "replacing"]
+__all__ = ["foreign_link", "open_own", "open_regular", "replace_file", "replacing", "sync_folder"]
 
 # Flags that a platform lacks become 0: Windows has neither of the first two, and only Windows has the third.
 _NO_FOLLOW: int = getattr(os, "O_NOFOLLOW", 0)
@@ -47,6 +47,16 @@ def replace_file(path: Path, data: bytes) -> None:
     """Atomically replace a file's content with ``data``; see `replacing`."""
     with replacing(path) as file:
         file.write(data)
+
+
+def sync_folder(path: Path) -> None:
+    """Make the names in a folder survive a power cut."""
+    with contextlib.suppress(PermissionError):  # Windows cannot open a folder
+        folder = os.open(path, os.O_RDONLY)
+        try:
+            os.fsync(folder)
+        finally:
+            os.close(folder)
 
 
 def open_own(path: Path, *, append: bool = False) -> BinaryIO:

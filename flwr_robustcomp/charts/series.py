@@ -55,13 +55,17 @@ class Axis:
 
 @dataclass(frozen=True)
 class Chart:
-    """A line chart. ``name`` is used for its exported file, and ``title`` heads both the chart and its alt text."""
+    """A line chart. ``name`` is used for its exported file, and ``title`` heads both the chart and its alt text.
+
+    ``marks`` are labelled vertical lines, by their place on the x axis.
+    """
 
     name: str
     title: str
     series: Sequence[Series]
     x: Axis
     y: Axis
+    marks: Sequence[tuple[float, str]] = ()
 
     @property
     def legend(self) -> list[tuple[str, int]]:

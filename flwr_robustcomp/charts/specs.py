@@ -107,6 +107,7 @@ def lines(chart: Chart) -> Spec:
                 "encoding": {"color": {"value": "var(--soft)"}, "opacity": _POINTED},
                 "params": [_pointer(across)],
             },
+            *_marks(chart, across),
             _names(chart),
         ],
     }
@@ -240,6 +241,23 @@ def _named_marks(points: Points) -> Spec:
         "mark": {"type": "text", "limit": 7 * LONGEST, "aria": False, "clip": False, **places},
         "encoding": {"text": {"field": "name"}},
     }
+
+
+def _marks(chart: Chart, across: str) -> list[Spec]:
+    """Return the layers of a chart's vertical marks. Each label has a line of its own, on the side with more room."""
+    rows = [
+        {across: x, "label": label, "at": HEIGHT - 10 - 14 * (line % 8), "side": 1 if chart.x.place(x) < 0.5 else -1}
+        for line, (x, label) in enumerate(chart.marks)
+    ]
+    if not rows:
+        return []
+    colour = {"color": {"value": "var(--soft)"}}
+    aside = {"align": {"expr": "datum.side > 0 ? 'left' : 'right'"}, "dx": {"expr": "4 * datum.side"}}
+    text = {"text": {"field": "label"}, "y": {"field": "at", "type": "quantitative", "scale": None, "axis": None}}
+    return [
+        {"data": {"values": rows}, "mark": {"type": "rule", "strokeDash": [4, 3], "clip": True}, "encoding": colour},
+        {"data": {"values": rows}, "mark": {"type": "text", "clip": True, **aside}, "encoding": colour | text},
+    ]
 
 
 def _names(chart: Chart) -> Spec:

@@ -9,6 +9,7 @@ from flwr_robustcomp._internal.lazy import lazy_exports
 if TYPE_CHECKING:
     from flwr_robustcomp.checkpoints.checkpointed import Checkpointed
     from flwr_robustcomp.checkpoints.history import HISTORY_FILE, Entry, Mark
+    from flwr_robustcomp.checkpoints.rollback import roll_back
     from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, read_snapshot, write_snapshot
 else:
     __getattr__, __dir__ = lazy_exports(__name__)
@@ -21,5 +22,6 @@ __all__ = [
     "Mark",
     "Snapshot",
     "read_snapshot",
+    "roll_back",
     "write_snapshot",
 ]

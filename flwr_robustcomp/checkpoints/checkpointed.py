@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import json
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, cast
@@ -14,19 +15,28 @@ from flwr.serverapp.strategy import Result, Strategy
 
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints.history import HISTORIES, HISTORY_FILE, Entry, Mark, append_history
+from flwr_robustcomp.checkpoints.kept import KeptRounds, latest_by, link_file
 from flwr_robustcomp.checkpoints.lock import locked
 from flwr_robustcomp.checkpoints.resumption import KeepsNodeStates, Resumption, find_resumption, name_of
+from flwr_robustcomp.checkpoints.rollback import Rollback, command_line
 from flwr_robustcomp.checkpoints.settings import settings_of, warn_of_changes
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, write_snapshot
-from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.flower import LOG, start_options
 from flwr_robustcomp.flower.grids import grids_in
+from flwr_robustcomp.flower.identities import resolved_on
 from flwr_robustcomp.randomness import Sampler, detach_sampler, restored_sampler, sampler_state, sampling_from
+from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.flower.builtin import is_user_code, layers_of
+from flwr_robustcomp.strategies.flower.private import is_private
 from flwr_robustcomp.strategies.flower.stateful import stateful
+from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
+from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.observer import MetricNames
 from flwr_robustcomp.strategies.packed_strategy import PackedStrategy
 from flwr_robustcomp.strategies.protected import server_of
+from flwr_robustcomp.strategies.report import RolledBack
 
 __all__ = ["Checkpointed", "KeepsNodeStates"]
 
@@ -48,6 +58,9 @@ class Checkpointed(Strategy):
         The ServerApp's state, such as `Context.state`; saved too, and restored in place.
     settings : mapping, optional
         The app's settings, such as its run config; saved with the strategy's. A resumed run warns of differences.
+    keep : int
+        How many earlier checkpoints to keep for `roll_back`: that of the last good round, those before open findings, and
+        others at growing distances. Each is as large as the latest, and one more exists while that is replaced.
 
     Raises
     ------
@@ -77,6 +90,8 @@ class Checkpointed(Strategy):
     """
 
     _sampler: Sampler | None  # None until `start`
+    keep = 0  # for pickles of earlier releases, like the next
+    _exclusion = Exclusion()
 
     def __init__(
         self,
@@ -87,7 +102,9 @@ class Checkpointed(Strategy):
         every: int = 1,
         app_state: RecordDict | None = None,
         settings: Mapping[str, Any] | None = None,
+        keep: int = 0,
     ) -> None:
+        require(type(keep) is int and keep >= 0, "keep", keep, "an integer from 0")
         require(isinstance(strategy, Strategy), "strategy", strategy, "a Strategy")
         require(isinstance(every, int) and not isinstance(every, bool) and every >= 1, "every", every, "an integer from 1")
         stateful(strategy).state()
@@ -95,6 +112,7 @@ class Checkpointed(Strategy):
         self.path = user_path(folder) / CHECKPOINT_FILE
         self.run = run
         self.every = every
+        self.keep = keep
         self.app_state = RecordDict() if app_state is None else app_state
         self._settings = settings_of(strategy) | {"app": json.loads(json.dumps(dict(settings or {}), default=str))}
         self._begin(ArrayRecord())
@@ -127,6 +145,7 @@ class Checkpointed(Strategy):
             resumption = find_resumption(
                 self.path, run=self.run, strategy=self.strategy, initial=initial_arrays, num_rounds=num_rounds
             )
+            rollback = Rollback() if resumption is None else Rollback.of(resumption.snapshot, self.path)
             if resumption is not None:
                 round_ = resumption.snapshot.round_
                 LOG.info("Going on after round %d of %s; Flower counts the rounds that are left from 1", round_, self.path)
@@ -137,6 +156,7 @@ class Checkpointed(Strategy):
             self._sampler = detach_sampler() if resumption is None else restored_sampler(resumption.snapshot.random)
             if resumption is not None:
                 self._go_on(resumption)
+            self._follow(rollback, engine)
             streaming = grid
             for layer in layers_of(self.strategy):
                 if isinstance(server := server_of(layer), PackedStrategy):
@@ -152,13 +172,50 @@ class Checkpointed(Strategy):
                     self.path.parent.absolute(),
                 )
             hook = self._hook(engine, num_rounds, evaluate_fn, evaluated=resumption is not None)
-            super().start(
-                streaming, self._result.arrays, left, timeout, train_config, evaluate_config, evaluate_fn=hook, **more
+            rounds = functools.partial(
+                super().start, streaming, self._result.arrays, left, timeout, train_config, evaluate_config, hook, **more
             )
-        for layer in layers_of(self.strategy):
-            if isinstance(server := server_of(layer), PackedStrategy):
-                server.history.log_findings()
-        return self._result
+            history = self._history
+            if history is None:
+                rounds()
+                return self._result
+            history.way_back = functools.partial(self._way_back, grid) if self.keep else None
+            try:
+                history.progress.run(rounds)
+            finally:
+                history.way_back = None
+        return history.conclude(self._result)
+
+    @property
+    def _history(self) -> RunHistory | None:
+        """The history of this package's strategy; None around one of Flower's."""
+        servers = map(server_of, layers_of(self.strategy))
+        return next((server.history for server in servers if isinstance(server, PackedStrategy)), None)
+
+    def _follow(self, rollback: Rollback, grid: Grid) -> None:
+        """Leave out the nodes that `roll_back` has named, and pass on that the run went back."""
+        self._without = rollback.without
+        if rollback.without:
+            LOG.info("These nodes are left out: %s", ", ".join(map(printable, rollback.without)))
+        if rollback.abandoned is not None and not isinstance(grid, KeepsNodeStates):
+            training_on(grid).number += 1  # so the nodes drop their residuals and momenta, which are of abandoned rounds
+        history = self._history
+        if history is None:
+            allowed = "none with a privacy wrapper outside configured_strategy, whose noise counts on all nodes"
+            require(not (rollback.without and is_private(self.strategy)), "nodes left out", rollback.without, allowed)
+            self._exclusion = Exclusion(rollback.without)
+            return
+        history.exclusion = Exclusion(rollback.without)
+        history.rolled_back = None if rollback.abandoned is None else RolledBack(rollback.abandoned, rollback.without)
+
+    def _way_back(self, grid: Grid, good_round: int, nodes: Collection[int]) -> str | None:
+        """Return the command that goes back to a good round without these nodes; None if no such round is kept."""
+        saved = [] if self._saved is None else [*KeptRounds(self.path.parent).before(self._saved), self._saved]
+        to = latest_by(saved, good_round)
+        if to is None:
+            return None
+        roster = cast("RunHistory", self._history).roster or resolved_on(Roster(), grid)
+        return command_line(self.path.parent, to, map(roster.key, sorted(nodes)))
 
     def note(self, value: Any) -> None:
         """Save a JSON value with the current round, from ``evaluate_fn``; `ConfigurationError` if it is not serialisable.
@@ -185,7 +242,7 @@ class Checkpointed(Strategy):
         if self._sampler is None and server_round == 1:
             LOG.warning("No checkpoints are written, because Checkpointed.start does not run: make it the outermost wrapper")
         with self._sampling():
-            return list(self.strategy.configure_train(self._done + server_round, arrays, config, grid))
+            return self._admitted(self.strategy.configure_train(self._done + server_round, arrays, config, grid), grid)
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Let the strategy aggregate; remember its metrics."""
@@ -197,7 +254,7 @@ class Checkpointed(Strategy):
     def configure_evaluate(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
         """Delegate to the strategy, with the round number offset by the rounds before the checkpoint."""
         with self._sampling():
-            return list(self.strategy.configure_evaluate(self._done + server_round, arrays, config, grid))
+            return self._admitted(self.strategy.configure_evaluate(self._done + server_round, arrays, config, grid), grid)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         """Let the strategy aggregate; remember its metrics."""
@@ -206,12 +263,17 @@ class Checkpointed(Strategy):
             self._result.evaluate_metrics_clientapp[self._done + server_round] = metrics
         return metrics
 
+    def _admitted(self, messages: Iterable[Message], grid: Grid) -> list[Message]:
+        self._exclusion.resolve(grid)
+        return self._exclusion.admitted(messages)
+
     def _sampling(self) -> AbstractContextManager[None]:
         return nullcontext() if self._sampler is None else sampling_from(self._sampler)
 
     def _begin(self, initial_arrays: ArrayRecord) -> None:
         """Reset the state of any earlier `start` call."""
         self._done = 0
+        self._saved: int | None = None  # the round of the checkpoint on disk
         self._sampler = None
         self._result = Result(arrays=initial_arrays)
         self._notes: list[Any] = []
@@ -221,7 +283,7 @@ class Checkpointed(Strategy):
 
     def _go_on(self, resumption: Resumption) -> None:
         """Load the round count, model, metrics and notes from a checkpoint."""
-        self._done = resumption.snapshot.round_
+        self._done = self._saved = resumption.snapshot.round_
         self._result.arrays = resumption.model
         for entry in resumption.rounds:
             for name, metrics in entry.metrics.items():
@@ -255,7 +317,8 @@ class Checkpointed(Strategy):
                 self._result.evaluate_metrics_serverapp[server_round] = metrics
             self._result.arrays = arrays
             self._enter(server_round)
-            if server_round % self.every == 0 or server_round == num_rounds:
+            stopped = self._history is not None and self._history.progress.stopped
+            if server_round % self.every == 0 or server_round == num_rounds or stopped:
                 self._save(server_round, grid)
             return metrics
 
@@ -281,9 +344,12 @@ class Checkpointed(Strategy):
         self._entered = len(self._notes)
 
     def _save(self, server_round: int, grid: Grid) -> None:
+        kept = KeptRounds(self.path.parent)
         # The history first: until a snapshot names the new lines, they are not part of the run.
         try:
             mark = append_history(self.path.with_name(HISTORY_FILE), self._mark, self._unsaved)
+            if self.keep and self._saved is not None:
+                link_file(self.path, kept.path(self._saved))
         except OSError as error:
             folder = str(self.path.parent)
             raise ConfigurationError(f"checkpoint must be a writable folder, got {folder!r}: {error.strerror}") from error
@@ -292,9 +358,14 @@ class Checkpointed(Strategy):
             "strategy": stateful(self.strategy).state(),
             "app": self.app_state,
         }
+        if self._without:
+            records |= Rollback(without=self._without).records()
         nodes = grid.node_states() if isinstance(grid, KeepsNodeStates) else {}
         random = sampler_state(cast(Sampler, self._sampler))
         name = name_of(self.strategy)
         write_snapshot(self.path, Snapshot(server_round, self.run, name, random, records, nodes, mark, settings=self._settings))
         self._mark = mark
         self._unsaved.clear()
+        self._saved = server_round
+        if self.keep:
+            kept.thin(server_round, self.keep, self._history.good_rounds(self.keep // 2) if self._history else ())

@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 from flwr.app import ConfigRecord, MetricRecord, RecordDict
 
 from flwr_robustcomp._compat.defaults import Release
-from flwr_robustcomp._internal.files import open_regular, replacing
+from flwr_robustcomp._internal.files import open_regular, replacing, sync_folder
 from flwr_robustcomp.checkpoints import fields
 from flwr_robustcomp.checkpoints.history import HISTORIES, Entry, Mark
 from flwr_robustcomp.checkpoints.records import describe, rebuild
@@ -88,11 +88,12 @@ def take_rounds(records: dict[str, RecordDict]) -> tuple[Entry, ...]:
 CHECKPOINT_FILE = "checkpoint.npz"
 """Name of the main file in a checkpoint's folder, with the model and the run's state."""
 
-_FORMAT = 6
+_FORMAT = 7
 # 1 and 2 also hold the state of NumPy's generator, which is ignored. Up to 3, `_compat.resuming` finds the former aggregation.
 # 5 adds the state of "extrapolation" and the mark of former stages, which a reader of 4 would silently drop.
 # 6 names the chain, which a reader of 5 would guess wrongly.
-_READ = (1, 2, 3, 4, 5, 6)
+# 7 adds the best model, and the nodes that stay out, which a reader of 6 would let in.
+_READ = (1, 2, 3, 4, 5, 6, 7)
 _MANIFEST = "manifest.json"
 
 
@@ -111,7 +112,7 @@ class Snapshot:
     random : dict
         The state of the generator that samples nodes, as `sampler_state` gives it.
     records : dict of str to RecordDict
-        ``model``, ``strategy`` and ``app``.
+        ``model``, ``strategy`` and ``app``, and after `roll_back` also ``rollback``.
     nodes : dict of int to RecordDict
         `Context.state` of every node by its id, where the grid keeps them.
     history : Mark
@@ -150,12 +151,7 @@ def write_snapshot(path: Path, snapshot: Snapshot) -> None:
             _write(file, snapshot)
             file.flush()
             os.fsync(file.fileno())
-        with contextlib.suppress(PermissionError):  # Windows cannot open a folder
-            folder = os.open(path.parent, os.O_RDONLY)
-            try:
-                os.fsync(folder)  # the new names, the history's among them, must survive a power cut too
-            finally:
-                os.close(folder)
+        sync_folder(path.parent)  # the history's name is among the new ones
     except OSError as error:
         raise ConfigurationError(f"checkpoint must be a writable folder, got {str(path.parent)!r}: {error.strerror}") from error
 

@@ -37,6 +37,9 @@ _COMMANDS = {
     "report": _Command("report:report_command", "Make an HTML report of recorded runs.", "out/regression"),
     "watch": _Command("watch:watch_command", "Follow a run in the browser or the terminal.", "out/regression"),
     "roster": _Command("roster:roster_command", "Draft a roster from the sizes that nodes reported.", "records"),
+    "rollback": _Command(
+        "rollback:rollback_command", "Set a run back to an earlier round, without a node.", "checkpoints --to 19 --without 4711"
+    ),
     "reproduce": _Command("reproduce:reproduce_command", "Reproduce one of the paper's figures.", "figure1 --runs 2"),
     "advise": _Command(
         "advise:advise_command", "Say which theorems cover a configuration.", "--nodes 200 --byzantine 20 --compressor l1-sign"

@@ -7,9 +7,13 @@ Flower does not expose that order, so only the call stack shows it.
 from __future__ import annotations
 
 import inspect
+import traceback
 from collections.abc import Collection, Iterator
+from typing import TypeVar
 
-__all__ = ["callers"]
+__all__ = ["callers", "local_of"]
+
+T = TypeVar("T")
 
 
 def callers(package: str, functions: Collection[str]) -> Iterator[tuple[str, object]]:
@@ -30,3 +34,10 @@ def callers(package: str, functions: Collection[str]) -> Iterator[tuple[str, obj
         if frame.f_code.co_name in functions and f"{module}.".startswith(f"{package}."):
             yield frame.f_code.co_name, frame.f_locals.get("self")
         frame = frame.f_back
+
+
+def local_of(error: BaseException, kind: type[T]) -> T | None:
+    """Return a local variable of this class from a function of Flower's that an exception has left; None if there is none."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    flowers = [frame for frame in frames if str(frame.f_globals.get("__name__")).startswith("flwr.")]
+    return next((value for frame in flowers for value in frame.f_locals.values() if isinstance(value, kind)), None)

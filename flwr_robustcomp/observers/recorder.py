@@ -25,7 +25,8 @@ class Recorder(Observer):
     Parameters
     ----------
     folder : str or Path
-        Created if missing. It may hold earlier runs: a resumed run continues its record, and a new run is added.
+        Created if missing. It may hold earlier runs: a resumed run continues its record, and a new or rolled-back
+        run is added.
     name : str
         The name of the run.
     metric : str
@@ -72,7 +73,9 @@ class Recorder(Observer):
 
     def __call__(self, report: RoundReport) -> None:
         """Append a training round's statistics to the log on disk. If round 1 comes again, it is recorded as a new run."""
-        if not self._runs or (report.round_ == 1 and self._last["round"] > 0):
+        if self._runs and report.rolled_back is not None:
+            self._branch(report.round_)
+        elif not self._runs or (report.round_ == 1 and self._last["round"] > 0):
             self._begin()
             self._write({"round": 0})  # readers count rounds from the initial model
         self._write({"round": report.round_, **deployed_record(report)})
@@ -85,11 +88,20 @@ class Recorder(Observer):
         record: RoundRecord = {**known, **{name: value for name, value in metrics.items() if name not in BY_ROUND}}
         if alarm := getattr(metrics, "alarm", None):
             record["alarm"] = alarm
+        if best := getattr(metrics, "best", None):
+            record["best_so_far"] = best
         if seconds is not None:
             so_far = dict(record.get("seconds", {}))
             # Nodes and server can both evaluate a round.
             record["seconds"] = {**so_far, "evaluation": round(so_far.get("evaluation", 0.0) + seconds, 6)}
         self._write(record)
+
+    def _branch(self, next_round: int) -> None:
+        """Go on in a new run that begins with the earlier rounds, so that the abandoned ones stay on record."""
+        earlier = [record for record in read_curves(self.folder).get(self._runs[-1], []) if record["round"] < next_round]
+        self._begin()
+        for record in earlier:
+            self._write(record)
 
     def _begin(self) -> None:
         """Add a new run to the folder's index, and record the following rounds under it."""

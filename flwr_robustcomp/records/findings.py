@@ -7,15 +7,15 @@ from dataclasses import fields
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.records.record import RoundRecord, node_names
-from flwr_robustcomp.strategies.finding import Finding, ranked
-from flwr_robustcomp.strategies.report import node_label
+from flwr_robustcomp.strategies.finding import Finding, grouped, ranked
+from flwr_robustcomp.strategies.report import listed, node_label
 
 __all__ = ["COLUMNS", "RECORDED", "finding_rows", "findings_in"]
 
 RECORDED = tuple(field.name for field in fields(Finding) if field.name not in ("node", "round_"))
 """The fields of a finding in a record, which has its node as the key."""
 
-COLUMNS = ("node", "status", "seen", "likely bugs", "what to do")
+COLUMNS = ("node", "status", "seen", "likely causes", "what to do")
 
 
 def findings_in(records: Sequence[RoundRecord]) -> list[Finding]:
@@ -29,9 +29,11 @@ def findings_in(records: Sequence[RoundRecord]) -> list[Finding]:
 
 
 def finding_rows(records: Sequence[RoundRecord]) -> list[list[str]]:
-    """Return the `COLUMNS` of each node's latest finding, as plain text."""
+    """Return the `COLUMNS` of the nodes' latest findings, as plain text. Like findings share the row of the earliest."""
     names, rows = node_names(records), []
-    for finding in findings_in(records):
-        texts = f"{finding.kind}: {finding.seen}", ", ".join(finding.causes), "" if finding.cleared else finding.advice
-        rows.append([node_label(finding.node, names), finding.status, *(printable(text, 4000) for text in texts)])
+    for group in grouped(findings_in(records)):
+        first = group[0]
+        who = listed([node_label(finding.node, names) for finding in group])
+        texts = f"{first.kind}: {first.seen}", first.likely, "" if first.cleared else first.advice
+        rows.append([who, first.status, *(printable(text, 4000) for text in texts)])
     return rows

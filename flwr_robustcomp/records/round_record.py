@@ -80,6 +80,8 @@ def _record(report: RoundReport, names: Mapping[int, int]) -> RoundRecord:
         record["staleness"] = {str(names.get(node, node)): age for node, age in report.staleness.items()}
     if report.alarm is not None:
         record["alarm"] = report.alarm
+    if report.rolled_back is not None:
+        record["rolled_back"] = {"abandoned": report.rolled_back.abandoned, "without": list(report.rolled_back.without)}
     if report.threshold and report.trimmed:
         ratios = sorted((names.get(node, node), norm / report.threshold) for node, norm in report.trimmed.items())
         record["excess"] = {str(node): _digits(ratio, 3) for node, ratio in ratios}

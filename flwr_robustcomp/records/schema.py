@@ -10,11 +10,11 @@ from flwr_robustcomp.errors import printable
 
 __all__ = ["BY_ROUND", "FORMAT", "CellLine", "CostLine", "ProblemFacts", "RoundLine", "StartLine"]
 
-FORMAT = 3
+FORMAT = 4
 """The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``; absent means 0.
 
 Format 2 adds ``node_findings`` and ``node_weights``, and format 3 findings about the root, under the node -1.
-Earlier readers would skip every round that has them.
+Format 4 adds ``best_so_far`` and ``rolled_back``. Earlier readers would skip every round that has them.
 """
 
 _Count = Annotated[int, Field(ge=0, le=2**63 - 1)]
@@ -61,6 +61,20 @@ class _FindingFacts(_Line):
     cleared: bool
 
 
+class _BestFacts(_Line):
+    """The metric by which the server keeps a round's model, and its value."""
+
+    metric: str
+    value: _Number
+
+
+class _RollbackFacts(_Line):
+    """The rollback before a round; see `RolledBack`."""
+
+    abandoned: _Count
+    without: list[str]
+
+
 class RoundLine(_Line):
     """The schema of a round record. Any further field is a metric: a number or a list of numbers, as in Flower."""
 
@@ -80,6 +94,8 @@ class RoundLine(_Line):
     skipped: str | None = None
     delta: _Number | None = None
     alarm: str | None = None
+    best_so_far: _BestFacts | None = None
+    rolled_back: _RollbackFacts | None = None
     spread: _SpreadFacts | None = None
     minority_warning: str | None = None
     roster_warning: str | None = None

@@ -35,8 +35,8 @@ from flwr_robustcomp.strategies.registry import (
 
 __all__ = ["STEPS", "STRATEGIES", "TABLE", "Settings", "build_strategy", "configured_mod", "reported_norm"]
 
-_OPTIONAL = ("patience", "quarantine_after")
-"""The quorum and quarantine settings for which a 0 in the run config is read as None ("never"), since TOML has no null."""
+_OPTIONAL = ("patience", "quarantine_after", "stop_after")
+"""The policy's settings for which a 0 in the run config is read as None ("never"), since TOML has no null."""
 
 
 class Settings(ClientSettings):
@@ -66,7 +66,7 @@ class Settings(ClientSettings):
     step : Component, optional
         The server optimiser of ``robust-compressed``; a plain step by default.
     policy : dict
-        Quorum and quarantine (`Policy`).
+        Quorum, quarantine, the best model and early stopping (`Policy`).
     arrivals : dict
         Deadlines and stragglers (`Arrivals`).
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Literal
 
-__all__ = ["ROOT", "Finding", "Level", "ranked", "table"]
+__all__ = ["ROOT", "Finding", "Level", "grouped", "ranked", "table"]
 
 Level = Literal["broken", "unusual"]
 
@@ -14,6 +14,10 @@ ROOT = -1
 """What a finding about the server's trusted root has in place of a node id."""
 
 _MOST_ROWS = 20
+_MOST_NODES = 5
+
+_OF_ATTACKS = ("huge", "statistics", "opposed", "long", "held back", "size")
+"""The kinds of findings that attackers typically get."""
 
 
 @dataclass(frozen=True)
@@ -65,6 +69,12 @@ class Finding:
             return f"cleared in round {self.round_}, {self.level} from round {self.since}"
         return f"{self.level} since round {self.since}"
 
+    @property
+    def likely(self) -> str:
+        """The likely causes in words: the bugs, and an attack if it would look the same."""
+        bugs = ", ".join(self.causes)
+        return f"an attack, or a bug ({bugs})" if self.kind in _OF_ATTACKS else bugs
+
     def sentence(self, label: str) -> str:
         """Return the finding as the log has it, about the node with this label."""
         return f"{label} {self}" if self.node == ROOT else f"node {label} {self}"
@@ -72,7 +82,7 @@ class Finding:
     def __str__(self) -> str:
         if self.cleared:
             return f"no longer looks {self.level} ({self.kind})"
-        return f"has looked {self.status} ({self.kind}): {self.seen}. Likely bugs: {', '.join(self.causes)}. {self.advice}"
+        return f"has looked {self.status} ({self.kind}): {self.seen}. Likely causes: {self.likely}. {self.advice}"
 
 
 def ranked(findings: Iterable[Finding]) -> list[Finding]:
@@ -80,10 +90,24 @@ def ranked(findings: Iterable[Finding]) -> list[Finding]:
     return sorted(findings, key=lambda finding: (finding.cleared, finding.level, finding.node))
 
 
+def grouped(findings: Iterable[Finding]) -> list[list[Finding]]:
+    """Group the findings of the same kind and advice. The groups are `ranked`, and each begins with its earliest finding."""
+    groups: dict[tuple[str, str | None], list[Finding]] = {}
+    for finding in ranked(findings):
+        groups.setdefault((finding.kind, None if finding.cleared else finding.advice), []).append(finding)
+    return [sorted(group, key=lambda finding: finding.since) for group in groups.values()]
+
+
 def table(findings: Iterable[Finding], label: Callable[[int], str]) -> list[str]:
-    """Return the lines of a short table of findings, with each node under its ``label``; none if there are no findings."""
-    rows = [(label(finding.node), finding.status, finding.kind, ", ".join(finding.causes)) for finding in ranked(findings)]
-    shown = [("node", "status", "finding", "likely bugs"), *rows[:_MOST_ROWS]]
+    """Return the lines of a short table with a row for like findings, and each node under its ``label``; none without any."""
+    rows = []
+    for group in grouped(findings):
+        first = group[0]
+        who = ", ".join(label(finding.node) for finding in group[:_MOST_NODES])
+        if len(group) > _MOST_NODES:
+            who += f" and {len(group) - _MOST_NODES} more"
+        rows.append((who, first.status, first.kind, first.likely))
+    shown = [("node", "status", "finding", "likely causes"), *rows[:_MOST_ROWS]]
     widths = [max(map(len, column)) for column in zip(*shown, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in shown]
     more = [f"and {len(rows) - _MOST_ROWS} more"] * (len(rows) > _MOST_ROWS)

@@ -23,7 +23,10 @@ class EvaluationMetrics(dict[str, Any]):
     """Evaluation metrics as an `Observer` receives them: a dict whose ``source`` attribute is "server" or "nodes"."""
 
     alarm: str | None = None
-    """The round's alarm. A fall in accuracy raises one only now, after the observer got the round's report."""
+    """The round's alarm. A metric's fall raises one only now, after the observer got the round's report."""
+
+    best: Mapping[str, Any] | None = None
+    """The ``metric`` of ``policy.keep_best`` and its ``value``, if the round's model is the best so far."""
 
     def __init__(self, metrics: Metrics, source: Source) -> None:
         super().__init__(metrics)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -78,9 +77,7 @@ def _begun(start: Callable[..., Result]) -> Callable[..., Result]:
     @functools.wraps(start)
     def begin_and_start(self: PackedStrategy, /, *args: Any, **options: Any) -> Result:
         args, options = _begun_arguments(self, functools.partial(start, self), args, options, None)
-        result = start(self, *args, **options)
-        self.history.log_findings()
-        return result
+        return self.history.conclude(start(self, *args, **options))
 
     return begin_and_start
 
@@ -94,9 +91,12 @@ def start_inside(outer: Strategy, server: PackedStrategy, inner: Strategy, *args
     start = inner.start if own else functools.partial(type(inner).start, outer)
     whole = own or is_overridden(outer, "aggregate_train", "aggregate_evaluate")
     args, options = _begun_arguments(server, start, args, options, whole)
-    with Hooks(inner, {name: getattr(outer, name) for name in _OF_A_ROUND}) if own else contextlib.nullcontext():
-        result = start(*args, **options)
-    server.history.log_findings()
+    if own:
+        with Hooks(inner, {name: getattr(outer, name) for name in _OF_A_ROUND}):
+            result = start(*args, **options)
+    else:
+        result = server.history.progress.run(lambda: start(*args, **options))
+    result = server.history.conclude(result)
     initial = start_arguments(start, args, options).get("initial_arrays")
     unmoved = isinstance(result, Result) and all(report.skipped for report in server.reports)
     return _with_final_model(result, initial) if unmoved and initial else result
@@ -198,21 +198,31 @@ class PackedStrategy(Strategy):
     ) -> Result:
         """Run like Flower's `start`, and forward extra options. If all rounds are skipped, return the initial model."""
         streaming, evaluate_fn = self.begin(grid, timeout, whole=False), self.observed(evaluate_fn)
-        result = super().start(
-            streaming, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate_fn, **later_options
+        rounds = functools.partial(
+            super().start,
+            streaming,
+            initial_arrays,
+            num_rounds,
+            timeout,
+            train_config,
+            evaluate_config,
+            evaluate_fn,
+            **later_options,
         )
-        self.history.log_findings()
-        return _with_final_model(result, initial_arrays)
+        result = _with_final_model(self.history.progress.run(rounds), initial_arrays)
+        return self.history.conclude(result)
 
     def observed(self, evaluate_fn: EvaluateFn | None) -> EvaluateFn | None:
-        """Wrap the server-side ``evaluate_fn`` so that its metrics also reach the strategy's `Observer`."""
+        """Wrap the server-side ``evaluate_fn`` so that its metrics also reach the alarm, the policy and the `Observer`."""
+        self.history.progress.has_evaluate_fn = evaluate_fn is not None
         if evaluate_fn is None or getattr(evaluate_fn, "observed_by", None) is self:
             return evaluate_fn
 
         def evaluate(server_round: int, *args: Any, **options: Any) -> MetricRecord | None:  # a user's start may pass more
             metrics = evaluate_fn(server_round, *args, **options)
             if isinstance(metrics, Mapping):
-                self.history.evaluated(server_round, metrics)
+                models = [value for value in (*args, *options.values()) if isinstance(value, ArrayRecord)]
+                self.history.evaluated(server_round, metrics, model=next(iter(models), None))
             return metrics
 
         vars(evaluate)["observed_by"] = self

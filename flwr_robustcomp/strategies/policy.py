@@ -1,4 +1,4 @@
-"""`Policy`: how many valid replies a round needs, when to abort a run, and when to stop sampling a faulty node."""
+"""`Policy`: how many valid replies a round needs, when to stop sampling a faulty node, and how a run ends."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from flwr_robustcomp._compat.overrides import grown_method
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import trim_of
+from flwr_robustcomp.strategies.metric_names import with_sign
 from flwr_robustcomp.strategies.report import NO_GARBAGE, Rejection
 
 __all__ = ["Policy"]
@@ -18,7 +19,7 @@ __all__ = ["Policy"]
 @grown_method("left_to_trim", "left_out", "short")
 @dataclass(frozen=True, kw_only=True)
 class Policy:
-    """The handling of rejected replies: the quorum, when to abort the run, and when to quarantine a node.
+    """The quorum, when to quarantine a node, when the run ends, and which model it returns.
 
     Parameters
     ----------
@@ -34,6 +35,11 @@ class Policy:
         Rounds that a quarantine lasts. This doubles with each repeat, up to 16-fold, until the node sends an accepted reply.
     rejected_spend_trim : bool
         Whether each malformed reply lowers an integer ``trim`` by one.
+    keep_best : str or None
+        The metric by which ``start`` returns the best model instead of the last. Add ":max" or ":min" if its name does not say
+        which is better.
+    stop_after : int or None
+        Training stops after so many rounds without a gain in that metric. None, or 0 in TOML, never stops it.
 
     Notes
     -----
@@ -57,15 +63,22 @@ class Policy:
     quarantine_after: int | None = None
     quarantine_rounds: int = 10
     rejected_spend_trim: bool = False
+    keep_best: str | None = None
+    stop_after: int | None = None
 
     def __post_init__(self) -> None:
         quorum = self.quorum
         valid = is_number(quorum) and 0 < quorum <= (1 if isinstance(quorum, float) else math.inf)
         require(valid, "policy.quorum", quorum, "a count from 1, or a share in (0, 1]")
-        for name in ("patience", "quarantine_after"):
+        for name in ("patience", "quarantine_after", "stop_after"):
             value = getattr(self, name)
             require(value is None or _is_count(value), f"policy.{name}", value, "a count from 1, or None")
         require(_is_count(self.quarantine_rounds), "policy.quarantine_rounds", self.quarantine_rounds, "a count from 1")
+        require(isinstance(self.keep_best, str | None), "policy.keep_best", self.keep_best, "the name of a metric")
+        if self.keep_best:
+            with_sign("policy.keep_best", self.keep_best)
+        else:
+            require(self.stop_after is None, "policy.stop_after", self.stop_after, "set together with policy.keep_best")
 
     def needed(self, asked: int) -> int:
         """Return the quorum as a number of accepted replies, for a round that sampled ``asked`` nodes."""

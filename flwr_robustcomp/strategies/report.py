@@ -20,6 +20,7 @@ __all__ = [
     "STRANGERS",
     "Reason",
     "Rejection",
+    "RolledBack",
     "RoundReport",
     "Verdict",
     "drops_in_words",
@@ -172,6 +173,14 @@ class Verdict:
         return f"{action} by {self.filter}{where}" + (f" ({excess})" if excess else "")
 
 
+@dataclass(frozen=True)
+class RolledBack:
+    """A rollback: the last round that it abandoned, and the nodes that stay out."""
+
+    abandoned: int
+    without: tuple[str, ...]
+
+
 @dataclass(frozen=True, slots=True)
 class RoundReport:
     """The summary of one training round: the kept, trimmed and rejected nodes, traffic, timing and warnings.
@@ -252,6 +261,8 @@ class RoundReport:
         For each of the ``stand_ins``, how many rounds ago its node received the model.
     findings : tuple of Finding
         The open finding of each node that looks broken or unusual, and those that cleared in this round.
+    rolled_back : RolledBack or None
+        In the first round after a rollback: the last ``abandoned`` round, and the nodes that the run goes on ``without``.
 
     Examples
     --------
@@ -300,6 +311,7 @@ class RoundReport:
     staleness: dict[int, int] = field(default_factory=dict)
     bytes_sent_ahead: int = 0
     findings: tuple[Finding, ...] = ()
+    rolled_back: RolledBack | None = None
 
     @property
     def missed(self) -> list[int]:

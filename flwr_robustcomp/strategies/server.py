@@ -236,6 +236,7 @@ class Server:
         accepted, evaluation = self.transport.receive_evaluations(replies), self.transport.evaluation
         if not accepted and not evaluation.rejected:
             return None
+        self.transport.history.progress.hear_nodes(server_round, [*filter(evaluation.votes, accepted)], evaluation.attackers)
         if self.host is not None:
             complete = len(accepted) == len(evaluation.nodes)
             sum_up = functools.partial(self.host.sum_up, complete=complete, trusting=not any(self.transport.trims))

@@ -49,6 +49,7 @@ class Transport:
 
     _configured: tuple[Packing, Outgoing] | None = None  # the original pair, while a checkpoint overrides it
     _collector: Collector | None = None  # of the current run
+    _private = False  # whether the app's strategy is wrapped for differential privacy
     trims: Sequence[int | float] = ()  # the counts or fractions of Byzantine nodes that training expects
     sent_ahead = 0  # bytes of the compressed model in the evaluation since the last training round
 
@@ -97,6 +98,7 @@ class Transport:
 
         Also raise for asynchronous rounds under differential privacy (``private``). ``strategy`` is a name for the message.
         """
+        self._private = private
         self._refuse_asynchronous(private, _PRIVATE)
         bypassed = self._collector is None or self._collector.bypassed
         self._refuse_asynchronous(bypassed, "unless the rounds run on strategy.begin(grid)")
@@ -134,6 +136,9 @@ class Transport:
         self.receiver.resumed = isinstance(grid, Grid) and training_on(grid).resumed  # the old API counts from 1
         self.outgoing.private = any(wire.offer.offered(message.content, "clipping_norm") for message in asked[:1])
         self._refuse_asynchronous(self.outgoing.private, _PRIVATE)
+        self.history.exclusion.resolve(grid)
+        if not (self._private or self.outgoing.private):  # the noise counts on all sampled nodes, so those abstain instead
+            asked = self.history.exclusion.admitted(asked)
         asked = self.receiver.ask(server_round, arrays, asked)
         self._expect("train")
         if isinstance(grid, Grid) and not any(map(is_simulated, grids_in(grid))):  # the old API has no Grid
@@ -144,7 +149,10 @@ class Transport:
         """Return the evaluation messages, with the model compressed. Raise if all training so far failed with one error."""
         self.history.check()
         training_on(grid).model = arrays
-        sampled = list(sample())
+        self.history.progress.note_model(arrays)
+        sampled = [] if self.history.progress.stopped else list(sample())
+        self.history.exclusion.resolve(grid)
+        sampled = self.history.exclusion.admitted(sampled)
         budget = Budget(len(sampled), missing=0, absent=0, rejected=(), policy=self.policy, rounds_down=True)
         asked = self.evaluation.ask(sampled, attackers=max(map(budget.wanted, self.trims), default=0))
         self._expect("evaluate")
@@ -164,10 +172,13 @@ class Transport:
         screened.overdue = {} if self._collector is None else self._collector.overdue.came()
         if self._stand_ins is not None:
             self._stand_ins.fill(screened, collected.busy)
-        if (roster := self.history.roster) is not None:
-            screened.abstentions += [update for update in screened.accepted if roster[update.node_id].examples == 0]
-            screened.accepted = [update for update in screened.accepted if roster[update.node_id].examples != 0]
+        screened.abstentions += [update for update in screened.accepted if self._abstains(update.node_id)]
+        screened.accepted = [update for update in screened.accepted if not self._abstains(update.node_id)]
         return screened
+
+    def _abstains(self, node: int) -> bool:
+        roster = self.history.roster
+        return node in self.history.exclusion or (roster is not None and roster[node].examples == 0)
 
     @property
     def _stand_ins(self) -> StandIns | None:
@@ -205,7 +216,7 @@ class Transport:
 
     def state(self) -> RecordDict:
         """Return the checkpoint state: rejection counts, downlink state, and the compressors that clients may use."""
-        state = RecordDict({LEDGER_RECORD: self.history.state(), **self.outgoing.state()})
+        state = RecordDict({LEDGER_RECORD: self.history.state(), **self.history.progress.state(), **self.outgoing.state()})
         if reads := self.receiver.offer.get(wire.offer.READS):
             state[_OFFERS] = ConfigRecord({"reads": reads})
         return state
@@ -216,6 +227,7 @@ class Transport:
         If the run began before the default compressor became `Arraywise`, it continues with `Drive`, and does not negotiate
         downlink compression with the clients.
         """
+        progress = self.history.progress.restored(state)
         packing, outgoing = configured = self._configured or (self.packing, self.outgoing)
         if packing.fallback is not packing and _OFFERS not in state:
             LOG.warning("The checkpoint's run began without the compressor arraywise, so it goes on with drive")
@@ -225,4 +237,4 @@ class Transport:
         outgoing.restore(state)
         self.packing = self.receiver.packing = packing
         self.outgoing, self._configured = outgoing, None if packing is configured[0] else configured
-        self.history.restore(state.get(LEDGER_RECORD))
+        self.history.restore(state.get(LEDGER_RECORD), progress)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from flwr_robustcomp.charts.fates import fates_of
 from flwr_robustcomp.charts.series import Chart, Series, axis_of, norm_series, number
@@ -27,7 +28,8 @@ def panels_of(view: View) -> Iterator[Panel]:
     metric = view.run.metric
     if any(isinstance(record.get(metric), int | float) for record in records):
         values = [number(record.get(metric)) for record in records]
-        yield _chart("metric", metric.capitalize(), records, [(metric, 0, values)], metric, percent=metric == "accuracy")
+        chart = _chart("metric", metric.capitalize(), records, [(metric, 0, values)], metric, percent=metric == "accuracy")
+        yield replace(chart, marks=[(mark.round_, mark.label) for mark in view.run.milestones])
     if trained:
         yield _traffic(trained)
     if any(record.get("norms") for record in trained):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from flwr_robustcomp._internal.files import open_regular
 from flwr_robustcomp.component import described
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.records.course import Milestone, milestones
 from flwr_robustcomp.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells
 from flwr_robustcomp.records.record import LONGEST, RoundRecord, decoded
 from flwr_robustcomp.records.schema import CellLine, RoundLine
@@ -64,6 +65,12 @@ class WatchedRun:
     def metric(self) -> str:
         """The name of the run's main metric; "accuracy" if the index does not give one."""
         return "accuracy" if self.line is None or self.line.problem is None else self.line.problem.metric
+
+    @property
+    def milestones(self) -> list[Milestone]:
+        """The best round so far, and the rollbacks."""
+        better = "higher" if self.line is None or self.line.problem is None else self.line.problem.better
+        return milestones(self.records, self.metric, better)
 
     @property
     def total(self) -> int | None:

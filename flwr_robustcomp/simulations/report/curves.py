@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from flwr_robustcomp.charts.series import Axis, Chart, Point, Points, Series, axis_of
+from flwr_robustcomp.records.course import milestones
 from flwr_robustcomp.records.traffic import volume
 from flwr_robustcomp.simulations.report.block import Block, thinned
 from flwr_robustcomp.simulations.report.estimate import Estimate
@@ -54,6 +55,9 @@ def against_rounds(section: Section) -> list[Block[Chart]]:
             look = len(looks) if guest and strategy in here else looks[strategy]
             lines.setdefault(setting, []).append(_series(section, label, look, seeds))
         charts = _panels(section, lines, name=f"rounds-{compressor}")
+        if len(section.runs) == 1:
+            marks = [(mark.round_, mark.label) for mark in milestones(runs[0].records, section.metric, section.better)]
+            charts = [replace(chart, marks=marks) for chart in charts]
         blocks.append(Block(compressor, charts, _checkpoints(section, compressor, runs), compressor))
     return blocks
 

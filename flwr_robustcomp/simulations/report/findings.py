@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
+
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.records.findings import COLUMNS, finding_rows
-from flwr_robustcomp.simulations.report.section import Section
+from flwr_robustcomp.simulations.report.section import Run, Section
 from flwr_robustcomp.simulations.report.tables import Table
+from flwr_robustcomp.simulations.report.verdicts import Defence
+from flwr_robustcomp.simulations.report.words import name_of
 
 __all__ = ["findings_table"]
 
@@ -19,10 +23,17 @@ def findings_table(section: Section) -> Table | None:
         alarms = [record for record in run.records if record.get("alarm")][:1]
         rows = [["", f"ALARM in round {record['round']}", printable(record["alarm"], 1000), "", ""] for record in alarms]
         if rows := rows + finding_rows(run.records):
-            by_run.append([[run.cell.name, *row] for row in rows])
+            by_run.append([[_name(section, run), *row] for row in rows])
     if not by_run:
         return None
     shown = [row for rows in by_run[:_MOST_ROWS] for row in rows[: max(1, _MOST_ROWS // len(by_run))]]
     total, first = sum(map(len, by_run)), int(len(section.runs) == 1)
     caption = f"Broken and unusual nodes, {section.title}" + f" ({len(shown)} of {total})" * (len(shown) < total)
     return Table("findings", caption, ["run", *COLUMNS][first:], [row[first:] for row in shown], labels=2 - first)
+
+
+def _name(section: Section, run: Run) -> str:
+    """Name a run by its defence and attack, and by its compressor and seed where the section has several."""
+    group = run.cell.group
+    name = f"{name_of(section, Defence(group.compressor, group.strategy))}, {section.name_of((group.byzantine, group.attack))}"
+    return f"{name}, seed {run.cell.scenario.seed}" if len(section.of(**asdict(group))) > 1 else name

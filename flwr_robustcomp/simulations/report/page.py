@@ -233,7 +233,7 @@ class Chapter:
         beaten = f"{far} its own result without attack, and no seed does as well as there."
         if self.verdicts.backdoors:
             beaten += f" Or a backdoor succeeds on more than {100 * BACKDOOR_LIMIT:.0f}\u202f% of the marked images."
-        return f"{near} the best result without attack.", "Further from that, but not clearly beaten.", beaten
+        return f"{near} the best result without attack.", "Further from that, or collapsed, but not clearly beaten.", beaten
 
 
 def chapters(study: Study, trial: Verdict | None) -> list[Chapter]:

@@ -10,10 +10,12 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from flwr_robustcomp.charts.series import number
 from flwr_robustcomp.records.record import RoundRecord, SkippedLine
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
+from flwr_robustcomp.strategies.progress.falls import ends_collapsed
 
 __all__ = ["Run", "Section", "Setting", "Study"]
 
@@ -46,6 +48,10 @@ class Run:
         """The number of nodes sampled per round: the recorded number if there is one, and else the configured one."""
         recorded = self.records[:2][-1].get("asked")
         return recorded if isinstance(recorded, int) and recorded > 0 else self.cell.scenario.asked
+
+    def ends_collapsed(self, metric: str, sign: int) -> bool:
+        """Whether a metric ends so far behind its best that the server would raise the alarm. A loss has the ``sign`` -1."""
+        return ends_collapsed([number(record[metric]) for record in self.records if metric in record], sign)
 
     @property
     def is_dense_average(self) -> bool:

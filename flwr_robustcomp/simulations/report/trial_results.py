@@ -123,6 +123,10 @@ class Recipe:
         runs = [self._runs[attack, seed] for seed in self.seeds_of(attack) if seeds is None or seed in seeds]
         return Estimate(metric.key, tuple(_curve(run, metric.key)[-1] for run in runs))
 
+    def collapses(self, metric: Metric, attack: str) -> bool:
+        """Whether a run under an attack ends collapsed by a metric."""
+        return any(self._runs[attack, seed].ends_collapsed(metric.key, metric.sign) for seed in self.seeds_of(attack))
+
     def cpu(self, *parts: str) -> float:
         """Return the median CPU seconds per round, summed over ``parts``: any of "app", "node" (plugin mods) and "server"."""
         return cpu_seconds([record for run in self.runs for record in run.records], parts)
@@ -204,7 +208,7 @@ class Results:
 
     def holds(self, recipe: Recipe, attack: str) -> bool:
         """Whether a configuration under attack ends within tolerance of the unattacked, unchanged app in every metric."""
-        return self.damage(recipe, attack) <= 1
+        return self.damage(recipe, attack) <= 1 and not recipe.collapses(self.metrics[0], attack)
 
     def withstood(self, recipe: Recipe) -> list[str]:
         """Return the attacks that harm the unchanged app, but not the app with this plugin configuration."""
@@ -220,7 +224,8 @@ class Results:
 
     def _grade(self, recipe: Recipe, attack: str) -> Grade:
         if attack == NO_ATTACK:
-            return "holds" if all(gap.finding == "level" for gap in self.gaps(recipe)) else "weak"
+            level = all(gap.finding == "level" for gap in self.gaps(recipe))
+            return "holds" if level and not recipe.collapses(self.metrics[0], attack) else "weak"
         if attack not in self.attacks:  # repeats left over from a trial with other attacks
             return "none"
         return "holds" if self.holds(recipe, attack) else "beaten" if self.holds(recipe, NO_ATTACK) else "weak"

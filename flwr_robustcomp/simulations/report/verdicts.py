@@ -13,6 +13,7 @@ from flwr_robustcomp.simulations.records.ranking import worst_of
 from flwr_robustcomp.simulations.report.estimate import Estimate
 from flwr_robustcomp.simulations.report.section import Section, Setting
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
+from flwr_robustcomp.strategies.metric_names import SIGNS
 
 __all__ = ["ACCURACY_MARGIN", "APP_MARGIN", "BACKDOOR_LIMIT", "ERROR_SHARE", "Defence", "Grade", "Verdicts", "judge"]
 
@@ -63,6 +64,8 @@ class Verdicts:
         Whether the tolerance is relative (`APP_MARGIN`), as for a user's app whose metric is not accuracy, or a negative loss.
     trial : dict or None
         Grades that `robustcomp trial` assigned, with the same keys as ``finals``. If given, they override the rules here.
+    collapsed : collection
+        The keys of ``finals`` where a run ends collapsed. These never hold, even if no other run does better.
     """
 
     finals: dict[tuple[Defence, Setting], Estimate]
@@ -72,6 +75,7 @@ class Verdicts:
     backdoors: dict[tuple[Defence, Setting], Estimate] = field(default_factory=dict)
     relative: bool = False
     trial: dict[tuple[Defence, Setting], Grade] | None = None
+    collapsed: Collection[tuple[Defence, Setting]] = ()
 
     def backdoored(self, defence: Defence, setting: Setting) -> bool:
         """Whether the attack's backdoor has a mean success rate above `BACKDOOR_LIMIT`."""
@@ -114,7 +118,7 @@ class Verdicts:
 
     def withstands(self, defence: Defence, setting: Setting) -> bool | None:
         """Whether a defence ends near the best unattacked result, with no backdoor; None if either result is missing."""
-        if self.backdoored(defence, setting):
+        if self.backdoored(defence, setting) or (defence, setting) in self.collapsed:
             return False
         return self._within(defence, setting, self.reference)
 
@@ -184,6 +188,7 @@ def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> 
     values: dict[tuple[Defence, Setting], list[float]] = {}
     successes: dict[tuple[Defence, Setting], list[float]] = {}
     trial: dict[tuple[Defence, Setting], Grade] = {}
+    collapsed = set()
     for cell in section.cells:
         group = cell.group
         values.setdefault((Defence(group.compressor, group.strategy), (group.byzantine, group.attack)), [])
@@ -191,6 +196,8 @@ def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> 
         group = run.cell.group
         key = Defence(group.compressor, group.strategy), (group.byzantine, group.attack)
         values[key].append(section.value(run.records[-1]))
+        if run.ends_collapsed(section.metric, SIGNS[section.better]):
+            collapsed.add(key)
         if grades and run.cell in grades:
             trial[key] = grades[run.cell]
         if group.byzantine and isinstance(success := run.records[-1].get("backdoor"), int | float):
@@ -203,4 +210,4 @@ def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> 
     backdoors = {key: Estimate("backdoor", tuple(rates)) for key, rates in successes.items()}
     initial = statistics.fmean(first) if first else math.nan
     relative = section.app_metric or reference < 0  # a negative loss has no orders of magnitude
-    return Verdicts(finals, higher, reference, initial, backdoors, relative, None if grades is None else trial)
+    return Verdicts(finals, higher, reference, initial, backdoors, relative, None if grades is None else trial, collapsed)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
+from flwr_robustcomp.records.course import milestones
 from flwr_robustcomp.records.findings import findings_in
 from flwr_robustcomp.simulations.report.estimate import quantity
 from flwr_robustcomp.simulations.report.filtering import most_left_out
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.verdicts import Defence, Verdicts
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
+from flwr_robustcomp.strategies.metric_names import SIGNS
 
 __all__ = ["beaten_in_words", "cost_in_words", "incomparable", "join", "name_of", "summary"]
 
@@ -77,7 +79,11 @@ def _deployment_in_words(section: Section, run: Run) -> str:
         node, rounds = most[0]
         who = f"Node {node} was" if [row[1] for row in most].count(rounds) == 1 else f"Node {node} and others were"
         left_out = f"{who} left out most often, in {rounds} rounds; `robustcomp watch` says why."
-    return f"{run.cell.scenario.problem.name}: {reached} after {_count(last['round'], 'round')}. {left_out}"
+    sentences = [f"{run.cell.scenario.problem.name}: {reached} after {_count(last['round'], 'round')}."]
+    if run.ends_collapsed(section.metric, SIGNS[section.better]):
+        sentences.append("The model has collapsed.")
+    sentences += [mark.sentence for mark in milestones(run.records, section.metric, section.better)]
+    return " ".join([*sentences, left_out])
 
 
 def incomparable(section: Section) -> str:

@@ -14,7 +14,7 @@ USE_DEFAULTS = "The default rule and filters drop fewer, if you changed them"
 
 _CHECKS = {
     "input scale": "scales its inputs as the others do",
-    "labels": "numbers its classes as the others do",
+    "labels": "encodes its labels or targets as the others do",
     "learning rate": "uses the agreed learning rate and epochs",
     "model not loaded": "loads the received model before training",
     "no training": "steps its optimiser and returns the trained weights",

@@ -6,26 +6,37 @@ import math
 import re
 import statistics
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from itertools import pairwise, takewhile
 
 from pydantic import BaseModel, Field, ValidationError
 
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.finding import ROOT, ranked, table
+from flwr_robustcomp.strategies.finding import ROOT, Finding, grouped, ranked, table
 from flwr_robustcomp.strategies.nodes.advice import USE_DEFAULTS, Remedies
 from flwr_robustcomp.strategies.nodes.findings import Findings, times
-from flwr_robustcomp.strategies.nodes.steps import StepWatch
+from flwr_robustcomp.strategies.nodes.steps import StepWatch, growing
 from flwr_robustcomp.strategies.nodes.symptoms import FAR_OUT, Evidence
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, RoundReport, listed, node_label
 
-__all__ = ["Drops", "NodeWatch", "StepWatch", "common_fault", "standing_out", "uncovered_warning", "unlisted_warning"]
+__all__ = [
+    "Drops",
+    "NodeWatch",
+    "StepWatch",
+    "WayBack",
+    "common_fault",
+    "standing_out",
+    "uncovered_warning",
+    "unlisted_warning",
+]
 
 Drops = tuple[frozenset[int], frozenset[int]]
 """One round's node ids: (those whose updates the Byzantine filters kept, those whose updates they dropped)."""
+
+WayBack = Callable[[int, Collection[int]], str | None]
+"""Returns the command that goes back to a round without some nodes, if a checkpoint allows that."""
 
 _ROUNDS, _WITH_DROPS, _LEVEL = 10, 8, 0.05
 
@@ -41,8 +52,7 @@ A node that never loads the model keeps pointing at one place, and looks sound u
 _MISPLACED = 0.2
 """Warn when a group of nodes' share of the data exceeds its share of the aggregation weight by at least this much."""
 
-_GROWTH = 1.25
-"""A model that diverges is spoilt before the alarm: no round counts as good since its steps began to grow by this factor."""
+_TO_GO_BACK = "To go back, stop the app, and start it again after this command:"
 
 _MOST_LINES = 8
 """The most findings that one round logs."""
@@ -81,6 +91,7 @@ class NodeWatch(BaseModel):
         learns: bool = False,
         takes_root: bool = False,
         steps: Iterable[float] = (),
+        way_back: WayBack | None = None,
     ) -> RoundReport:
         """Record a round; return its report with the findings, warnings and alarm.
 
@@ -97,7 +108,8 @@ class NodeWatch(BaseModel):
             trusted=lambda node: roster is not None and roster[node].trusted,
             advice=lambda finding: remedies.for_node(finding, self.findings.trustable),
         )
-        lines = [finding.sentence(_label(finding.node, roster)) for finding in changes if not finding.cleared]
+        arisen = grouped(finding for finding in changes if not finding.cleared)
+        lines = [self._announce(group, roster, way_back) for group in arisen]
         if len(lines) > _MOST_LINES:
             lines[_MOST_LINES:] = [f"and {len(lines) - _MOST_LINES} more in RoundReport.findings: a common bug, or an attack"]
         self.rounds += not report.skipped
@@ -112,10 +124,25 @@ class NodeWatch(BaseModel):
             self.told.add("minority")
         standing = [self.findings.latest[node] for node in self.findings.calm]
         findings = tuple(ranked([*standing, *(finding for finding in changes if finding.cleared)]))
-        warning, alarm = "\n".join(lines) or sizes, self._alarm(report, roster, evidence, steps)
+        warning, alarm = "\n".join(lines) or sizes, self._alarm(report, roster, evidence, steps, way_back)
         return replace(report, findings=findings, roster_warning=warning, minority_warning=rotating, alarm=alarm)
 
-    def _alarm(self, report: RoundReport, roster: Roster | None, evidence: Evidence, steps: Iterable[float]) -> str | None:
+    def _announce(self, group: Sequence[Finding], roster: Roster | None, way_back: WayBack | None) -> str:
+        """Return the log's line about like findings, and add to their advice how to go back without their nodes."""
+        first = group[0]
+        nodes = [finding.node for finding in group]
+        command = way_back(first.since - 1, nodes) if way_back and first.node != ROOT else None
+        if command is not None:
+            advice = f"{first.advice} {_TO_GO_BACK} {command}"
+            self.findings.latest |= {finding.node: replace(finding, advice=advice) for finding in group}
+        who = _label(first.node, roster)
+        if len(group) > 1:
+            who += f", like {listed([_label(node, roster) for node in nodes[1:]])},"
+        return self.findings.latest[first.node].sentence(who)
+
+    def _alarm(
+        self, report: RoundReport, roster: Roster | None, evidence: Evidence, steps: Iterable[float], way_back: WayBack | None
+    ) -> str | None:
         """Return an alarm if the model's step or statistics jumped, or if a huge update got through."""
         symptoms, seen = evidence.symptoms, report.alarm if report.step else None
         passed = [node for node, symptom in symptoms.items() if symptom.kind == "huge" and report.survived.get(node, 0) > 0.5]
@@ -124,22 +151,42 @@ class NodeWatch(BaseModel):
             passed = [node for node, symptom in symptoms.items() if symptom.kind in FAR_OUT]
         elif passed and report.step and not seen:
             seen = f"an update of {times(max(symptoms[node].ratio for node in passed))} times the usual norm entered the model"
-        return report.alarm if seen is None else self.alarm(seen, report, roster, steps, passed)
+        return report.alarm if seen is None else self.alarm(seen, report, roster, steps, passed, way_back=way_back)
 
     def alarm(
-        self, seen: str, report: RoundReport, roster: Roster | None, steps: Iterable[float], suspects: Collection[int] = ()
+        self,
+        seen: str,
+        report: RoundReport,
+        roster: Roster | None,
+        steps: Iterable[float],
+        suspects: Collection[int] = (),
+        *,
+        good_round: int | None = None,
+        way_back: WayBack | None = None,
     ) -> str:
-        """Add the nodes and the last good round to what was ``seen``. Alarms within ten rounds are of one collapse."""
+        """Add the nodes and the last good round to what was ``seen``. Alarms within ten rounds are of one collapse.
+
+        ``good_round`` is the last good one by a metric, if that has raised the alarm.
+        """
         good, latest = self.collapse or (0, -_ROUNDS)
         if not 0 <= report.round_ - latest <= _ROUNDS:
-            earlier = reversed([*steps][: -1 if report.step else None])
-            growing = sum(1 for _ in takewhile(lambda pair: pair[0] > _GROWTH * pair[1], pairwise(earlier)))
-            good = max(0, report.round_ - 1 - growing)
+            earlier = [*steps][: -1 if report.step else None]
+            good = max(0, report.round_ - 1 - growing(earlier))
+        if good_round is not None:
+            good = min(good, good_round)
         self.collapse = good, report.round_
         suspects = suspects or [*filter(self.findings.doubts, report.kept)]
         who = "These nodes stand out" if suspects else "No node stands out among those kept"
         model = f"The last good round is {good}" if good else "The last good model is the initial one"
-        return f"{seen}. {who}: {_with_shares(suspects or report.kept, {}, roster)}. {model}"
+        alarm = f"{seen}. {who}: {_with_shares(suspects or report.kept, {}, roster)}. {model}"
+        command = way_back(good, suspects) if way_back else None
+        return alarm if command is None else f"{alarm}. {_TO_GO_BACK} {command}"
+
+    def rounds_before_findings(self) -> list[int]:
+        """Return the rounds before the open findings, the gravest first, and then those before symptoms that may become one."""
+        standing = ranked(self.findings.latest[node] for node in self.findings.calm)
+        rising = [streak[0][0] for node, streak in self.findings.streaks.items() if node not in self.findings.calm]
+        return [since - 1 for since in dict.fromkeys([*(finding.since for finding in standing), *sorted(rising)])]
 
     def summary(self, roster: Roster | None) -> list[str]:
         """Return the lines of the table of findings at the end of a run."""

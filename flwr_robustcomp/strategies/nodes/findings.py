@@ -36,7 +36,7 @@ KINDS = {
     "statistics": _Kind("broken", "its running statistic {array} is {ratio} times the others'", (_SCALE, _RATE)),
     "unchanged": _Kind("broken", "it returns the weights unchanged", ("no training",)),
     "opposed": _Kind(
-        "unusual", "its update points away from the others' ({ratio} x their length)", (_LABELS, _STALE), replies=2
+        "unusual", "its update points away from the others' ({ratio} x their length)", (_LABELS, _STALE, _SCALE), replies=2
     ),
     "aligned": _Kind("unusual", f"{_LENGTH}, points their way, and is clipped", (_RATE, _SCALE)),
     "long": _Kind("unusual", _LENGTH, (_LABELS, _STALE, _RATE)),
@@ -107,6 +107,8 @@ class Findings(BaseModel):
 def _confirms(symptom: Symptom, finding: Finding) -> bool:
     """Whether a symptom adds nothing to an open finding. A node that may be trusted gets a new one if it turns away."""
     kind = KINDS[symptom.kind]
+    if (finding.kind, symptom.kind) == ("aligned", "opposed"):
+        return False
     return kind.level == finding.level and (symptom.kind == "held back" or not set(kind.causes).isdisjoint(finding.causes))
 
 

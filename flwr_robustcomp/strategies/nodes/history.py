@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from flwr.app import ConfigRecord, Message, MetricRecord
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
@@ -18,21 +18,25 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.roster import Roster
+from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.nodes.releases import Releases
 from flwr_robustcomp.strategies.nodes.sampling import Need, SamplingView, ask_enough, sample_size
-from flwr_robustcomp.strategies.nodes.steps import StepWatch
+from flwr_robustcomp.strategies.nodes.steps import StepWatch, growing
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.observer import MetricNames, Observer, Source, harmless
 from flwr_robustcomp.strategies.policy import Policy
+from flwr_robustcomp.strategies.progress.tracker import Progress
 from flwr_robustcomp.strategies.replies.screening import Screened
-from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.report import RolledBack, RoundReport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch
+    from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch, WayBack
 
 __all__ = ["LEDGER_RECORD", "RunHistory"]
+
+T = TypeVar("T")
 
 LEDGER_RECORD = "robustcomp.ledger"
 """Name of the checkpoint's ConfigRecord with the nodes' rejection counts and quarantine state."""
@@ -49,7 +53,9 @@ class RunHistory:
 
     learns = False  # whether clean examples set the weights
     takes_root = False  # whether they would, if the user gave some
-    _accuracy = 0.0  # of the server's last evaluation
+    exclusion = Exclusion()  # `Checkpointed` sets this and the next two
+    rolled_back: RolledBack | None = None  # until the next report has it
+    way_back: WayBack | None = None
     _summarised = 0  # the number of reports at the last table of findings
 
     def __init__(
@@ -82,6 +88,15 @@ class RunHistory:
 
         return NodeWatch()
 
+    @functools.cached_property
+    def progress(self) -> Progress:
+        """The course of the evaluation, and the best model."""
+        return Progress(self.policy)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state for pickling, without what is tied to the run's Grid."""
+        return {name: value for name, value in vars(self).items() if name != "way_back"}
+
     @property
     def longest_step(self) -> float | None:
         """The largest norm among the model's last ten steps; None before the first."""
@@ -100,6 +115,9 @@ class RunHistory:
         Raises `QuorumError` after too many rounds without a quorum. Raises `ConfigurationError` if all nodes failed alike, or
         if, in round 1, the options of ``sampling`` give too few nodes for the quorum or for the strategy's minimum ``need``.
         """
+        self.progress.begin_round(server_round)
+        if self.progress.stopped:
+            return []
         self._check_patience()
         self._connected, self.resting = len(list(grid.get_node_ids())), 0
         view = SamplingView(grid, functools.partial(self._available, server_round, sampling, need))
@@ -166,6 +184,7 @@ class RunHistory:
             report,
             rejected=tuple(screened.rejected),
             bytes_received=screened.bytes_received,
+            rolled_back=self.rolled_back,
             dropped_metrics=screened.dropped_metrics,
             waited=screened.waited,
             late=screened.late,
@@ -176,6 +195,7 @@ class RunHistory:
             abstained=tuple(sorted(screened.abstained)),
             examples={update.node_id: update.weight for update in screened.accepted if update.weight},
         )
+        self.rolled_back = None
         if (timing := screened.timing) is not None:
             seconds = {"replies": timing.read_at - timing.asked_at, "aggregation": time.monotonic() - timing.read_at}
             report = replace(report, seconds=seconds, arrived={node: at - timing.asked_at for node, at in timing.came.items()})
@@ -218,7 +238,7 @@ class RunHistory:
         if not notable and "node_watch" not in vars(self):
             return report
         setup = {"believed": self.believed, "learns": self.learns, "takes_root": self.takes_root}
-        return self.node_watch.judge(report, self.roster, evidence, steps=self._watch.norms, **setup)
+        return self.node_watch.judge(report, self.roster, evidence, steps=self._watch.norms, way_back=self.way_back, **setup)
 
     def log_findings(self) -> None:
         """Log the table of findings, as ``start`` does when it ends. Nothing is logged twice for one round."""
@@ -227,29 +247,51 @@ class RunHistory:
             for line in self.node_watch.summary(self.roster):
                 LOG.info("%s", line)
 
+    def conclude(self, result: T) -> T:
+        """End a run: log the findings, and return its result, with the best model if the policy keeps one."""
+        self.log_findings()
+        return self.progress.conclude(result)
+
+    def good_rounds(self, for_findings: int) -> list[int]:
+        """Return the rounds that an alarm names or would name, and then up to ``for_findings`` that findings do."""
+        rounds = [curve.good_round for curve in self.progress.curves.values()]
+        if self.reports:
+            rounds.append(self.reports[-1].round_ - growing(self._watch.norms))
+        if "node_watch" not in vars(self):
+            return rounds
+        if self.node_watch.collapse is not None:
+            rounds.insert(0, self.node_watch.collapse[0])
+        return rounds + self.node_watch.rounds_before_findings()[:for_findings]
+
     def check_accuracy(self, server_round: int, metrics: Mapping[str, Any]) -> None:
-        """Add an alarm to the round's report if the server's "accuracy" has more than halved, and lost 30 points."""
-        if not isinstance(now := metrics.get("accuracy"), float) or not now >= 0:
+        """Add an alarm to the round's report if the server's main score or loss has collapsed (`Curve`)."""
+        collapse = self.progress.watch(server_round, metrics)
+        if collapse is None or not self.reports or self.reports[-1].round_ != server_round:
             return
-        before, self._accuracy = self._accuracy, now
-        report = self.reports[-1] if self.reports and self.reports[-1].round_ == server_round else None
-        if report and not report.alarm and now < min(before / 2, before - (30 if before > 1 else 0.3)):
-            alarm = self.node_watch.alarm(
-                f"accuracy fell from {before:.3g} to {now:.3g}", report, self.roster, self._watch.norms
-            )
+        seen, good_round = collapse
+        report = self.reports[-1]
+        if not report.alarm:
+            steps = self._watch.norms
+            alarm = self.node_watch.alarm(seen, report, self.roster, steps, good_round=good_round, way_back=self.way_back)
             self.reports[-1] = replace(report, alarm=alarm)
             LOG.warning("\t> ALARM in round %d: %s", server_round, alarm)
 
-    def evaluated(self, server_round: int, metrics: Mapping[str, Any] | None, source: Source = "server") -> None:
-        """Pass an evaluation's metrics to the `Observer`, if any, without the plugin's ``robustcomp.*`` metrics."""
+    def evaluated(
+        self, server_round: int, metrics: Mapping[str, Any] | None, source: Source = "server", model: ArrayRecord | None = None
+    ) -> None:
+        """Judge a ``model`` by the server's evaluation, and pass the app's metrics of either source to the `Observer`."""
         if source == "server" and metrics:  # the nodes' accuracy varies with the sample
             self.check_accuracy(server_round, metrics)
+            self.progress.hear_server(server_round, metrics, model)
         if metrics is None or not isinstance(self.on_round, Observer):
             return
         app_metrics = {name: value for name, value in metrics.items() if not name.startswith("robustcomp.")}
         seconds = None if self._ended_at is None or server_round == 0 else time.monotonic() - self._ended_at
         labelled = self.metric_names.label(app_metrics, source)
         labelled.alarm = next((report.alarm for report in self.reports[-1:] if report.round_ == server_round), None)
+        best = self.progress.best
+        if best is not None and best.round_ == server_round:
+            labelled.best = {"metric": best.metric, "value": best.value}
         with harmless(self.on_round):
             self.on_round.evaluated(server_round, labelled, seconds)
         self._ended_at = time.monotonic()
@@ -261,14 +303,14 @@ class RunHistory:
         """
         state = self.ledger.state()
         state["steps"] = list(self._watch.norms)
-        state["peak"], state["accuracy"] = self.evidence.peak, self._accuracy
+        state["peak"] = self.evidence.peak
         if "node_watch" in vars(self):
             state["held-back"] = self.node_watch.model_dump_json()
         state["judged"] = self._proven or bool(self.reports)
         return state
 
-    def restore(self, state: object) -> None:
-        """Restore the result of `state`; `ConfigurationError` for any other value, including None."""
+    def restore(self, state: object, progress: Progress | None = None) -> None:
+        """Restore the result of `state`, and the ``progress``; `ConfigurationError` for any other value, including None."""
         if not isinstance(state, ConfigRecord):
             raise ConfigurationError(f"{LEDGER_RECORD} must be a ConfigRecord, got {type(state).__name__}")
         steps = state.get("steps", [])  # checkpoints of 0.1.0 have none
@@ -276,13 +318,15 @@ class RunHistory:
             raise ConfigurationError(f"{LEDGER_RECORD}.steps must be a list of lengths, got {type(steps).__name__}")
         from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch  # noqa: PLC0415 - not for a quiet run
 
-        node_watch, peak, accuracy = (
-            NodeWatch.restored(state.get("held-back")),
-            _level(state, "peak"),
-            _level(state, "accuracy"),
-        )
+        node_watch = NodeWatch.restored(state.get("held-back"))
+        peak = _level(state, "peak")
+        accuracy = _level(state, "accuracy")  # up to format 6, which has no curves
         self.ledger.restore(state)
-        self.node_watch, self.evidence, self._accuracy = node_watch, Evidence(peak), accuracy
+        self.node_watch = node_watch
+        self.evidence = Evidence(peak)
+        self.progress = progress or Progress(self.policy)
+        if accuracy:
+            self.progress.watch(0, {"accuracy": accuracy})
         if "held-back" not in state:
             del self.node_watch
         self._watch = StepWatch(float(str(norm)) for norm in steps)

@@ -4,11 +4,15 @@ import math
 import statistics
 from collections import deque
 from collections.abc import Iterable
+from itertools import pairwise, takewhile
 
-__all__ = ["StepWatch"]
+__all__ = ["StepWatch", "growing"]
 
 _REMEMBERED = 10
 _TIMES = 1000.0
+
+_GROWTH = 1.25
+"""A model that diverges is spoilt before the alarm: no round counts as good since its steps began to grow by this factor."""
 
 
 class StepWatch:
@@ -33,3 +37,9 @@ class StepWatch:
         usual = statistics.median(self.norms) if self.norms else math.inf
         self.norms.append(norm)
         return f"the step is {norm:.3g} long, the last ones {usual:.3g} (median)" if norm >= _TIMES * usual else None
+
+
+def growing(norms: Iterable[float]) -> int:
+    """Count the last steps that were each much longer than the one before."""
+    backwards = pairwise(reversed([*norms]))
+    return sum(1 for _ in takewhile(lambda pair: pair[0] > _GROWTH * pair[1], backwards))

@@ -122,7 +122,10 @@ class OldStrategy(OldApiStrategy):
     def evaluate(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
         """Evaluate on the server, if there is a function for it."""
         evaluation = self._evaluated(server_round, parameters)
-        self._packed.history.evaluated(server_round, None if evaluation is None else {"loss": evaluation[0], **evaluation[1]})
+        if evaluation is not None:
+            history = self._packed.history
+            model = model_of(parameters) if history.policy.keep_best else None
+            history.evaluated(server_round, {"loss": evaluation[0], **evaluation[1]}, model=model)
         return evaluation
 
     def _evaluated(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:

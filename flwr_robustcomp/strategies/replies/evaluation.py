@@ -70,6 +70,11 @@ class EvaluationReceiver:
         return sent
 
     @property
+    def attackers(self) -> int:
+        """How many of the nodes that were asked may be Byzantine."""
+        return self._attackers
+
+    @property
     def fewest(self) -> int:
         """The smallest number of replies among which the honest ones are a majority."""
         return 2 * self._attackers + 1
@@ -81,11 +86,12 @@ class EvaluationReceiver:
     def is_answer(self, reply: Message) -> bool:
         """Whether a reply's content is valid, and does not abstain."""
         try:
-            return self._votes(self._parse(reply.metadata.src_node_id, reply))
+            return self.votes(self._parse(reply.metadata.src_node_id, reply))
         except Exception:  # noqa: BLE001 - untrusted: screening reports the fault
             return False
 
-    def _votes(self, reply: Evaluation) -> bool:
+    def votes(self, reply: Evaluation) -> bool:
+        """Whether a reply does not abstain."""
         return reply.metrics.get(self.weight_key) != 0
 
     def screen(self, replies: Iterable[Message], arrivals: Arrivals | None = None) -> list[Evaluation]:
@@ -94,7 +100,7 @@ class EvaluationReceiver:
         Senders are checked only if `ask` was called. ``arrivals`` sets the number of replies to wait for.
         """
         requests = self._requests or {}
-        inbox = Inbox(requests, self._read, self._votes)
+        inbox = Inbox(requests, self._read, self.votes)
         inbox.take_all(replies, None if arrivals is None else self.enough(arrivals))
         accepted, self.rejected = inbox.close()
         if late := sorted(requests.keys() - inbox.came.keys()):
@@ -107,7 +113,7 @@ class EvaluationReceiver:
         if self.weight_required and accepted and not any(reply.metrics[self.weight_key] for reply in accepted):
             LOG.warning("aggregate_evaluate: no metrics, because every reply has %r = 0", self.weight_key)
             return []
-        if late and 0 < (votes := sum(map(self._votes, accepted))) < min(self.fewest, len(requests) - self._attackers):
+        if late and 0 < (votes := sum(map(self.votes, accepted))) < min(self.fewest, len(requests) - self._attackers):
             why = f"{votes} replies came in time, and it takes {self.fewest} to outvote the attackers that trim expects"
             LOG.warning("aggregate_evaluate: no metrics, because %s", why)
             return []

@@ -1,0 +1,30 @@
+"""`robustcomp rollback`: set a stopped run back to an earlier round, without some of its nodes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from flwr_robustcomp.checkpoints import roll_back
+from flwr_robustcomp.errors import printable
+
+__all__ = ["rollback_command"]
+
+
+def rollback_command(
+    folder: Annotated[Path, typer.Argument(help="The folder of Checkpointed. Without options, it is only read.")],
+    to: Annotated[int | None, typer.Option(metavar="ROUND", help="A kept round to go on from.")] = None,
+    without: Annotated[
+        list[str] | None, typer.Option(metavar="NODE", help="A node to leave out, named as in a roster. Repeatable.")
+    ] = None,
+    readmit: Annotated[list[str] | None, typer.Option(metavar="NODE", help="A node to let in again. Repeatable.")] = None,
+) -> None:
+    """Set a stopped run back to an earlier round, without some of its nodes. Then start the app again."""
+    position = roll_back(folder, to, without=without or (), readmit=readmit or ())
+    typer.echo(f"The next start goes on after round {position.round_}.")
+    typer.echo(f"Earlier rounds: {', '.join(map(str, position.kept)) or 'none'}")
+    typer.echo(f"Nodes left out: {', '.join(map(printable, position.without)) or 'none'}")
+    if position.abandoned is not None:
+        typer.echo(f"The abandoned rounds are in {position.abandoned}")

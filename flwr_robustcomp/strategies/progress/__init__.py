@@ -1,0 +1,5 @@
+"""Tracking of the evaluation across rounds: the best model, early stopping, and the alarm on a metric that falls."""
+
+from __future__ import annotations
+
+__all__ = ()

@@ -1,0 +1,111 @@
+"""`BestModel`, which keeps the model that is best by a metric, and counts the rounds without a gain."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from flwr.app import ArrayRecord
+from pydantic import BaseModel, ConfigDict, Field
+
+from flwr_robustcomp.errors import printable
+from flwr_robustcomp.strategies.metric_names import numbers_in
+from flwr_robustcomp.strategies.replies.evaluation import Evaluation
+
+__all__ = ["BestModel"]
+
+
+class BestModel(BaseModel):
+    """The best model so far (``arrays``), its ``round_``, and its ``value`` of the ``metric``. ``sign`` is -1 for a loss.
+
+    The server's evaluation decides once it has returned any metric. Until then the nodes vote. Each is compared only with its
+    own earlier values, because liars could move a median of unequal nodes up in one round, and down ever after.
+    """
+
+    model_config = ConfigDict(ser_json_inf_nan="constants", arbitrary_types_allowed=True)
+
+    metric: str
+    sign: int
+    arrays: ArrayRecord | None = Field(default=None, exclude=True, repr=False)
+    round_: int | None = None
+    value: float = math.nan
+    by_server: bool = False
+    judged_round: int = 0  # the last one with a value
+    gain_round: int = 0
+    at_best: dict[int, float] = Field(default={}, repr=False)  # each node's score of the best model: its value times the sign
+    records: dict[int, float] = Field(default={}, repr=False)  # its highest score of any
+    fault: str | None = Field(default=None, exclude=True)  # says that the first evaluation lacks the metric
+
+    @property
+    def idle_rounds(self) -> int:
+        """The rounds without a gain, up to the last one that was judged."""
+        return self.judged_round - self.gain_round
+
+    def hear_server(self, round_: int, metrics: Mapping[str, Any], arrays: ArrayRecord) -> None:
+        """Judge a round's model by the server's evaluation."""
+        numbers = numbers_in(metrics)
+        if self.metric not in numbers:
+            if not self.by_server:
+                self._refuse("evaluate_fn", numbers)
+            return
+        if not self.by_server:
+            self.by_server = True
+            self.arrays = self.round_ = self.fault = None
+        self.judged_round = round_
+        value = numbers[self.metric]
+        if math.isfinite(value) and (self.round_ is None or self.sign * value > self.sign * self.value):
+            self._keep(round_, value, arrays)
+
+    def hear_nodes(
+        self, round_: int, replies: Sequence[Evaluation], attackers: int, arrays: ArrayRecord, *, alone: bool
+    ) -> None:
+        """Judge a round's model by the nodes, of which ``attackers`` may lie. They are ``alone`` without an ``evaluate_fn``."""
+        if self.by_server or len(replies) <= attackers:
+            return
+        names = Counter(name for reply in replies for name in (*numbers_in(reply.metrics), *reply.dropped))
+        if names[self.metric] <= attackers:
+            if alone and not self.records and len(replies) > 2 * attackers:
+                self._refuse("the nodes' evaluation", [name for name, count in names.items() if count > attackers])
+            return
+        scores = {reply.node_id: self._score(reply) for reply in replies}
+        median = statistics.median_low([*scores.values(), *[-math.inf] * (2 * attackers + 1 - len(scores))])
+        self.judged_round = round_
+        if self._may_gain(scores, attackers):
+            self.gain_round = round_
+        if math.isfinite(median) and self._beats_best(scores, median, attackers):
+            self._keep(round_, self.sign * median, arrays)
+            self.at_best = scores
+        self.records |= {node: max(score, self.records.get(node, -math.inf)) for node, score in scores.items()}
+
+    def _score(self, reply: Evaluation) -> float:
+        """Return a node's score. A missing one is the worst: a ruined model gives NaN, which screening removes."""
+        value = numbers_in(reply.metrics).get(self.metric)
+        return -math.inf if value is None else self.sign * value
+
+    def _may_gain(self, scores: Mapping[int, float], attackers: int) -> bool:
+        """Whether an honest node beats its own record, or too few nodes have a record to tell."""
+        gains = [score > self.records[node] for node, score in scores.items() if node in self.records]
+        return sum(gains) > attackers or 2 * len(gains) <= len(scores)
+
+    def _beats_best(self, scores: Mapping[int, float], median: float, attackers: int) -> bool:
+        """Whether more nodes gain than lose, with an honest one among them. Samples that hardly overlap compare medians."""
+        if self.round_ is None:
+            return True
+        pairs = [(score, self.at_best[node]) for node, score in scores.items() if node in self.at_best]
+        if len(pairs) <= max(attackers, len(scores) / 2):
+            return median > self.sign * self.value
+        gains = sum(now > before for now, before in pairs)
+        losses = sum(now < before for now, before in pairs)
+        return gains > max(losses, attackers)
+
+    def _keep(self, round_: int, value: float, arrays: ArrayRecord) -> None:
+        self.arrays = ArrayRecord(dict(arrays))  # the app may refill or empty its record
+        self.value = value
+        self.round_ = self.gain_round = round_
+
+    def _refuse(self, source: str, names: Iterable[str]) -> None:
+        known = printable(", ".join(sorted(names)), 400) or "it has no number"
+        self.fault = f"policy.keep_best must be a metric of {source} ({known}), got {self.metric!r}"

@@ -1,0 +1,89 @@
+"""`Curve`, which notices when a metric falls far behind its best, and remembers the last good round."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from pydantic import BaseModel, ConfigDict
+
+__all__ = ["Curve", "ends_collapsed"]
+
+_SCORE_LOSS = 0.1
+"""The smallest fall of a score: 0.1, or this share of one above 1, such as a percentage."""
+
+_SETTLING = 6
+"""The noise is unknown at first. So after n values, a fall must be 1 + this / n times as deep, up to `_MOST_CAUTION` times."""
+_MOST_CAUTION = 3
+
+_FADING = 0.95
+"""The factor by which the noise decays with each value."""
+
+
+class Curve(BaseModel):
+    """One metric over a run. Values are stored times ``sign``, which is -1 for a loss, so that higher is better.
+
+    Its *noise* is the largest recent rebound from a dip. A slide has no rebounds, so it cannot pass for noise.
+
+    Examples
+    --------
+    >>> curve = Curve(sign=1)
+    >>> [curve.add(round_, value) for round_, value in enumerate([0.1, 0.8, 0.9, 0.89, 0.8, 0.7, 0.6, 0.5])].index(True)
+    6
+    >>> curve.good_round
+    3
+    """
+
+    model_config = ConfigDict(ser_json_inf_nan="constants")
+
+    sign: int
+    count: int = 0
+    first: float = 0.0
+    best: float = 0.0
+    latest: float = 0.0
+    latest_round: int = -1
+    noise: float = 0.0
+    good_round: int = 0
+    collapsed: bool = False
+
+    def add(self, round_: int, value: float) -> bool:
+        """Note a round's value; return whether a collapse begins with it."""
+        score = self.sign * value if math.isfinite(value) else -math.inf
+        if round_ == self.latest_round or (not self.count and math.isinf(score)):
+            return False
+        if not self.count:
+            self.first = self.best = self.latest = score
+        self.count += 1
+        if not self.collapsed:
+            self.noise = max(_FADING * self.noise, min(score, self.best) - self.latest)
+        self.latest = score
+        self.latest_round = round_
+        self.best = max(self.best, score)
+
+        setback = self.best - score
+        smallest = self._smallest_fall()
+        if setback <= min(smallest / 4 + self.noise, smallest / 2):
+            self.good_round = round_
+        if self.collapsed:
+            self.collapsed = setback > smallest
+            return False
+        caution = min(1 + _SETTLING / self.count, _MOST_CAUTION)
+        self.collapsed = setback > caution * smallest + self.noise
+        return self.collapsed
+
+    def _smallest_fall(self) -> float:
+        """For a loss, that is half of its best value, or half of the way back to its first, whichever is more."""
+        if self.sign > 0:
+            return _SCORE_LOSS * max(1.0, abs(self.best))
+        best = -self.best
+        first = -self.first
+        halfway = math.sqrt(best * first) if best > 0 else (best + first) / 2  # a positive loss falls geometrically
+        return max(abs(best) / 2, halfway - best)
+
+
+def ends_collapsed(values: Iterable[float], sign: int) -> bool:
+    """Whether a metric has collapsed, and not recovered by the last of its ``values``."""
+    curve = Curve(sign=sign)
+    for round_, value in enumerate(values):
+        curve.add(round_, value)
+    return curve.collapsed

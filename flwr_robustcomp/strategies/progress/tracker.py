@@ -1,0 +1,151 @@
+"""`Progress`, which follows a run's evaluations: it watches the main metrics, and applies ``policy.keep_best``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+from flwr.app import ArrayRecord, ConfigRecord, RecordDict
+from flwr.serverapp.strategy import Result
+from pydantic import BaseModel, ValidationError
+
+from flwr_robustcomp.component import one_line
+from flwr_robustcomp.errors import ConfigurationError, printable, require
+from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.flower.callers import local_of
+from flwr_robustcomp.strategies.metric_names import main_metrics, numbers_in, with_sign
+from flwr_robustcomp.strategies.policy import Policy
+from flwr_robustcomp.strategies.progress.best import BestModel
+from flwr_robustcomp.strategies.progress.falls import Curve
+from flwr_robustcomp.strategies.replies.evaluation import Evaluation
+
+__all__ = ["Progress"]
+
+T = TypeVar("T")
+
+_RECORD = "robustcomp.progress"
+_BEST_MODEL = "robustcomp.best-model"
+
+
+class _Stop(BaseException):
+    """Leaves Flower's loop of rounds, which has no other exit before version 1.43."""
+
+
+class _Saved(BaseModel):
+    curves: dict[str, Curve] = {}
+    best: BestModel | None = None
+
+
+class Progress:
+    """The ``curves`` of the server's main score and loss, and the ``best`` model if the policy keeps one."""
+
+    def __init__(self, policy: Policy) -> None:
+        self.policy = policy
+        self.has_evaluate_fn = False
+        self._in_flowers_loop = False
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the last run."""
+        self.curves: dict[str, Curve] = {}
+        self.best: BestModel | None = None
+        self._model: ArrayRecord | None = None
+        self._trained = False
+        if self.policy.keep_best:
+            metric, sign = with_sign("policy.keep_best", self.policy.keep_best)
+            self.best = BestModel(metric=metric, sign=sign)
+
+    @property
+    def stopped(self) -> bool:
+        """Whether ``policy.stop_after`` has ended the training."""
+        patience = self.policy.stop_after
+        return self.best is not None and patience is not None and self.best.idle_rounds >= patience
+
+    def begin_round(self, server_round: int) -> None:
+        """Raise if the metric is unknown, and leave Flower's loop if the training has stopped."""
+        if server_round == 1 and self._trained:
+            self.reset()
+        self._trained = True
+        if self.best is not None and self.best.fault:
+            raise ConfigurationError(self.best.fault)
+        if self.stopped and self._in_flowers_loop:
+            raise _Stop
+
+    def note_model(self, arrays: ArrayRecord) -> None:
+        """Note the model that is about to be evaluated."""
+        if self.best is not None:
+            self._model = ArrayRecord(dict(arrays))
+
+    def hear_server(self, server_round: int, metrics: Mapping[str, Any], model: ArrayRecord | None) -> None:
+        """Let the server's evaluation judge a ``model``; by default the noted one."""
+        model = model or self._model
+        if self.best is not None and model is not None and not self.stopped:
+            self.best.hear_server(server_round, metrics, model)
+
+    def hear_nodes(self, server_round: int, replies: Sequence[Evaluation], attackers: int) -> None:
+        """Let the nodes' evaluation judge the noted model."""
+        if self.best is not None and self._model is not None:
+            self.best.hear_nodes(server_round, replies, attackers, self._model, alone=not self.has_evaluate_fn)
+
+    def watch(self, server_round: int, metrics: Mapping[str, Any]) -> tuple[str, int] | None:
+        """Follow the server's metrics. If a collapse begins, return it in words, and the last good round."""
+        if server_round == 0:
+            self.reset()
+        numbers = numbers_in(metrics)
+        signs = main_metrics(numbers)
+        if self.best is not None and self.best.metric in numbers:
+            signs[self.best.metric] = self.best.sign
+        falls = {}
+        for name, sign in signs.items():
+            curve = self.curves.setdefault(name, Curve(sign=sign))
+            if curve.add(server_round, numbers[name]):
+                verb = "fell" if sign > 0 else "rose"
+                falls[f"{printable(name)} {verb} from {sign * curve.best:.3g} to {numbers[name]:.3g}"] = curve.good_round
+        return (", and ".join(falls), min(falls.values())) if falls else None
+
+    def run(self, start: Callable[[], Result]) -> Result:
+        """Return the result of Flower's own ``start``, which ends early if the training stops."""
+        self._in_flowers_loop = True
+        try:
+            return start()
+        except _Stop as stop:
+            return local_of(stop, Result) or Result()
+        finally:
+            self._in_flowers_loop = False
+
+    def conclude(self, result: T) -> T:
+        """Put the best model into a run's result, with its round as ``best_round``, and log which that is."""
+        best = self.best
+        if best is None or hasattr(result, "best_round"):
+            return result
+        if best.arrays is None:
+            LOG.warning("The run returns its last model: %s", best.fault or f"no evaluation gave a finite {best.metric!r}")
+        else:
+            if self.stopped:
+                LOG.info("Training stopped after round %d: %d rounds brought no gain", best.judged_round, best.idle_rounds)
+            LOG.info("The best model is that of round %d, with %s %.4g", best.round_, best.metric, best.value)
+        if isinstance(result, Result):
+            result.arrays = ArrayRecord(dict(best.arrays or result.arrays))
+            vars(result)["best_round"] = best.round_
+        return result
+
+    def state(self) -> RecordDict:
+        """Return the records for a checkpoint."""
+        state = RecordDict({_RECORD: ConfigRecord({"json": _Saved(curves=self.curves, best=self.best).model_dump_json()})})
+        if self.best is not None and self.best.arrays is not None:
+            state[_BEST_MODEL] = self.best.arrays
+        return state
+
+    def restored(self, state: RecordDict) -> Progress:
+        """Return the progress that a checkpoint holds. Its best model counts only if it was chosen by the same metric."""
+        try:
+            saved = _Saved.model_validate_json(str(state.get(_RECORD, {"json": "{}"}).get("json")), strict=True)
+        except ValidationError as error:
+            raise ConfigurationError(f"{_RECORD} must be as a checkpoint keeps it: {printable(one_line(error))}") from error
+        other = Progress(self.policy)
+        other.curves = saved.curves
+        if saved.best and other.best and (saved.best.metric, saved.best.sign) == (other.best.metric, other.best.sign):
+            arrays = state.array_records.get(_BEST_MODEL)
+            require((arrays is None) == (saved.best.round_ is None), _BEST_MODEL, type(arrays).__name__, "saved with its round")
+            other.best = saved.best.model_copy(update={"arrays": arrays})
+        return other

@@ -1,0 +1,47 @@
+"""The alarm on a metric sees a slide and a loss, and allows for noise."""
+
+import math
+
+import numpy as np
+import pytest
+
+from flwr_robustcomp import Policy
+from flwr_robustcomp.strategies.progress.falls import ends_collapsed
+from flwr_robustcomp.strategies.progress.tracker import Progress
+
+LEARNING = 0.9 - 0.8 * 0.5 ** np.arange(11)
+
+
+def good_rounds(name, curve):
+    """Return the last good round of each alarm. The state goes through a checkpoint in every round."""
+    progress, alarms = Progress(Policy()), []
+    for round_, value in enumerate(curve):
+        alarms.append(progress.watch(round_, {name: value, "seconds": -round_}))
+        progress = progress.restored(progress.state())
+    return [good for _, good in filter(None, alarms)]
+
+
+@pytest.mark.parametrize("rounds", [1, 16, 200])
+@pytest.mark.parametrize(
+    ("name", "of"),
+    [("accuracy", float), ("val_acc", lambda a: 100 * a), ("loss", lambda a: -math.log(a)), ("loss", lambda a: -a)],
+)
+def test_a_fall_at_any_pace_raises_one_alarm_that_names_a_good_round(name, of, rounds):
+    curve = [*LEARNING, *np.linspace(0.9, 0.18, rounds + 1)]
+    (good,) = good_rounds(name, map(of, curve))
+    assert good >= 11 and curve[good] > 0.78
+
+
+@pytest.mark.parametrize("value", [math.nan, math.inf])
+def test_a_loss_that_diverges_raises_it_again_after_a_recovery(value):
+    assert good_rounds("loss", [2.0, 1.0, value, value, 1.0, 0.9, 90.0]) == [1, 5]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_noisy_run_raises_it_only_by_a_fall_beyond_its_noise(seed):
+    curve = 0.8 - np.random.default_rng(seed).uniform(0, 0.2, 100)
+    assert not good_rounds("accuracy", curve) and good_rounds("accuracy", [*curve, 0.4])
+
+
+def test_a_run_that_recovers_does_not_end_collapsed():
+    assert ends_collapsed([*LEARNING, 0.1, 0.5], 1) and not ends_collapsed([*LEARNING, 0.1, 0.88], 1)
