@@ -113,12 +113,16 @@ def measure(scenario: Scenario) -> list[object]:
     problem = cast("QuickProblem", make_problem(scenario))
     problem.models, problem.with_torch = [], scenario.byzantine_partitions
     broken = {_FIRST_ID + partition for partition in scenario.byzantine_partitions}
+    problem.tests_every_round = not broken
+    alarms: list[str] = []
     reports: list[RoundReport] = []
     replied: list[RoundReport] = []
     diagnosing: list[float] = []
     serving: list[float] = []
 
     def observe(record: dict[str, Any]) -> None:
+        if record.get("alarm"):
+            alarms.append(record["alarm"])
         if broken and record["round"] >= scenario.attack.params["start"]:
             if broken & {*reports[-1].norms, *(rejection.node_id for rejection in reports[-1].rejected)}:
                 replied.append(reports[-1])
@@ -145,7 +149,7 @@ def measure(scenario: Scenario) -> list[object]:
     return [
         *(named[0] if named else ("", "")),
         *(len({finding.node for finding in others if finding.level == level}) for level in ("broken", "unusual")),
-        sum(report.alarm is not None for report in reports),
+        len(alarms),
         *(round(sum(seconds), 4) for seconds in (diagnosing, serving)),
     ]
 

@@ -31,6 +31,7 @@ class QuickProblem(Classification):
         self._clean: dict[int, tuple[Tensor, Tensor]] = {}  # by size, because runs share a problem
         self.models: list[dict[str, Tensor]] = []
         self.with_torch: Collection[int] = () if options.get("model", "mlp") == "mlp" else range(nodes)
+        self.tests_every_round = False
         self.is_mlp = not self.with_torch
 
     def _root(self, samples: int) -> Split:
@@ -47,10 +48,15 @@ class QuickProblem(Classification):
             drawn.labels[: len(shifts)].add_(torch.from_numpy(shifts)).remainder_(10)
         return drawn
 
+    @torch.no_grad()
     def evaluate(self, model: dict[str, Tensor]) -> dict[str, float]:
-        """Keep the model for `accuracy` and `success`."""
+        """Keep the model for `accuracy` and `success`, and test it only if the problem ``tests_every_round``."""
         self.models.append({name: array.clone() for name, array in model.items()})
-        return {"accuracy": math.nan}
+        if not self.tests_every_round:
+            return {"accuracy": math.nan}
+        self._module.eval()
+        loss, accuracy = self._measure(model, self._evaluated[1])
+        return {"accuracy": accuracy, "loss": loss}
 
     def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
         """Leave it to `success`."""

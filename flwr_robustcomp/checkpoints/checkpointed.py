@@ -90,7 +90,8 @@ class Checkpointed(Strategy):
     """
 
     _sampler: Sampler | None  # None until `start`
-    keep = 0  # for pickles of earlier releases, like the next
+    keep = 0  # for pickles of earlier releases, like the next two
+    _saved: int | None = None  # the round of the checkpoint on disk
     _exclusion = Exclusion()
 
     def __init__(
@@ -273,7 +274,7 @@ class Checkpointed(Strategy):
     def _begin(self, initial_arrays: ArrayRecord) -> None:
         """Reset the state of any earlier `start` call."""
         self._done = 0
-        self._saved: int | None = None  # the round of the checkpoint on disk
+        self._saved = None
         self._sampler = None
         self._result = Result(arrays=initial_arrays)
         self._notes: list[Any] = []

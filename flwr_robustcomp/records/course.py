@@ -43,4 +43,5 @@ def _best(records: Sequence[RoundRecord], metric: str, better: str) -> list[Mile
     choose = max if better == "higher" else min
     best = choose(values, key=values.__getitem__)
     subject = "The server keeps the model of" if kept else "The best was"
-    return [Milestone(best, "best", f"{subject} round {best}, with {printable(metric)} {format_metric(metric, values[best])}.")]
+    value = format_metric(metric, values[best]) if metric == "accuracy" else f"{values[best]:.4g}"
+    return [Milestone(best, "best", f"{subject} round {best}, with {printable(metric)} {value}.")]

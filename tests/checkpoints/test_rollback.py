@@ -27,7 +27,7 @@ from flwr_robustcomp.simulations.report.verdicts import judge
 from flwr_robustcomp.watch.answers import view_of
 from flwr_robustcomp.watch.panels import panels_of
 from flwr_robustcomp.watch.watched import Watched
-from tests.strategies.flower.test_private import Counting
+from tests.strategies.flower.test_private import NODES, Counting
 from tests.strategies.nodes.sites import FIRST, TEST, Site, Sites, examples, trained
 from tests.support.federation import values
 
@@ -71,12 +71,6 @@ def test_a_backdoor_planted_from_round_20_is_gone_after_the_findings_command(tmp
     roll_back(onwards, without=["partition-0"])
     again, accuracy = run(sites, folder)
     run(replace(sites, rounds=45), onwards)
-    print(
-        "SUCCESS",
-        again.reports[0].round_,
-        accuracy,
-        [backdoor_success(model_in(f)) for f in (folder, onwards, folder / "abandoned-1")],
-    )
     assert again.reports[0].round_ <= 20 and accuracy > 0.9
     assert backdoor_success(model_in(folder)) < 0.1 < 0.5 < backdoor_success(model_in(onwards))
 
@@ -129,9 +123,9 @@ def test_nothing_of_the_abandoned_rounds_remains(options, kind, tmp_path):
 
 def test_spent_privacy_stays_spent_and_the_noise_keeps_its_count_of_nodes(tmp_path):
     def train(rounds):
-        private = DifferentialPrivacyServerSideFixedClipping(FedAvg(fraction_evaluate=0.0), 0.01, 1.0, 6)
+        private = DifferentialPrivacyServerSideFixedClipping(FedAvg(fraction_evaluate=0.0), 0.01, 1.0, NODES)
         private.accountant = Counting()
-        sites = Sites(rounds=rounds)
+        sites = Sites(sizes=(160,) * NODES, rounds=rounds)
         return run(sites, tmp_path, sites.strategy(wrap=lambda _: private))[0]
 
     if not hasattr(DifferentialPrivacyServerSideFixedClipping, "privacy_spent"):

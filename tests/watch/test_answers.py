@@ -49,6 +49,7 @@ def test_a_deployment_answers(tmp_path: Path) -> None:
         "11 (in 2 of 4 rounds)",
         "41.2 s: replies 41.0 s, aggregation 250 ms. The slowest node is 11: late in 2 of 2 rounds.",
         "Nobody.",
+        "No round has reported accuracy yet.",
     ]
 
 

@@ -118,9 +118,9 @@ class Verdicts:
 
     def withstands(self, defence: Defence, setting: Setting) -> bool | None:
         """Whether a defence ends near the best unattacked result, with no backdoor; None if either result is missing."""
-        if self.backdoored(defence, setting) or (defence, setting) in self.collapsed:
+        if self.backdoored(defence, setting):
             return False
-        return self._within(defence, setting, self.reference)
+        return self._within(defence, setting, self.reference) and (defence, setting) not in self.collapsed
 
     def beaten(self, defence: Defence, setting: Setting) -> bool:
         """Whether the attack breaks a defence: a backdoor works, or the final metric is clearly worse than without attack.

@@ -82,8 +82,9 @@ def _deployment_in_words(section: Section, run: Run) -> str:
     sentences = [f"{run.cell.scenario.problem.name}: {reached} after {_count(last['round'], 'round')}."]
     if run.ends_collapsed(section.metric, SIGNS[section.better]):
         sentences.append("The model has collapsed.")
+    sentences.append(left_out)
     sentences += [mark.sentence for mark in milestones(run.records, section.metric, section.better)]
-    return " ".join([*sentences, left_out])
+    return " ".join(sentences)
 
 
 def incomparable(section: Section) -> str:

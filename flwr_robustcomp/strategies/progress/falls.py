@@ -16,7 +16,7 @@ _SETTLING = 6
 """The noise is unknown at first. So after n values, a fall must be 1 + this / n times as deep, up to `_MOST_CAUTION` times."""
 _MOST_CAUTION = 3
 
-_FADING = 0.95
+_FADING = 0.98
 """The factor by which the noise decays with each value."""
 
 
@@ -28,7 +28,7 @@ class Curve(BaseModel):
     Examples
     --------
     >>> curve = Curve(sign=1)
-    >>> [curve.add(round_, value) for round_, value in enumerate([0.1, 0.8, 0.9, 0.89, 0.8, 0.7, 0.6, 0.5])].index(True)
+    >>> [curve.add(round_, value) for round_, value in enumerate([0.1, 0.8, 0.9, 0.89, 0.82, 0.75, 0.6, 0.5])].index(True)
     6
     >>> curve.good_round
     3

@@ -130,7 +130,9 @@ class Progress:
         return result
 
     def state(self) -> RecordDict:
-        """Return the records for a checkpoint."""
+        """Return the records for a checkpoint; none while there is nothing to follow."""
+        if not self.curves and self.best is None:
+            return RecordDict()
         state = RecordDict({_RECORD: ConfigRecord({"json": _Saved(curves=self.curves, best=self.best).model_dump_json()})})
         if self.best is not None and self.best.arrays is not None:
             state[_BEST_MODEL] = self.best.arrays

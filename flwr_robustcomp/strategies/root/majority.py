@@ -52,7 +52,7 @@ class MajoritySigns:
         mean = records.cosine.mean()
         moving = testimony.alignment.mean() > self.alignment / 2
         with_best_third = np.median(testimony.alignment[records.best]) > self.alignment
-        one_sided = records.cosine.max() > self.own_data
+        one_sided = max(records.cosine.max(), records.merit.max()) > self.own_data
         if is_early and moving and not (with_best_third or one_sided):
             return bool(mean < self.stalemate * records.best_third)
         opposition = min(records.best_third, -median_low(records.cosine))

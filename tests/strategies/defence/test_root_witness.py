@@ -100,12 +100,12 @@ def test_two_thirds_cannot_have_a_sound_root_set_aside(seed):
     assert not any(map(root_findings, strategy.reports))
 
 
-def judged(cosines_of, m, rounds):
+def judged(cosines_of, m, rounds, alignment=0.0):
     """Return the nodes' weights by round. Their cosines with the root may depend on the round and the weights."""
     trust, nodes, history = testimony.Trust(), [*range(m)], []
     for number in range(rounds):
         cosines = np.clip(cosines_of(number, trust.of(nodes).weights), -1, 1)
-        heard = testimony.Testimony(cosines, cosines, np.zeros(m), np.zeros(m, bool), np.ones(m), 1e-3)
+        heard = testimony.Testimony(cosines, cosines, np.full(m, alignment), np.zeros(m, bool), np.ones(m), 1e-3)
         trust = Judge()(trust.checked(cosines), nodes, heard)
         history.append(trust.of(nodes).weights)
     return np.array(history)
@@ -136,8 +136,8 @@ def test_a_node_that_the_sample_lacks_returns_once_the_others_have_settled():
 
 
 def test_a_sample_from_one_site_does_not_make_the_others_look_like_a_majority():
-    cosines = np.array([-0.5, -0.5, -0.4, -0.3, -0.3, 0.0, 0.25, 0.3, 0.3, 0.7])
-    assert judged(lambda *_: cosines, 10, 20).all()
+    others = [-0.5, -0.5, -0.4, -0.3, -0.3, 0.0, 0.25, 0.3, 0.3]
+    assert judged(lambda number, _: [*others, 0.7 if number < 10 else 0.45], 10, 25, alignment=0.08).all()
 
 
 def test_exactly_half_of_the_nodes_can_be_excluded():
