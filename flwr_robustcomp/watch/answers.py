@@ -73,7 +73,10 @@ def view_of(run: WatchedRun) -> View:
         _late(records),
         _duration(records),
         _broken(records),
-        Answer("Which round is best?", " ".join(mark.sentence for mark in run.milestones) or f"No round has reported {run.metric} yet."),
+        Answer(
+            "Which round is best?",
+            " ".join(mark.sentence for mark in run.milestones) or f"No round has reported {run.metric} yet.",
+        ),
     ]
     return View(run, records, accounts, answers, _warnings(records))
 

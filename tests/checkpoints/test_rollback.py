@@ -75,6 +75,29 @@ def test_a_backdoor_planted_from_round_20_is_gone_after_the_findings_command(tmp
     assert backdoor_success(model_in(folder)) < 0.1 < 0.5 < backdoor_success(model_in(onwards))
 
 
+class Worsening(Sites):
+    def fit(self, model, node, round_):
+        site = Site(shift=1, rounds=range(6, 99)) if round_ < 12 else Site(scale=255)
+        return Sites({1: site}).fit(model, node, round_)
+
+
+@pytest.mark.parametrize(
+    "sites",
+    [
+        Worsening(rounds=16),
+        Sites(
+            {**dict.fromkeys(range(5), Site(shift=1, rounds=range(6, 99))), 5: Site(rate=0, rounds=range(22, 99))}, rounds=26
+        ),
+    ],
+    ids=["a finding replaces another", "the model has collapsed before"],
+)
+def test_a_late_finding_goes_back_to_before_the_first_trouble(sites, tmp_path):
+    strategy, _ = run(sites, tmp_path)
+    finding = strategy.reports[-1].findings[0]
+    follow(finding.advice)
+    assert finding.since >= 12 and roll_back(tmp_path).round_ == 5
+
+
 @pytest.mark.parametrize(("keep", "every"), [(1, 1), (3, 2)])
 def test_the_alarms_command_still_works_long_after_and_the_pages_show_it(keep, every, tmp_path):
     folder, records = tmp_path / "checkpoints", tmp_path / "records"

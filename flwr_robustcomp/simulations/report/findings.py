@@ -21,7 +21,7 @@ def findings_table(section: Section) -> Table | None:
     by_run = []
     for run in section.runs:
         alarms = [record for record in run.records if record.get("alarm")][:1]
-        rows = [["", f"ALARM in round {record['round']}", printable(record["alarm"], 1000), "", ""] for record in alarms]
+        rows = [_alarm_row(record["round"], record["alarm"]) for record in alarms]
         if rows := rows + finding_rows(run.records):
             by_run.append([[_name(section, run), *row] for row in rows])
     if not by_run:
@@ -30,6 +30,11 @@ def findings_table(section: Section) -> Table | None:
     total, first = sum(map(len, by_run)), int(len(section.runs) == 1)
     caption = f"Broken and unusual nodes, {section.title}" + f" ({len(shown)} of {total})" * (len(shown) < total)
     return Table("findings", caption, ["run", *COLUMNS][first:], [row[first:] for row in shown], labels=2 - first)
+
+
+def _alarm_row(round_: int, alarm: str) -> list[str]:
+    seen, _, advice = printable(alarm, 4000).partition(". ")
+    return ["", f"ALARM in round {round_}", seen, "", advice]
 
 
 def _name(section: Section, run: Run) -> str:

@@ -74,7 +74,7 @@ def _deployment_in_words(section: Section, run: Run) -> str:
     last = run.records[-1]
     value = section.value(last)
     reached = f"{section.metric} {quantity(value, None)}" if math.isfinite(value) else f"no {section.metric}"
-    left_out = "Nobody was left out."
+    left_out = "No update was left out."
     if most := most_left_out(run):
         node, rounds = most[0]
         who = f"Node {node} was" if [row[1] for row in most].count(rounds) == 1 else f"Node {node} and others were"

@@ -131,7 +131,11 @@ class NodeWatch(BaseModel):
         """Return the log's line about like findings, and add to their advice how to go back without their nodes."""
         first = group[0]
         nodes = [finding.node for finding in group]
-        command = way_back(first.since - 1, nodes) if way_back and first.node != ROOT else None
+        good = min(map(self.findings.onset, nodes)) - 1
+        before_collapse = self._before_collapse(first.round_)
+        if before_collapse is not None:
+            good = min(good, before_collapse)
+        command = way_back(good, nodes) if way_back and first.node != ROOT else None
         if command is not None:
             advice = f"{first.advice} {_TO_GO_BACK} {command}"
             self.findings.latest |= {finding.node: replace(finding, advice=advice) for finding in group}
@@ -168,8 +172,8 @@ class NodeWatch(BaseModel):
 
         ``good_round`` is the last good one by a metric, if that has raised the alarm.
         """
-        good, latest = self.collapse or (0, -_ROUNDS)
-        if not 0 <= report.round_ - latest <= _ROUNDS:
+        good = self._before_collapse(report.round_)
+        if good is None:
             earlier = [*steps][: -1 if report.step else None]
             good = max(0, report.round_ - 1 - growing(earlier))
         if good_round is not None:
@@ -182,11 +186,26 @@ class NodeWatch(BaseModel):
         command = way_back(good, suspects) if way_back else None
         return alarm if command is None else f"{alarm}. {_TO_GO_BACK} {command}"
 
+    def _before_collapse(self, round_: int) -> int | None:
+        """Return the last good round if a round belongs to a collapse."""
+        if self.collapse is None:
+            return None
+        good, latest = self.collapse
+        return good if 0 <= round_ - latest <= _ROUNDS else None
+
+    def prolong_collapse(self, round_: int) -> None:
+        """Note that the model has not recovered by a round."""
+        if self.collapse is not None:
+            self.collapse = self.collapse[0], round_
+
     def rounds_before_findings(self) -> list[int]:
         """Return the rounds before the open findings, the gravest first, and then those before symptoms that may become one."""
         standing = ranked(self.findings.latest[node] for node in self.findings.calm)
         rising = [streak[0][0] for node, streak in self.findings.streaks.items() if node not in self.findings.calm]
-        return [since - 1 for since in dict.fromkeys([*(finding.since for finding in standing), *sorted(rising)])]
+        return [
+            since - 1
+            for since in dict.fromkeys([*(self.findings.onset(finding.node) for finding in standing), *sorted(rising)])
+        ]
 
     def summary(self, roster: Roster | None) -> list[str]:
         """Return the lines of the table of findings at the end of a run."""

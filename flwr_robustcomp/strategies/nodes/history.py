@@ -265,6 +265,8 @@ class RunHistory:
 
     def check_accuracy(self, server_round: int, metrics: Mapping[str, Any]) -> None:
         """Add an alarm to the round's report if the server's main score or loss has collapsed (`Curve`)."""
+        if any(curve.collapsed for curve in self.progress.curves.values()):
+            self.node_watch.prolong_collapse(server_round)
         collapse = self.progress.watch(server_round, metrics)
         if collapse is None or not self.reports or self.reports[-1].round_ != server_round:
             return
