@@ -115,6 +115,8 @@ class RootWitness(Stage):
         # The root has not tried a step with what a node gains in this round, so only its losses count at once.
         records = before._replace(doubt=np.maximum(before.doubt, trust.of(round_.nodes).doubt))
         kept = self._granted(survivors, records, usual, helping)
+        damping = _unless_trusted(survivors, testimony.damping(self.judge.most_noise))
+        kept = kept.shortened(np.array([damping[node] for node in kept.round_.nodes]), self.name)
         return replace(kept, verdict=verdict), state._replace(trust=trust)
 
     def _testimony(self, survivors: Survivors, at_model: Matrix, at_candidate: Matrix, usual: float) -> Testimony:
@@ -191,8 +193,7 @@ class RootWitness(Stage):
 
     def _weighted(self, survivors: Survivors, records: Records) -> Survivors:
         """Apply the nodes' weights. The excluded ones are removed, so that they are no witnesses and set no limit."""
-        weights = survivors.updates.weights
-        factors = survivors.by_node(np.where(weights is not None and weights.trusted, 1.0, records.weights))
+        factors = _unless_trusted(survivors, records.weights)
         excluded = [node for node, factor in factors.items() if not factor]
         kept = survivors.weighted(factors, self.name).without(excluded, self.name)
         # They may be honest, and a backdoor among the rest. So later stages expect as many attackers as they can outvote.
@@ -254,6 +255,12 @@ class RootWitness(Stage):
         weight, rounds, noise, alert, server_rate = state["scalars"].tolist()
         trust = Trust(nodes, EarlyMean(float(state["agreement"][0]), weight, rounds), noise, alert)
         return _State(trust, server_rate, state["renewal"])
+
+
+def _unless_trusted(survivors: Survivors, factors: Matrix) -> dict[int, float]:
+    """Return the factors by node, with 1 for a trusted one."""
+    weights = survivors.updates.weights
+    return survivors.by_node(np.where(weights is not None and weights.trusted, 1.0, factors))
 
 
 def _changed(model: Model, trained: Model, buffers: Model) -> dict[str, Tensor]:

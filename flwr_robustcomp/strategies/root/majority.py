@@ -56,8 +56,7 @@ class MajoritySigns:
         if is_early and moving and not (with_best_third or one_sided):
             return bool(mean < self.stalemate * records.best_third)
         opposition = min(records.best_third, -median_low(records.cosine))
-        settled = not (moving or is_early)
-        leeway = deviation if one_sided or settled else 0.0
+        leeway = 0.0 if is_early and not one_sided else deviation
         return bool(opposition > 2 * deviation and mean < -leeway)
 
     def split(self, records: Records, deviation: float, strongest: float) -> bool:

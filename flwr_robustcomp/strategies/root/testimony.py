@@ -52,6 +52,16 @@ class Testimony(NamedTuple):
         borne_out = np.clip(median / deviation, 0, 1)
         return np.asarray(self.fresh * borne_out * (self.cosines - median) / deviation)
 
+    def damping(self, noise: float) -> Matrix:
+        """Return factors that shorten the updates that overshoot: they help at the model, and harm at the candidate.
+
+        A root with a sharp minimum sees that in every update. So only a larger turn than the calmest third's counts.
+        """
+        turn = self.at_model - self.at_candidate
+        usual = max(float(middle_third(turn)[0]), noise)
+        overshoots = (self.at_model > noise) & (self.at_candidate < 0)
+        return np.where(overshoots, np.square(usual / np.maximum(turn, usual)), 1.0)
+
 
 class Records(NamedTuple):
     """What is known of m nodes. Each field has shape (m,), and is zero for a new node."""

@@ -140,6 +140,17 @@ def test_a_sample_from_one_site_does_not_make_the_others_look_like_a_majority():
     assert judged(lambda number, _: [*others, 0.7 if number < 10 else 0.45], 10, 25, alignment=0.08).all()
 
 
+def test_skewed_nodes_that_settle_slightly_against_the_root_are_no_majority():
+    settled = np.array([-0.4, -0.35, -0.3, -0.25, -0.22, -0.05, 0.25, 0.3, 0.3, 0.4])
+    assert judged(lambda number, _: settled / 2 + 0.2 if number < 5 else settled, 10, 40, alignment=0.08).all()
+
+
+@pytest.mark.parametrize(("at_candidate", "damped"), [([-0.5] * 5, 0), ([-0.5] * 3 + [0.2] * 2, 3), ([0.1] * 3 + [0.7] * 2, 0)])
+def test_only_updates_that_overshoot_more_than_the_others_are_shortened(at_candidate, damped):
+    heard = testimony.Testimony(np.full(5, 0.7), np.array(at_candidate), np.zeros(5), np.zeros(5, bool), np.ones(5), 1e-3)
+    assert (heard.damping(0.1)[:damped] < 0.5).all() and (heard.damping(0.1)[damped:] == 1).all()
+
+
 def test_exactly_half_of_the_nodes_can_be_excluded():
     assert judged(lambda *_: np.array([-0.6, -0.5, -0.3, 0.3, 0.5, 0.6]), 6, 2)[-1].tolist() == [0, 0, 0, 1, 1, 1]
 
