@@ -59,7 +59,7 @@ class Checkpointed(Strategy):
     settings : mapping, optional
         The app's settings, such as its run config; saved with the strategy's. A resumed run warns of differences.
     keep : int
-        How many earlier checkpoints to keep for `roll_back`: that of the last good round, those before open findings, and
+        How many earlier checkpoints to keep for `roll_back`: that of the last good round, those before findings, and
         others at growing distances. Each is as large as the latest, and one more exists while that is replaced.
 
     Raises
@@ -180,6 +180,9 @@ class Checkpointed(Strategy):
             if history is None:
                 rounds()
                 return self._result
+            metrics = self._result.evaluate_metrics_serverapp.get(self._done)
+            if metrics:  # in case the policy has only now begun to keep the best model
+                history.progress.hear_server(self._done, metrics, self._result.arrays)
             history.way_back = functools.partial(self._way_back, grid) if self.keep else None
             try:
                 history.progress.run(rounds)

@@ -126,7 +126,7 @@ class RobustCompressed(CompressedStrategy):
         Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the sampled nodes, rounded up. The default rounds down
         where t would reach a third of the m nodes. With roster sizes, attackers may hold t/m of the connected nodes' weight.
     roster : mapping or str or Path, optional
-        ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional; the same as a TOML string; or the path
+        ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional; that table in TOML braces; or the path
         of a TOML or CSV file. A node is its id, its public key, ``@account/name`` or ``partition-N``. Updates are weighted by
         ``examples``; a node with none gets the smallest declared size. Trusted nodes are never dropped or clipped.
     weighting : {"vouched", "equal", "examples"}, optional

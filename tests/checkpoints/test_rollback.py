@@ -75,6 +75,12 @@ def test_a_backdoor_planted_from_round_20_is_gone_after_the_findings_command(tmp
     assert backdoor_success(model_in(folder)) < 0.1 < 0.5 < backdoor_success(model_in(onwards))
 
 
+def test_the_command_of_a_finding_outlasts_it(tmp_path):
+    strategy, _ = run(Sites({1: Site(rate=0, rounds=range(6, 10))}, rounds=40), tmp_path, keep=4)
+    follow(strategy.reports[8].findings[0].advice)
+    assert not strategy.reports[-1].findings and roll_back(tmp_path).round_ == 5
+
+
 class Worsening(Sites):
     def fit(self, model, node, round_):
         site = Site(shift=1, rounds=range(6, 99)) if round_ < 12 else Site(scale=255)

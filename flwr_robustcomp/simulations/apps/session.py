@@ -183,6 +183,8 @@ class Session:
     def _serve(self) -> None:
         scenario, manifest = self.scenario, read_manifest(self.workspace.folder, self.app.run_config)
         config = manifest.run_config | app_settings(scenario)
+        for key in ("robustcomp.policy.keep_best", "robustcomp.policy.keep-best"):
+            require(not config.get(key), key, config.get(key), "empty in a trial, which compares the last models")
         if type(app_seed := config.get("seed")) is int:
             config["seed"] = app_seed + scenario.seed
         seed_globals(scenario.seed, "import")

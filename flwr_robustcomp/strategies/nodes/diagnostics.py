@@ -199,13 +199,12 @@ class NodeWatch(BaseModel):
             self.collapse = self.collapse[0], round_
 
     def rounds_before_findings(self) -> list[int]:
-        """Return the rounds before the open findings, the gravest first, and then those before symptoms that may become one."""
-        standing = ranked(self.findings.latest[node] for node in self.findings.calm)
+        """Return the rounds before the open findings, the gravest first, then before new symptoms and cleared findings."""
+        findings = ranked(self.findings.latest.values())
+        standing = [self.findings.onset(finding.node) for finding in findings if not finding.cleared]
         rising = [streak[0][0] for node, streak in self.findings.streaks.items() if node not in self.findings.calm]
-        return [
-            since - 1
-            for since in dict.fromkeys([*(self.findings.onset(finding.node) for finding in standing), *sorted(rising)])
-        ]
+        cleared = [self.findings.onset(finding.node) for finding in findings if finding.cleared]
+        return [onset - 1 for onset in dict.fromkeys([*standing, *sorted(rising), *cleared])]
 
     def summary(self, roster: Roster | None) -> list[str]:
         """Return the lines of the table of findings at the end of a run."""

@@ -59,7 +59,7 @@ class Findings(BaseModel):
     latest: dict[int, Finding] = {}
     streaks: dict[int, list[tuple[int, str]]] = {}  # round and kind of up to three last replies, which all had symptoms
     calm: dict[int, int] = {}  # for each open finding, the replies since one confirmed it
-    onsets: dict[int, int] = {}  # for each open finding, the first round of those that it has replaced without a break
+    onsets: dict[int, int] = {}  # the first round of each latest finding, or of those that it has replaced
     trustable: set[int] = set()  # the nodes with a finding whose symptoms have all been "aligned"
 
     def model_post_init(self, context: object, /) -> None:
@@ -72,7 +72,7 @@ class Findings(BaseModel):
         return node in self.calm or node in self.streaks
 
     def onset(self, node: int) -> int:
-        """Return the round in which the trouble behind a node's open finding began."""
+        """Return the round in which the trouble behind a node's latest finding began."""
         return self.onsets.get(node, self.latest[node].since)
 
     def update(
@@ -100,14 +100,12 @@ class Findings(BaseModel):
             if lapsed or (current and self.calm[node] and current.level in ("unusual", kind.level)):
                 if node not in self.latest and all(name == "aligned" for _, name in streak):
                     self.trustable.add(node)
-                if current is not None:
-                    self.onsets[node] = self.onset(node)
+                self.onsets[node] = since if current is None else self.onset(node)
                 self.calm[node] = 0
                 seen = kind.seen.format(ratio=times(symptom.ratio), array=repr(printable(symptom.array)), detail=symptom.detail)
                 return Finding(node, kind.level, symptom.kind, seen, since, kind.causes, round_)
         if current is not None and lapsed:
             del self.calm[node]
-            self.onsets.pop(node, None)
             return replace(current, round_=round_, cleared=True)
         return None
 

@@ -37,7 +37,7 @@ class BestModel(BaseModel):
     gain_round: int = 0
     at_best: dict[int, float] = Field(default={}, repr=False)  # each node's score of the best model: its value times the sign
     records: dict[int, float] = Field(default={}, repr=False)  # its highest score of any
-    fault: str | None = Field(default=None, exclude=True)  # says that the first evaluation lacks the metric
+    fault: str | None = Field(default=None, exclude=True)  # why the policy's metric is refused
 
     @property
     def idle_rounds(self) -> int:

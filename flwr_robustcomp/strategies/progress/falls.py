@@ -28,7 +28,7 @@ class Curve(BaseModel):
     Examples
     --------
     >>> curve = Curve(sign=1)
-    >>> [curve.add(round_, value) for round_, value in enumerate([0.1, 0.8, 0.9, 0.89, 0.82, 0.75, 0.6, 0.5])].index(True)
+    >>> [curve.add(round_, value) for round_, value in enumerate([0.1, 0.8, 0.9, 0.9, 0.82, 0.75, 0.6, 0.5])].index(True)
     6
     >>> curve.good_round
     3
@@ -62,7 +62,7 @@ class Curve(BaseModel):
 
         setback = self.best - score
         smallest = self._smallest_fall()
-        if setback <= min(smallest / 4 + self.noise, smallest / 2):
+        if setback <= min(smallest / 10 + self.noise, smallest / 2):
             self.good_round = round_
         if self.collapsed:
             self.collapsed = setback > smallest

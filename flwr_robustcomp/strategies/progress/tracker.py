@@ -62,7 +62,7 @@ class Progress:
         return self.best is not None and patience is not None and self.best.idle_rounds >= patience
 
     def begin_round(self, server_round: int) -> None:
-        """Raise if the metric is unknown, and leave Flower's loop if the training has stopped."""
+        """Raise if the metric is refused, and leave Flower's loop if the training has stopped."""
         if server_round == 1 and self._trained:
             self.reset()
         self._trained = True
@@ -139,15 +139,20 @@ class Progress:
         return state
 
     def restored(self, state: RecordDict) -> Progress:
-        """Return the progress that a checkpoint holds. Its best model counts only if it was chosen by the same metric."""
+        """Return the progress that a checkpoint holds. A change of metric would lose its best model, and is a fault."""
         try:
             saved = _Saved.model_validate_json(str(state.get(_RECORD, {"json": "{}"}).get("json")), strict=True)
         except ValidationError as error:
             raise ConfigurationError(f"{_RECORD} must be as a checkpoint keeps it: {printable(one_line(error))}") from error
         other = Progress(self.policy)
         other.curves = saved.curves
-        if saved.best and other.best and (saved.best.metric, saved.best.sign) == (other.best.metric, other.best.sign):
-            arrays = state.array_records.get(_BEST_MODEL)
-            require((arrays is None) == (saved.best.round_ is None), _BEST_MODEL, type(arrays).__name__, "saved with its round")
-            other.best = saved.best.model_copy(update={"arrays": arrays})
+        if saved.best is None or saved.best.round_ is None or other.best is None:
+            return other
+        arrays = state.array_records.get(_BEST_MODEL)
+        require(arrays is not None, _BEST_MODEL, None, "saved with its round")
+        fault = None
+        if (saved.best.metric, saved.best.sign) != (other.best.metric, other.best.sign):
+            former = printable(saved.best.metric) + (":max" if saved.best.sign > 0 else ":min")
+            fault = f"policy.keep_best must be {former!r}, which chose the saved best model, got {self.policy.keep_best!r}"
+        other.best = saved.best.model_copy(update={"arrays": arrays, "fault": fault})
         return other

@@ -25,7 +25,7 @@
       select.value = chosen;
     }
     select.parentElement.hidden = runs.length < 2;
-    return runs.length < 2 ? "" : ` (${finished} of ${runs.length} runs finished)`;
+    return runs.length < 2 || !finished ? "" : ` (${finished} of ${runs.length} runs finished)`;
   }
 
   function tell(state) {

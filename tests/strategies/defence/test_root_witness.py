@@ -8,7 +8,7 @@ import pytest
 import torch
 from flwr.serverapp.strategy import Bulyan, FedAvgM, FedMedian, Krum
 
-from flwr_robustcomp import ConfigurationError
+from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed
 from flwr_robustcomp.records.findings import finding_rows
 from flwr_robustcomp.records.round_record import deployed_record
 from flwr_robustcomp.records.schema import RoundLine
@@ -149,6 +149,13 @@ def test_skewed_nodes_that_settle_slightly_against_the_root_are_no_majority():
 def test_only_updates_that_overshoot_more_than_the_others_are_shortened(at_candidate, damped):
     heard = testimony.Testimony(np.full(5, 0.7), np.array(at_candidate), np.zeros(5), np.zeros(5, bool), np.ones(5), 1e-3)
     assert (heard.damping(0.1)[:damped] < 0.5).all() and (heard.damping(0.1)[damped:] == 1).all()
+
+
+def test_a_majority_that_overshoots_is_shortened_in_its_first_round():
+    goal, aside = np.eye(2, 1000)
+    strategy = RobustCompressed(compressor=Identity(), root=lambda *_: {"w": -goal})
+    report = play(strategy, np.array([3 * goal] * 3 + [0.3 * goal + aside, 0.3 * goal - aside]), [1] * 5, 1)
+    assert report.step < 1  # the root's optimum is that far away, and the plain mean almost twice as far
 
 
 def test_exactly_half_of_the_nodes_can_be_excluded():

@@ -103,6 +103,19 @@ def test_an_unknown_metric_is_refused_with_the_known_ones(evaluate_fn):
         run(evaluate_fn=evaluate_fn, rounds=2, **{"keep-best": "val_loss"})
 
 
+def test_a_resumed_run_loses_no_best_model_to_a_new_setting(tmp_path):
+    def make(config):
+        return Checkpointed(configured_strategy(FedAvg(), config), tmp_path)
+
+    run(make, rounds=3, **{"keep-best": "", "stop-after": 0})
+    with pytest.raises(ConfigurationError, match="gain, loss"):
+        run(make, rounds=4, **{"keep-best": "val_loss"})
+    assert run(make, rounds=4)[0].best_round == 3
+    with pytest.raises(ConfigurationError, match=r"^policy.keep_best must be 'loss:min'"):
+        run(make, rounds=5, **{"keep-best": "gain:max"})
+    assert place(run(make, rounds=5)[0].arrays) == 3
+
+
 def test_a_run_without_any_evaluation_warns(caplog):
     result, _ = run(lambda config: configured_strategy(FedAvg(fraction_evaluate=0.0), config), None, rounds=4)
     assert (place(result.arrays), result.best_round) == (4, None) and "no evaluation" in caplog.text
