@@ -70,3 +70,11 @@ def test_a_root_that_never_works_fails_the_trial(tmp_path, monkeypatch, capsys):
     options = ("--nodes", "5", "--seeds", "1", "--jobs", "1", "--run-config", "rounds=2", "--root-partition", "0")
     result = caller(tmp_path, monkeypatch, capsys)("trial", str(write_app(tmp_path)), *options)
     assert result.returncode and "unchanged" in result.stderr and "root failed" in result.stdout
+
+
+def test_an_app_that_keeps_its_best_model_is_refused(tmp_path, monkeypatch, capsys):
+    manifest = write_app(tmp_path) / "pyproject.toml"
+    table = "[tool.flwr.app.config]\n"
+    manifest.write_text(manifest.read_text().replace(table, f"{table}robustcomp.policy.keep_best = 'loss'\n"))
+    result = caller(tmp_path, monkeypatch, capsys)("trial", str(manifest.parent), "--nodes", "5")
+    assert result.returncode and "keep_best" in result.stderr

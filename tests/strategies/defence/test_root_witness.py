@@ -137,7 +137,7 @@ def test_a_node_that_the_sample_lacks_returns_once_the_others_have_settled():
 
 def test_a_sample_from_one_site_does_not_make_the_others_look_like_a_majority():
     others = [-0.5, -0.5, -0.4, -0.3, -0.3, 0.0, 0.25, 0.3, 0.3]
-    assert judged(lambda number, _: [*others, 0.7 if number < 10 else 0.45], 10, 25, alignment=0.08).all()
+    assert judged(lambda number, _: [*others, 0.45 if number else 0.7], 10, 25, alignment=0.08).all()
 
 
 def test_skewed_nodes_that_settle_slightly_against_the_root_are_no_majority():

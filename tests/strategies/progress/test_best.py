@@ -144,3 +144,12 @@ def test_liars_neither_end_the_run_nor_pick_a_ruined_model(seed):
         ]
         best.hear_nodes(round_, replies[rng.integers(liars + 1) :], liars, record(START), alone=True)
         assert (best.round_, best.idle_rounds, best.fault) == (min(round_, 8), max(0, round_ - 8), None)
+
+
+def test_a_liar_who_tips_the_vote_does_not_end_a_run_in_which_two_nodes_gain():
+    best = BestModel(metric="loss", sign=-1)
+    for round_ in range(1, 6):
+        losses = [-round_, -round_, round_, round_, 1e9 * round_]
+        replies = [Evaluation(node, None, {"loss": loss}) for node, loss in enumerate(losses)]
+        best.hear_nodes(round_, replies, 1, record(START), alone=True)
+    assert best.idle_rounds == 0
