@@ -110,12 +110,13 @@ class RootWitness(Stage):
         testimony = self._testimony(survivors, at_model, at_candidate, usual)
         trust = self.judge(trust, round_.nodes, testimony)
         favoured = [node for node, favour in survivors.by_node(before.favour).items() if favour == FAVOURED]
-        verdict = replace(verdict, scores=survivors.by_node(testimony.scores), favoured=favoured)
+        verdict = replace(verdict, scores=survivors.by_node(testimony.scores(before.cosine)), favoured=favoured)
 
         # The root has not tried a step with what a node gains in this round, so only its losses count at once.
         records = before._replace(doubt=np.maximum(before.doubt, trust.of(round_.nodes).doubt))
         kept = self._granted(survivors, records, usual, helping)
-        damping = _unless_trusted(survivors, testimony.damping(self.judge.most_noise))
+        noise = self.judge.most_noise
+        damping = _unless_trusted(survivors, testimony.damping(noise, sharp=self.judge.strongest * noise))
         kept = kept.shortened(np.array([damping[node] for node in kept.round_.nodes]), self.name)
         return replace(kept, verdict=verdict), state._replace(trust=trust)
 

@@ -129,6 +129,8 @@ class Evidence:
             held = 2 * share < usual_share and (share == 0 or size < 2 or (learns and not self.heard_root))
             if held and ratio <= 1.2 and node in report.filtered:  # that filter drops the longest updates, however ordinary
                 held = report.filtered[node].filter != "norm"
+            if held and ratio <= 1.2:  # by chance, the reputation halves an ordinary update's weight for a few rounds
+                held = 4 * share < usual_share
             tests = {  # the gravest first
                 "huge": ratio > 20 * max(size, 1) and norm > 5 * peak,  # a node that converges last is not broken
                 "opposed": (length > 1.5 or apart) and agreement < typical / 2 and typical > 0.05,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from statistics import median_high
 from typing import NamedTuple
 
 import numpy as np
@@ -44,22 +45,27 @@ class Testimony(NamedTuple):
         """The mean of both. By the trapezoid rule, it says how much each update lowers the root's loss."""
         return (self.at_model + self.at_candidate) / 2
 
-    @property
-    def scores(self) -> Matrix:
-        """How many standard deviations each cosine is above the median. They fade as the median node stops helping the root."""
+    def scores(self, earlier: Matrix) -> Matrix:
+        """Return how many standard deviations each cosine is above the median, or the node's ``earlier`` average if more.
+
+        Hindsight sees a single noisy update too, and it must not count twice. The scores fade as the median node stops helping.
+        """
         median = np.median(self.cosines)
         deviation = max(robust_deviation(self.cosines), self.chance)
+        now = (self.cosines - median) / deviation
+        before = (earlier - np.median(earlier)) / max(robust_deviation(earlier), self.chance)
         borne_out = np.clip(median / deviation, 0, 1)
-        return np.asarray(self.fresh * borne_out * (self.cosines - median) / deviation)
+        return np.asarray(self.fresh * borne_out * np.maximum(now, before))
 
-    def damping(self, noise: float) -> Matrix:
+    def damping(self, noise: float, sharp: float) -> Matrix:
         """Return factors that shorten the updates that overshoot: they help at the model, and harm at the candidate.
 
-        A root with a sharp minimum sees that in every update. So only a larger turn than the calmest third's counts.
+        A root with a sharp minimum sees that in every update. So only a larger turn than the calmest third's counts. Single
+        honest updates overshoot too, and the later stages hold a minority, so half of the turns must be ``sharp``.
         """
         turn = self.at_model - self.at_candidate
         usual = max(float(middle_third(turn)[0]), noise)
-        overshoots = (self.at_model > noise) & (self.at_candidate < 0)
+        overshoots = (self.at_model > noise) & (self.at_candidate < 0) & (median_high(turn) > sharp)
         return np.where(overshoots, np.square(usual / np.maximum(turn, usual)), 1.0)
 
 

@@ -145,10 +145,13 @@ def test_skewed_nodes_that_settle_slightly_against_the_root_are_no_majority():
     assert judged(lambda number, _: settled / 2 + 0.2 if number < 5 else settled, 10, 40, alignment=0.08).all()
 
 
-@pytest.mark.parametrize(("at_candidate", "damped"), [([-0.5] * 5, 0), ([-0.5] * 3 + [0.2] * 2, 3), ([0.1] * 3 + [0.7] * 2, 0)])
+@pytest.mark.parametrize(
+    ("at_candidate", "damped"),
+    [([-0.5] * 5, 0), ([-0.5] * 3 + [0.2] * 2, 3), ([0.1] * 3 + [0.7] * 2, 0), ([-0.5] * 2 + [0.6] * 3, 0)],
+)
 def test_only_updates_that_overshoot_more_than_the_others_are_shortened(at_candidate, damped):
     heard = testimony.Testimony(np.full(5, 0.7), np.array(at_candidate), np.zeros(5), np.zeros(5, bool), np.ones(5), 1e-3)
-    assert (heard.damping(0.1)[:damped] < 0.5).all() and (heard.damping(0.1)[damped:] == 1).all()
+    assert (heard.damping(0.1, 0.5)[:damped] < 0.5).all() and (heard.damping(0.1, 0.5)[damped:] == 1).all()
 
 
 def test_a_majority_that_overshoots_is_shortened_in_its_first_round():
@@ -156,6 +159,13 @@ def test_a_majority_that_overshoots_is_shortened_in_its_first_round():
     strategy = RobustCompressed(compressor=Identity(), root=lambda *_: {"w": -goal})
     report = play(strategy, np.array([3 * goal] * 3 + [0.3 * goal + aside, 0.3 * goal - aside]), [1] * 5, 1)
     assert report.step < 1  # the root's optimum is that far away, and the plain mean almost twice as far
+
+
+def test_the_root_blames_a_lasting_lag_but_no_single_outlier():
+    usual = np.array([0.3, 0.28, 0.29, 0.31, 0.32])
+    lagging = np.array([0.0, *usual[1:]])
+    heard = testimony.Testimony(lagging, lagging, np.zeros(5), np.zeros(5, bool), np.ones(5), 1e-3)
+    assert heard.scores(lagging)[0] < -5 < -1 < heard.scores(usual)[0]
 
 
 def test_exactly_half_of_the_nodes_can_be_excluded():
