@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
@@ -66,6 +66,11 @@ class Findings(BaseModel):
         """Refuse a damaged checkpoint."""
         if self.calm.keys() - self.latest.keys() or any(kind not in KINDS for run in self.streaks.values() for _, kind in run):
             raise ValueError("a count belongs to no finding or symptom")
+
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        """Load a pickle. One of 0.5.0 has no onsets."""
+        super().__setstate__(state)
+        vars(self).setdefault("onsets", {})
 
     def doubts(self, node: int) -> bool:
         """Whether a node has an open finding, or a symptom in its last reply."""
