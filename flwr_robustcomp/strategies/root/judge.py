@@ -85,9 +85,12 @@ class Judge:
             or self.signs.split(records, deviation, self.strongest)
         ):
             return 1.0
-        if records.lost > 1 / 3:
-            return trust.alert
-        return (1 - self.smoothing / 2) * trust.alert
+        alert = trust.alert
+        if records.lost <= 1 / 3:
+            alert *= 1 - self.smoothing / 2
+        if trust.agreement.rounds > 3:  # a new model has much to learn from any node that resembles the root
+            alert = max(alert, self.signs.neglect(records, testimony))
+        return alert
 
     def _evidence(self, records: Records, testimony: Testimony, deviation: float, alert: float) -> Matrix:
         """Return the log-likelihood ratio of each update being useless or, under the alert, worse than the best third."""

@@ -15,7 +15,7 @@ __all__ = ["MajoritySigns"]
 
 @dataclass(frozen=True)
 class MajoritySigns:
-    """Three tests for an attacking majority. Honest nodes whose data the root lacks look much the same, so all are cautious.
+    """Four tests for an attacking majority. Honest nodes whose data the root lacks look much the same, so all are cautious.
 
     Parameters
     ----------
@@ -27,12 +27,15 @@ class MajoritySigns:
         From this cosine on, the examples may be a node's own, to which the others are neutral at best.
     separation : float
         The log-likelihood ratio from which the median node and the best third are two camps.
+    lasting_help : (float, float)
+        The cosines of the best third between which `neglect` rises from 0 to 1.
     """
 
     alignment: float = 0.1
     stalemate: float = 0.22
     own_data: float = 0.55
     separation: float = 14.0
+    lasting_help: tuple[float, float] = (0.35, 0.5)
 
     def collusion(self, records: Records, testimony: Testimony, agreement: float) -> Matrix:
         """Return, from 0 to 1, how far each update moves with the other nodes but without the best third.
@@ -65,3 +68,14 @@ class MajoritySigns:
         gap = tercile - median_low(records.cosine)
         evidence = min(tercile / deviation, strongest) * gap / deviation
         return bool(evidence > self.separation and gap > 3 / 4 * np.ptp(records.cosine))
+
+    def neglect(self, records: Records, testimony: Testimony) -> float:
+        """Return, from 0 to 1, how much help the best third keeps offering, while most nodes offer less than half of it.
+
+        A model that learns uses that help up. Attackers can stay below the other signs, but a ruined model shows this one.
+        """
+        tercile = float(middle_third(records.cosine)[1])
+        is_fading = middle_third(testimony.cosines)[1] < 3 / 4 * middle_third(records.merit)[1]
+        if is_fading or median_low(records.cosine) > tercile / 2:
+            return 0.0
+        return float(np.interp(tercile, self.lasting_help, (0, 1)))

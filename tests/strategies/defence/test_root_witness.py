@@ -182,6 +182,20 @@ def test_a_majority_cannot_hover_below_the_best_third():
     assert judged(lambda *_: np.array([0.4, 0.4, 0.4, 0.5, 0.5]), 5, 25)[-1].tolist() == [0, 0, 0, 1, 1]
 
 
+def test_a_majority_that_keeps_the_model_from_learning_is_excluded():
+    cosines = np.array([-0.2, -0.1, -0.1, 0.0, 0.05, 0.1, 0.5, 0.55, 0.6, 0.8])
+    assert judged(lambda *_: cosines, 10, 12)[-1].tolist() == [0] * 6 + [1] * 4
+
+
+def test_help_that_the_model_uses_up_is_no_sign_of_a_majority():
+    settled = np.array([-0.25, -0.2, -0.15, -0.1, 0.25, 0.4])
+    assert judged(lambda number, _: settled + (0.8 - settled) / 4**number, 6, 25).all()
+
+
+def test_high_cosines_of_all_nodes_are_no_sign_of_a_majority():
+    assert judged(lambda *_: np.linspace(0.4, 0.8, 10), 10, 25).all()
+
+
 def test_an_excluded_group_returns_at_once_if_the_model_misses_its_data():
     rounds = [(0.0, 0.5), (0.8, -0.3)]
     history = judged(lambda number, _: np.repeat(rounds[number], (6, 4)), 10, 2)
