@@ -88,6 +88,9 @@ REMOVED_NAMES = {
     },
     "simulations.setup": {"make_compressor": "_compat.helpers:make_compressor make_packing"},
     "strategies.trusted_root": {"AskedRoot": "strategies.root.reference:AskedRoot"},
+    "strategies.defended": {"Decoded": "strategies.decoding:AcceptedUpdates", "Defended": "strategies.decoding:KeptUpdates"},
+    "strategies.nodes.findings": {"Findings": "strategies.nodes.symptom_tracker:SymptomTracker"},
+    "strategies.server": {"Defence": "strategies.server:AggregationPlan"},
     "strategies.aggregation": {
         "median_aside": "_compat.strategies:median_aside Outcome.buffers",
         "weighted_sum": "_compat.strategies:weighted_sum Round.sum",

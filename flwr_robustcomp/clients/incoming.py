@@ -82,7 +82,8 @@ def with_arrays(message: Message, handle: Callable[[Message], Message]) -> Messa
             arrays = wire.bundle.read(wire.bundle.record_of(*stored_bytes(record).values()), _LARGEST_INDEX)
             message.content = private_copy(RecordDict({**message.content, key: _unpacked(arrays)}))
             return _marking_errors(handle, message)
-    if message.content.config_records.get(wire.ROUND_RECORD, ConfigRecord()).get(wire.offer.BUNDLES) != 1:
+    offers = message.content.config_records.get(wire.ROUND_RECORD, ConfigRecord())
+    if offers.get(wire.offer.BUNDLES) != 1:
         return handle(message)
     message.content = bundling.unbundled(message.content, _LARGEST_INDEX)
     wire.offer.withdraw(message.content, wire.offer.BUNDLES)
@@ -143,8 +144,10 @@ def receive(content: RecordDict, state: RecordDict) -> Received | None:
     difference from a model version that the node lacks.
     """
     if HEADER not in content:
-        return _read_kept(content) if has_downlink(content) else None
-    held = _held(state)
+        if not has_downlink(content):
+            return None
+        return _read_kept(content)
+    held = _held_version(state)
     try:
         header = Header.read(content[HEADER])
         arrays = content.get(header.key)
@@ -160,7 +163,7 @@ def _read_kept(content: RecordDict) -> Received | None:
     try:
         header = Header.model_validate_json(str(wire.offer.offered(content, wire.offer.KEEP)))
         arrays = content.array_records[header.key]
-        received = _received(header, lambda: _checked(read_model(arrays, header.version), header))
+        received = _decode_once(header, lambda: _verify(read_model(arrays, header.version), header))
     except (KeyError, ValueError) as error:
         LOG.debug("The model is not kept as a replica: %s", error)
         return None
@@ -170,7 +173,12 @@ def _read_kept(content: RecordDict) -> Received | None:
 def _read_quantised(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
     if not header.version:
         return Received(header.key, _unpacked(arrays), held, {})  # keep the old replica: a later message may build on it
-    return _received(header, lambda: _checked(replace(read_change(arrays, Replica.empty()), version=header.version), header))
+
+    def make() -> _Version:
+        replica = read_change(arrays, Replica.empty())
+        return _verify(replace(replica, version=header.version), header)
+
+    return _decode_once(header, make)
 
 
 def _unpacked(arrays: ArrayRecord) -> ArrayRecord:
@@ -182,19 +190,26 @@ def _read_replica(header: Header, arrays: ArrayRecord, held: Held, state: Record
     ahead = held == header.target or 0 < header.base < held.version < header.version
     if header.base and header.source != held and not ahead:  # every node can build on version 0
         raise WireError(f"the message builds on {header.source}, this node holds {held}")
-    changes = [] if held == header.target else read_changes(arrays, header)[held.version - header.base if ahead else 0 :]
+    changes = []
+    if held != header.target:
+        changes = read_changes(arrays, header)
+        if ahead:
+            changes = changes[held.version - header.base :]
 
     def make() -> _Version:
-        replica = _replica_in(state, held) if header.base or ahead else Replica.empty()
+        if header.base or ahead:
+            replica = _replica_in(state, held)
+        else:
+            replica = Replica.empty()
         for change in changes:
             replica = read_change(change, replica)
-        return _checked(replica, header)
+        return _verify(replica, header)
 
-    return _received(header, make)
+    return _decode_once(header, make)
 
 
 def _read_snapshot(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
-    return _received(header, lambda: _checked(read_snapshot(arrays, header.version, header.dtypes), header))
+    return _decode_once(header, lambda: _verify(read_snapshot(arrays, header.version, header.dtypes), header))
 
 
 _READERS = {Form.QUANTISED: _read_quantised, Form.REPLICA: _read_replica, Form.DENSE: _read_snapshot}
@@ -213,7 +228,7 @@ _QUANTISED: OneSlot[ArrayRecord] = OneSlot()
 _VERSION: OneSlot[_Version] = OneSlot()
 
 
-def _received(header: Header, make: Callable[[], _Version]) -> Received:
+def _decode_once(header: Header, make: Callable[[], _Version]) -> Received:
     # The digest identifies the content, so a process decodes each version only once.
     held = header.target
     version = _VERSION.get([], held, make)
@@ -221,9 +236,12 @@ def _received(header: Header, make: Callable[[], _Version]) -> Received:
     return Received(header.key, version.model, held, {ARRAYS: version.arrays, HELD: kept.record()})
 
 
-def _checked(replica: Replica, header: Header) -> _Version:
+def _verify(replica: Replica, header: Header) -> _Version:
     """Verify a decoded model's version and hash against the server's header; return its ArrayRecords, or raise `WireError`."""
-    same = replica.digest == header.digest if header.checksum is None else replica.checksum == header.checksum
+    if header.checksum is None:
+        same = replica.digest == header.digest
+    else:
+        same = replica.checksum == header.checksum
     if not same or replica.version != header.version:
         got = Held(version=replica.version, digest=replica.digest)
         raise WireError(f"the message makes {header.target}, this node got {got}")
@@ -232,7 +250,7 @@ def _checked(replica: Replica, header: Header) -> _Version:
     return _Version(arrays, dtypes, model_record(replica) if dtypes else arrays)
 
 
-def _held(state: RecordDict) -> Held:
+def _held_version(state: RecordDict) -> Held:
     """Return the version and hash of the node's copy of the model; `NOTHING` if the copy is missing or of unknown format."""
     if HELD not in state:
         return NOTHING
@@ -241,7 +259,9 @@ def _held(state: RecordDict) -> Held:
     except WireError as error:
         LOG.warning("Replica dropped, of another format than this version's: %s", error)
         return NOTHING
-    return kept.held if isinstance(state.get(ARRAYS), ArrayRecord) else NOTHING
+    if isinstance(state.get(ARRAYS), ArrayRecord):
+        return kept.held
+    return NOTHING
 
 
 def _replica_in(state: RecordDict, held: Held) -> Replica:

@@ -32,7 +32,8 @@ class ImplicitGram:
     """The inner products of m updates of the given ``norms``. ``parts`` has a compressor and m payloads for each span."""
 
     def __init__(self, parts: Sequence[tuple[Compressor, Sequence[Payload]]], norms: Doubles) -> None:
-        self._parts, self._norms = parts, norms
+        self._parts = parts
+        self._norms = norms
         self._stacks = [_Stack(*part) for part in parts]
         self._known: list[tuple[Doubles, Doubles]] = []
 
@@ -41,9 +42,13 @@ class ImplicitGram:
         for asked, products in self._known:
             if np.allclose(asked, weights, rtol=1e-12, atol=0):
                 return products
-        scale = float(abs(weights * self._norms).max()) or 1.0
+        scale = float(abs(weights * self._norms).max())
+        if scale == 0:
+            scale = 1.0
         scaled = np.where(abs(weights) <= _LARGEST_WEIGHT * scale, weights, 0.0) / scale
-        products = scale * (sum(stack.products(scaled) for stack in self._stacks) - scaled * self._norms * self._norms)
+        with_all = sum(stack.products(scaled) for stack in self._stacks)
+        with_itself = scaled * self._norms * self._norms
+        products = scale * (with_all - with_itself)
         self._known.append((weights, products))
         return np.asarray(products)
 
@@ -61,15 +66,21 @@ class _Stack:
     """The payloads of a span. Those of `Arraywise` are sorted by piece once, and read without row masks, like its norms."""
 
     def __init__(self, q: Compressor, payloads: Sequence[Payload]) -> None:
-        self._q, self._size = q, payloads[0].size
+        self._q = q
+        self._size = payloads[0].size
         coded = {i: q.coded(p) for i, p in enumerate(payloads) if type(q) is Arraywise and q.is_own(p)}
         self._others = {i: payload for i, payload in enumerate(payloads) if i not in coded}
-        self._form = q.form(payloads[0]) if coded and isinstance(q, Arraywise) else None
-        self._coded, self._tails = np.array([*coded]), np.array([vector.tails for vector in coded.values()])
-        self._pieces = [_Piece(self._form, piece, coded) for piece in self._form.blocks.pieces] if self._form else []
+        self._coded = np.array(list(coded))
+        self._tails = np.array([vector.tails for vector in coded.values()])
+        self._form = None
+        self._pieces = []
+        if coded and isinstance(q, Arraywise):
+            self._form = q.form(payloads[0])
+            self._pieces = [_Piece(self._form, piece, coded) for piece in self._form.blocks.pieces]
 
     def dots(self, x: torch.Tensor) -> Doubles:
-        products, dense = np.zeros(len(self._coded) + len(self._others)), as_numpy(x)
+        products = np.zeros(len(self._coded) + len(self._others))
+        dense = as_numpy(x)
         if self._form:
             products[self._coded] = np.einsum("ij,j->i", self._tails, self._form.blocks.tails.gather(dense).astype(float))
         for piece in self._pieces:
@@ -79,8 +90,10 @@ class _Stack:
         return products
 
     def products(self, weights: Doubles) -> Doubles:
-        total, products = np.zeros(self._size), np.zeros(len(weights))
-        if counted := [i for i in self._others if weights[i]]:
+        total = np.zeros(self._size)
+        products = np.zeros(len(weights))
+        counted = [i for i in self._others if weights[i]]
+        if counted:
             self._q.accumulate(torch.from_numpy(total), [self._others[i] for i in counted], weights[counted].tolist())
         if self._form:
             tails = self._form.blocks.tails.gather(total) + np.einsum("i,ij->j", weights[self._coded], self._tails)
@@ -97,11 +110,23 @@ class _Piece:
     """A slice of one array, in the vectors that have quantised it and in those that send it exactly."""
 
     def __init__(self, form: Form, piece: Piece, vectors: dict[int, Coded]) -> None:
-        self._form, self._piece = form, piece
-        self._exact = {i: values for i, vector in vectors.items() if (values := vector.values(piece)) is not None}
-        quantised = {i: planes for i, vector in vectors.items() if (planes := vector.quantised(piece)) is not None}
-        self._owners = np.repeat([*quantised], form.bits)
-        bitmaps, self._scales = bitmaps_of([*quantised.values()]) if quantised else ([], np.zeros(0))
+        self._form = form
+        self._piece = piece
+        self._exact = {}
+        quantised = {}
+        for i, vector in vectors.items():
+            values = vector.values(piece)
+            if values is not None:
+                self._exact[i] = values
+            planes = vector.quantised(piece)
+            if planes is not None:
+                quantised[i] = planes
+        self._owners = np.repeat(list(quantised), form.bits)
+        if quantised:
+            bitmaps, self._scales = bitmaps_of(list(quantised.values()))
+        else:
+            bitmaps = []
+            self._scales = np.zeros(0)
         self._bitmaps = Pinned(bitmaps)
 
     def add_dots(self, products: Doubles, x: Floats) -> None:
@@ -116,12 +141,17 @@ class _Piece:
 
         ``total`` has the sum of the vectors in other forms, and receives the whole sum unless these vectors are ``alone``.
         """
-        form, piece, part = self._form, self._piece, total[self._piece.coordinates]
+        form = self._form
+        piece = self._piece
+        part = total[self._piece.coordinates]
         for i, values in self._exact.items():
             part += weights[i] * values
         if self._bitmaps:
             mixed = self._exact or not alone
-            rotated = form.rotate(part.astype(np.float32), piece) if mixed else np.zeros(piece.size, np.float32)
+            if mixed:
+                rotated = form.rotate(part.astype(np.float32), piece)
+            else:
+                rotated = np.zeros(piece.size, np.float32)
             accumulate_block_signs(rotated, self._bitmaps, self._scales * weights[self._owners, None], piece.sizes)
             self._add_quantised(products, rotated)
             if mixed:
@@ -142,9 +172,11 @@ def rounded_dots(bitmaps: Pinned, x: Floats, sizes: Integers) -> Doubles:
 
     A rotated block has no outliers, so a cosine changes by about 0.001 / sqrt(d): a thousandth of what chance does.
     """
-    units = np.maximum(np.maximum.reduceat(abs(x), np.cumsum(sizes) - sizes) / 2047, np.finfo(x.dtype).tiny)
+    peaks = np.maximum.reduceat(abs(x), np.cumsum(sizes) - sizes)
+    units = np.maximum(peaks / 2047, np.finfo(x.dtype).tiny)
     rounded = np.rint(x / np.repeat(units, sizes)).astype(np.int16)
-    if (dot := kernel("dot_signs_short")) is None:
+    dot = kernel("dot_signs_short")
+    if dot is None:
         return np.asarray(sign_dots(bitmaps, rounded.astype(float), sizes.tolist()) * units)
     dots = np.empty((len(bitmaps), sizes.size), np.int32)
     dot(address(dots), bitmaps.pointers, len(bitmaps), address(rounded), address(sizes), sizes.size)

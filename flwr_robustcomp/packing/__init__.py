@@ -28,6 +28,7 @@ __all__ = [
     "Granularity",
     "Packing",
     "build_compressor",
+    "component_name",
     "reported_norm",
     "with_own_compressor",
 ]
@@ -76,9 +77,9 @@ class Packing:
         require(isinstance(self.compressor, Compressor | Choice), "compressor", self.compressor, "a Compressor or a Choice")
         allowed = get_args(Granularity)
         require(self.granularity in allowed, "granularity", self.granularity, f"one of {', '.join(allowed)}")
-        each = isinstance(self.compressor, Choice) or self.compressor.wants_matrices
-        why = f'"array" for {self.compressor.name!r}, which sees no array in a whole model'
-        require(self.granularity == "array" or not each, "granularity", self.granularity, why)
+        if isinstance(self.compressor, Choice) or self.compressor.wants_matrices:
+            why = f'"array" for {self.compressor.name!r}, which sees no array in a whole model'
+            require(self.granularity == "array", "granularity", self.granularity, why)
         object.__setattr__(self, "uncompressed", checked_patterns(self.uncompressed))
 
     @classmethod
@@ -100,16 +101,22 @@ class Packing:
     @property
     def choice(self) -> Compressor | Choice:
         """The effective compressor or per-array rule: ``compressor``, wrapped in `ByShape` if it handles only matrices."""
-        q = self.compressor
-        if is_instance(q, "LowRank") and (low_rank := cast("compressors.LowRank", q)).vectors is not None:
-            return ByShape(replace(low_rank, vectors=None), low_rank.vectors)
-        return ByShape(matrices=q) if isinstance(q, Compressor) and q.wants_matrices else q
+        compressor = self.compressor
+        if is_instance(compressor, "LowRank"):
+            low_rank = cast("compressors.LowRank", compressor)
+            if low_rank.vectors is not None:
+                return ByShape(replace(low_rank, vectors=None), low_rank.vectors)
+        if isinstance(compressor, Compressor) and compressor.wants_matrices:
+            return ByShape(matrices=compressor)
+        return compressor
 
     @property
     def compressors(self) -> tuple[Compressor, ...]:
         """All compressors that this configuration can apply to an array."""
         choice = self.choice
-        return choice.compressors if isinstance(choice, Choice) else (choice,)
+        if isinstance(choice, Choice):
+            return choice.compressors
+        return (choice,)
 
     @functools.cached_property
     def changing(self) -> tuple[Compressor, ...]:
@@ -122,9 +129,12 @@ class Packing:
 
         None unless the compressor is `Drive` with rotation and with its default, biased scale.
         """
-        q = self.compressor
-        biased = is_instance(q, "Drive") and type(q) is compressors.Drive and q.rotate and not q.unbiased_scale
-        return replace(self, compressor=cast("compressors.Drive", q).with_scale(unbiased=True)) if biased else None
+        compressor = self.compressor
+        if not is_instance(compressor, "Drive") or type(compressor) is not compressors.Drive:  # the first test saves an import
+            return None
+        if compressor.unbiased_scale or not compressor.rotate:
+            return None
+        return replace(self, compressor=compressor.with_scale(unbiased=True))
 
     @property
     def may_be_unbiased(self) -> bool:
@@ -134,7 +144,9 @@ class Packing:
     @functools.cached_property
     def fallback(self) -> Packing:
         """A copy with `Drive` in place of `Arraywise`, for servers that lack `Arraywise`; ``self`` for other compressors."""
-        return replace(self, compressor=compressors.Drive()) if isinstance(self.compressor, Arraywise) else self
+        if isinstance(self.compressor, Arraywise):
+            return replace(self, compressor=compressors.Drive())
+        return self
 
     @functools.cached_property
     def randomized(self) -> bool:
@@ -156,7 +168,8 @@ class Packing:
         The slices tile [0, d), and their compressors preserve all-zero arrays and rows. ``round_`` seeds shared randomness. Set
         ``reading`` to get compressors for decoding received payloads (see `keeping_zeros`).
         """
-        round_ = round_ if self.changing else 0  # else all rounds have the same vectors, which are then prepared once
+        if not self.changing:
+            round_ = 0  # all rounds have the same spans, which are then prepared once
         return _SPANS[reading].get([layout, self], round_, lambda: self._spans(layout, round_, reading))
 
     def _spans(self, layout: Layout, round_: int, reading: bool) -> tuple[Span, ...]:
@@ -170,10 +183,10 @@ class Packing:
 
         if self.granularity == "model" and isinstance(choice, Compressor):
             return (Span(None, (layout.dim,), layout.dtype, 0, layout.dim, prepare(choice)),)
-        per_array = [choice.compressor_of(s.name, s.shape) if isinstance(choice, Choice) else choice for s in layout.compressed]
+        per_array = [_compressor_of(choice, slot.name, slot.shape) for slot in layout.compressed]
         return tuple(
-            Span(s.name, tuple(s.shape), s.dtype, s.start, s.stop, prepare(compressor))
-            for s, compressor in zip(layout.compressed, per_array, strict=True)
+            Span(slot.name, tuple(slot.shape), slot.dtype, slot.start, slot.stop, prepare(compressor))
+            for slot, compressor in zip(layout.compressed, per_array, strict=True)
         )
 
     def check(self, layout: Layout) -> None:
@@ -184,8 +197,9 @@ class Packing:
             try:
                 span.compressor.check_shape(span.shape)
             except ConfigurationError as error:
-                whole = span.name is None
-                raise ConfigurationError(str(error) if whole else f"array {span.name!r}: {error}") from error
+                if span.name is None:
+                    raise
+                raise ConfigurationError(f"array {span.name!r}: {error}") from error
         if self.choice is not self.compressor and not any(map(is_matrix, layout.shapes)):
             name = self.compressor.name
             raise ConfigurationError(
@@ -196,15 +210,20 @@ class Packing:
         return f"{self.compressor} (per {self.granularity})"
 
 
+def _compressor_of(choice: Compressor | Choice, name: str, shape: tuple[int, ...]) -> Compressor:
+    if isinstance(choice, Choice):
+        return choice.compressor_of(name, shape)
+    return choice
+
+
 _SPANS: dict[bool, OneSlot[tuple[Span, ...]]] = {False: OneSlot(), True: OneSlot()}
 """Caches of the last `Packing.spans` result (update slices with compressors): key True for decoding, False for encoding."""
 
 
 def build_compressor(field: str, component: Component) -> Compressor | Choice:
     """Build a compressor or per-array rule from its registered name or import path. Errors name the setting ``field``."""
-    return cast(
-        "Compressor | Choice", build(field, ChainMap[str, Any](COMPRESSORS, CHOICES), component, base=(Compressor, Choice))
-    )
+    registry = ChainMap[str, Any](COMPRESSORS, CHOICES)
+    return cast("Compressor | Choice", build(field, registry, component, base=(Compressor, Choice)))
 
 
 OWN_COMPRESSOR: dict[str, str] = {"majority-vote": "sign"}
@@ -222,13 +241,25 @@ def with_own_compressor(fields: Any) -> Any:
     >>> with_own_compressor({"strategy": "majority-vote"})
     {'strategy': 'majority-vote', 'compressor': 'sign'}
     """
-    strategy = fields.get("strategy") if isinstance(fields, Mapping) else None
-    name = strategy.get("name") if isinstance(strategy, Mapping) else getattr(strategy, "name", strategy)
-    required = OWN_COMPRESSOR.get(name) if isinstance(name, str) else None
-    return fields if required is None or "compressor" in fields else {**fields, "compressor": required}
+    strategy = component_name(fields, "strategy")
+    if not isinstance(strategy, str) or strategy not in OWN_COMPRESSOR or "compressor" in fields:
+        return fields
+    return {**fields, "compressor": OWN_COMPRESSOR[strategy]}
+
+
+def component_name(fields: Any, key: str) -> Any:
+    """Return the name of the component under ``key`` in unvalidated settings, where it is a table, an object or a name."""
+    if not isinstance(fields, Mapping):
+        return None
+    component = fields.get(key)
+    if isinstance(component, Mapping):
+        return component.get("name")
+    return getattr(component, "name", component)
 
 
 def reported_norm(strategy: Component) -> float | None:
     """Return the order (1, 2 or inf) of the update norm that clients must report to this strategy; None if it needs none."""
     params = strategy.params
-    return params.get("norm_order", 2) if params.get("norm") == "reported" else None
+    if params.get("norm") != "reported":
+        return None
+    return cast("float", params.get("norm_order", 2))

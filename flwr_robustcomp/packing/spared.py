@@ -53,7 +53,8 @@ def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
     if is_non_negative(after) or (new.max() <= 0 and after.max() <= 0):
         return True
     with np.errstate(over="ignore", invalid="ignore"):
-        drowned = (new != old) & (np.maximum(abs(old), abs(new)) < array_norm(new - old) / math.sqrt(old.size) / 16)
+        tiny = array_norm(new - old) / math.sqrt(old.size) / 16
+        drowned = (new != old) & (np.maximum(abs(old), abs(new)) < tiny)
     return bool(4 * np.count_nonzero(drowned) > old.size)
 
 
@@ -74,13 +75,21 @@ def replaced_arrays(moved: Iterable[tuple[str, npt.NDArray[Any], npt.NDArray[Any
     An array that was all zero is ambiguous: it may be a running sum, as in SCAFFOLD, or a zero-initialised layer. Such arrays
     count as replaced only if they have the same set of shapes as the non-zero arrays, as running sums do.
     """
-    verdicts = {
-        name: (before.shape, is_replaced(before, after) if before.flat[0] or before.any() else None)
-        for name, before, after in moved
-        if before.size > SMALL_ARRAY
-    }
-    zeros, others = ({shape for shape, replaced in verdicts.values() if (replaced is None) == zero} for zero in (True, False))
-    return {name for name, (_, replaced) in verdicts.items() if (zeros == others if replaced is None else replaced)}
+    replaced = set()
+    zero_arrays = {}  # their shapes, by name
+    non_zero_shapes = set()
+    for name, before, after in moved:
+        if before.size <= SMALL_ARRAY:
+            continue
+        if before.flat[0] or before.any():  # the first entry settles most arrays
+            non_zero_shapes.add(before.shape)
+            if is_replaced(before, after):
+                replaced.add(name)
+        else:
+            zero_arrays[name] = before.shape
+    if set(zero_arrays.values()) == non_zero_shapes:
+        replaced.update(zero_arrays)
+    return replaced
 
 
 def size_beyond(sizes: Collection[int], share: float) -> float:
@@ -88,8 +97,11 @@ def size_beyond(sizes: Collection[int], share: float) -> float:
 
     It is the largest of ``sizes`` for which all smaller ones add up to at most the fraction ``share`` of the total.
     """
+    if not sizes:
+        return math.inf
     ordered = sorted(sizes)
-    return ordered[bisect_right(list(accumulate(ordered)), share * sum(sizes))] if sizes else math.inf
+    totals = list(accumulate(ordered))
+    return ordered[bisect_right(totals, share * totals[-1])]
 
 
 def spared_arrays(shapes: Mapping[str, tuple[int, ...]], moved: Collection[str], fragile: Callable[[str], bool]) -> set[str]:
@@ -103,6 +115,7 @@ def spared_arrays(shapes: Mapping[str, tuple[int, ...]], moved: Collection[str],
     """
     if is_small_model(shapes.values()):
         return set(shapes)
-    large = size_beyond([size for name in moved if (size := math.prod(shapes[name])) > SMALL_ARRAY], 1 / 256)
-    ranged = {shapes[name] for name in moved if math.prod(shapes[name]) >= large and fragile(name)}
-    return {name for name, shape in shapes.items() if math.prod(shape) < large or shape in ranged}
+    sizes = {name: math.prod(shape) for name, shape in shapes.items()}
+    large = size_beyond([sizes[name] for name in moved if sizes[name] > SMALL_ARRAY], 1 / 256)
+    fragile_shapes = {shapes[name] for name in moved if sizes[name] >= large and fragile(name)}
+    return {name for name, shape in shapes.items() if sizes[name] < large or shape in fragile_shapes}

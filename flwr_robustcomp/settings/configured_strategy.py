@@ -43,7 +43,8 @@ if TYPE_CHECKING:
 
 __all__ = ["check_stock", "configured_strategy", "is_stock_rule", "optimiser_of"]
 
-_Adagrad, _Yogi = Adagrad, Yogi  # pickles of earlier releases have these names
+_Adagrad = Adagrad  # pickles of earlier releases have these names
+_Yogi = Yogi
 
 _MEANS = ("FedAvg", "FedProx", "FedAvgM", "FedAdam", "FedYogi", "FedAdagrad")
 """Flower's strategies, in both APIs, that average the replies."""
@@ -99,7 +100,8 @@ def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: An
     ('models', 0.5, 0.2, [])
     """
     check_stock(stock)
-    options = {name: value for name, value in options.items() if name != "root" or value is not None}
+    if options.get("root") is None:
+        options.pop("root", None)
     settings = Settings.from_run_config(run_config)
     if isinstance(stock, OldApiStrategy):
         downlink = settings.downlink.name
@@ -107,8 +109,8 @@ def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: An
         require(not settings.make_arrivals().asynchronous, f"{TABLE}.arrivals.asynchronous", True, "false with the old API")
     new_api_only = isinstance(stock, OldApiStrategy) and bool(options.keys() & {*KEYS, *_METRICS})
     if _is_plain(stock, (*_MEANS, *RULES)) and (new_api_only or settings.strategy.name not in OURS):
-        return _replaced(stock, settings, options)
-    return _protected(stock, settings, options)
+        return _build_replacement(stock, settings, options)
+    return _wrap_in_defence(stock, settings, options)
 
 
 def check_stock(strategy: Any) -> None:
@@ -119,11 +121,15 @@ def check_stock(strategy: Any) -> None:
 
 def optimiser_of(stock: Any) -> ServerStep | None:
     """Return this package's equivalent of the optimiser in an unmodified FedAvgM, FedAdam, FedAdagrad or FedYogi; else None."""
-    name = flower_ancestors(stock)[0] if _is_plain(stock, _MEANS) else None
+    if not _is_plain(stock, _MEANS):
+        return None
+    name = flower_ancestors(stock)[0]
     if name == "FedAvgM":
         return Momentum(stock.server_learning_rate, stock.server_momentum)
-    adaptive = {"FedAdam": Adam, "FedAdagrad": Adagrad, "FedYogi": Yogi}.get(name or "")
-    return adaptive(stock.eta, stock.beta_1, stock.beta_2, stock.tau) if adaptive else None
+    adaptive = {"FedAdam": Adam, "FedAdagrad": Adagrad, "FedYogi": Yogi}.get(name)
+    if adaptive is None:
+        return None
+    return adaptive(stock.eta, stock.beta_1, stock.beta_2, stock.tau)
 
 
 def is_stock_rule(strategy: object) -> bool:
@@ -146,10 +152,13 @@ def _is_linear(settings: Settings, options: Mapping[str, Any]) -> bool:
     return plain and settings.strategy.name in ("robust-compressed", "norm-threshold") and not options.keys() & {"root", "step"}
 
 
-def _protected(strategy: Any, settings: Settings, options: Mapping[str, Any]) -> Protected | OldStrategy:
+def _wrap_in_defence(strategy: Any, settings: Settings, options: Mapping[str, Any]) -> Protected | OldStrategy:
     """Wrap the app's strategy so that it aggregates the updates after the configured defence has filtered and clipped them."""
-    core, name, old_api = layers_of(strategy)[-1], type(strategy).__name__, isinstance(strategy, OldApiStrategy)
-    if overrides := sorted(options.keys() & {*SAMPLING, *KEYS, *_METRICS}):
+    core = layers_of(strategy)[-1]
+    name = type(strategy).__name__
+    old_api = isinstance(strategy, OldApiStrategy)
+    overrides = sorted(options.keys() & {*SAMPLING, *KEYS, *_METRICS})
+    if overrides:
         if not _is_plain(strategy, (*_MEANS, *RULES)):
             raise ConfigurationError(f"{overrides[0]} must be an option of {name} itself, got it in configured_strategy")
         core = strategy = _with_options(core, {key: options[key] for key in overrides})
@@ -157,14 +166,19 @@ def _protected(strategy: Any, settings: Settings, options: Mapping[str, Any]) ->
         check_parameters(core)
     if is_private(strategy) and "root" in options and "filters" not in settings.strategy.params:
         raise ConfigurationError(f"root must be left out with {name}, whose privacy guarantee it would void, got a function")
-    replaced = _yields(strategy, settings, options)
+    replaced = _settings_override(strategy, settings, options)
     sampling = {"min_train_nodes": 1, "min_available_nodes": 1} | sampling_of(core)
-    defence = _built(settings if replaced else _fitted(settings, strategy, core, options), sampling, options)
+    defence_settings = settings
+    if not replaced:
+        defence_settings = _with_fitting_defaults(settings, strategy, core, options)
+    defence = _build_strategy(defence_settings, sampling, options)
     if not isinstance(defence, CompressedStrategy):
         allowed = f"one of this package's with {name}, whose own code runs"
         raise ConfigurationError(f"{TABLE}.strategy must be {allowed}, got {settings.strategy.name!r}")
-    if is_private(strategy) and (voiding := _voiding_privacy(strategy, settings, options, defence)):
-        LOG.warning("These settings void the privacy guarantee of %s: %s", name, ", ".join(voiding))
+    if is_private(strategy):
+        voiding = _voiding_privacy(strategy, settings, options, defence)
+        if voiding:
+            LOG.warning("These settings void the privacy guarantee of %s: %s", name, ", ".join(voiding))
     protected: Any
     if old_api:
         from flwr_robustcomp.strategies.old_api.protected_fit import ProtectedFit  # noqa: PLC0415 - for the old API only
@@ -172,33 +186,41 @@ def _protected(strategy: Any, settings: Settings, options: Mapping[str, Any]) ->
         protected = ProtectedFit(strategy, defence, differences=settings.reply == "update")
     else:
         protected = Protected(strategy, defence, differences=settings.reply == "update")
-    protected._host.replaced, vars(protected)["_params"] = replaced, settings.strategy.params
+    protected._host.replaced = replaced
+    vars(protected)["_params"] = settings.strategy.params
     return protected  # type: ignore[no-any-return]
 
 
-def _built(settings: Settings, inherited: Mapping[str, Any], options: Mapping[str, Any]) -> CompressedStrategy | Decompressed:
+def _build_strategy(
+    settings: Settings, inherited: Mapping[str, Any], options: Mapping[str, Any]
+) -> CompressedStrategy | Decompressed:
     """Build the run config's strategy, with the options ``inherited`` from the app's, unless ``options`` overrides them.
 
     An inherited fraction of zero is set afterwards, because Flower's constructor would warn of it a second time.
     """
     zeros = [name for name in ("fraction_train", "fraction_evaluate") if inherited.get(name) == 0 and name not in options]
-    strategy = settings.make_strategy(**{name: value for name, value in inherited.items() if name not in zeros} | dict(options))
+    non_zero = {name: value for name, value in inherited.items() if name not in zeros}
+    strategy = settings.make_strategy(**{**non_zero, **options})
     for name in zeros:
         setattr(strategy, name, 0.0)
         setattr(strategy, f"min_{name.removeprefix('fraction_')}_nodes", 0)
     return strategy
 
 
-def _yields(stock: Any, settings: Settings, options: Mapping[str, Any]) -> bool:
+def _settings_override(stock: Any, settings: Settings, options: Mapping[str, Any]) -> bool:
     """Whether the run config overrides the aggregation rule or optimiser of the app's strategy ``stock``; warns if so."""
     if is_stock_rule(stock) and not _is_linear(settings, options):
-        source = "The rule that the settings name" if "root" not in options else "The rule of the trusted root"
+        if "root" not in options:
+            source = "The rule that the settings name"
+        else:
+            source = "The rule of the trusted root"
         LOG.warning("%s takes the place of %s's", source, type(stock).__name__)
         return True
     if not (_is_plain(stock, _MEANS) and is_optimiser(stock)):
         return False
     factory = find_strategy(f"{TABLE}.strategy", settings.strategy.name)
-    if isinstance(factory, type) and issubclass(factory, RobustCompressed) and settings.step is None and "step" not in options:
+    takes_optimiser = isinstance(factory, type) and issubclass(factory, RobustCompressed)
+    if takes_optimiser and settings.step is None and "step" not in options:
         return False
     LOG.warning("%s takes its own step in place of %s's optimiser", settings.strategy.name, type(stock).__name__)
     return True
@@ -206,52 +228,71 @@ def _yields(stock: Any, settings: Settings, options: Mapping[str, Any]) -> bool:
 
 def _voiding_privacy(strategy: Any, settings: Settings, options: Mapping[str, Any], defence: CompressedStrategy) -> list[str]:
     """Return the names of the settings that let one client move the mean beyond the sensitivity that the DP noise assumes."""
-    params, step = settings.strategy.params, settings.step
-    voiding = [
-        name for name, value in params.items() if name not in _PRIVATE_ALWAYS and value not in _PRIVATE_WITH.get(name, ())
-    ]
-    voiding += [] if settings.strategy.name in ("robust-compressed", "norm-threshold") else ["name"]
-    sites = (defence.history.roster or Roster()).sites.values()
-    voiding += ["roster"] if any(site.trusted or site.examples for site in sites) else []
-    voiding += ["weighting"] if options.get("weighting", "equal") != "equal" else []
-    voiding = [f"{TABLE}.strategy.{name}" for name in voiding] + sorted(options.keys() & {"root", "step"})
-    voiding += [f"{TABLE}.step"] if step is not None and step.name != "plain" else []
-    if (params if step is None else step.params).get("step_size", 1) > 1 and not is_clipped(strategy):
-        voiding.append(f"{TABLE}.{'strategy' if step is None else 'step'}.step_size")
-    return voiding + ([f"{TABLE}.policy.rejected_spend_trim"] if defence.policy.rejected_spend_trim else [])
+    voiding = []
+    for name, value in settings.strategy.params.items():
+        if name not in _PRIVATE_ALWAYS and value not in _PRIVATE_WITH.get(name, ()):
+            voiding.append(f"{TABLE}.strategy.{name}")
+    if settings.strategy.name not in ("robust-compressed", "norm-threshold"):
+        voiding.append(f"{TABLE}.strategy.name")
+    roster = defence.history.roster or Roster()
+    if any(site.trusted or site.examples for site in roster.sites.values()):
+        voiding.append(f"{TABLE}.strategy.roster")
+    if options.get("weighting", "equal") != "equal":
+        voiding.append(f"{TABLE}.strategy.weighting")
+    voiding += sorted(options.keys() & {"root", "step"})
+
+    if settings.step is not None and settings.step.name != "plain":
+        voiding.append(f"{TABLE}.step")
+    table = "strategy" if settings.step is None else "step"
+    step_size = getattr(settings, table).params.get("step_size", 1)
+    if step_size > 1 and not is_clipped(strategy):
+        voiding.append(f"{TABLE}.{table}.step_size")
+    if defence.policy.rejected_spend_trim:
+        voiding.append(f"{TABLE}.policy.rejected_spend_trim")
+    return voiding
 
 
 def _with_options(stock: Any, options: Mapping[str, Any]) -> Any:
     """Copy a Flower strategy and set ``options`` as its attributes; an old-API strategy gets them under their old names."""
-    names = SAMPLING if isinstance(stock, OldApiStrategy) else {}
     other = copy.copy(stock)
-    vars(other).update({names.get(name, name): value for name, value in options.items()})
-    vars(other).update({name: median_metrics for name in _METRICS if options.get(name, ...) is None})
+    for name, value in options.items():
+        if name in _METRICS and value is None:
+            vars(other)[name] = median_metrics
+        elif isinstance(stock, OldApiStrategy):
+            vars(other)[SAMPLING.get(name, name)] = value
+        else:
+            vars(other)[name] = value
     return other
 
 
-def _fitted(settings: Settings, strategy: Any, core: Any, options: Mapping[str, Any]) -> Settings:
+def _with_fitting_defaults(settings: Settings, strategy: Any, core: Any, options: Mapping[str, Any]) -> Settings:
     """Add defaults to the defence settings, so that the app's ``strategy`` keeps its privacy guarantee or its robust rule.
 
     Returns the new settings. ``core`` is ``strategy`` without its wrappers.
     """
-    name, params, defaults = settings.strategy.name, settings.strategy.params, dict[str, Any]()
+    if settings.strategy.name != "robust-compressed":
+        return settings
+    defaults: dict[str, Any] = {}
     if is_private(strategy):
         defaults = _PRIVATE
     elif has_rule(core) and _is_linear(settings, {}) and "root" not in options:
         # These rules count on every honest reply, so none is dropped before them. Clipping coordinates would bias Krum.
         defaults = {"filters": "array-clipping", "length_screen": 0}
         attackers = getattr(core, "num_malicious_nodes", getattr(core, "num_malicious_clients", 0))
-        if trim := attackers or (core.beta if getattr(core, "beta", 0) > 0.2 else 0):
-            defaults["trim"] = trim
-    if name != "robust-compressed":
-        return settings
-    return settings.model_copy(update={"strategy": Component(name=name, **defaults | params)})
+        if attackers:
+            defaults["trim"] = attackers
+        elif getattr(core, "beta", 0) > 0.2:  # FedTrimmedAvg expects more attackers than the default does
+            defaults["trim"] = core.beta
+    params = defaults | settings.strategy.params
+    return settings.model_copy(update={"strategy": Component(name=settings.strategy.name, **params)})
 
 
-def _replaced(stock: Any, settings: Settings, options: Mapping[str, Any]) -> CompressedStrategy | Decompressed | OldStrategy:
+def _build_replacement(
+    stock: Any, settings: Settings, options: Mapping[str, Any]
+) -> CompressedStrategy | Decompressed | OldStrategy:
     """Build the run config's strategy to replace the app's strategy ``stock``, keeping its sampling, metrics and optimiser."""
-    kept, old_api = sampling_of(stock), isinstance(stock, OldApiStrategy)
+    kept = sampling_of(stock)
+    old_api = isinstance(stock, OldApiStrategy)
     if is_stock_rule(stock):
         LOG.warning("The rule that the settings name takes the place of %s's", type(stock).__name__)
     if old_api:
@@ -263,15 +304,18 @@ def _replaced(stock: Any, settings: Settings, options: Mapping[str, Any]) -> Com
             )
     else:
         kept |= {name: getattr(stock, name) for name in _METRICS}
-    if (optimiser := optimiser_of(stock)) and not _yields(stock, settings, options):
+    optimiser = optimiser_of(stock)
+    if optimiser and not _settings_override(stock, settings, options):
         kept["step"] = optimiser
-    strategy = _built(settings, kept, options)
+    strategy = _build_strategy(settings, kept, options)
     if hasattr(stock, "proximal_mu"):
         strategy._train_config = {"proximal_mu" if old_api else "proximal-mu": stock.proximal_mu}
-    return strategies.OldStrategy(strategy, **{name: getattr(stock, name) for name in _OLD_OPTIONS}) if old_api else strategy
+    if old_api:
+        return strategies.OldStrategy(strategy, **{name: getattr(stock, name) for name in _OLD_OPTIONS})
+    return strategy
 
 
-def _weighted(replies: list[RecordDict], weight_key: str) -> list[tuple[int, dict[str, Any]]]:
+def _examples_and_metrics(replies: list[RecordDict], weight_key: str) -> list[tuple[int, dict[str, Any]]]:
     """Return the (examples, metrics) pairs that the old API's aggregation functions take."""
     from flwr_robustcomp.strategies.old_api.replies import OTHER_METRICS  # noqa: PLC0415 - for the old API only
 
@@ -280,10 +324,13 @@ def _weighted(replies: list[RecordDict], weight_key: str) -> list[tuple[int, dic
 
 
 def _old_metrics(aggregate: Any, replies: list[RecordDict], weight_key: str) -> MetricRecord:
-    return numbers_of(aggregate(_weighted(replies, weight_key)) if aggregate else {})
+    if not aggregate:
+        return MetricRecord()
+    return numbers_of(aggregate(_examples_and_metrics(replies, weight_key)))
 
 
 def _old_evaluation(aggregate: Any, replies: list[RecordDict], weight_key: str) -> MetricRecord:
-    pairs, metrics = _weighted(replies, weight_key), _old_metrics(aggregate, replies, weight_key)
+    pairs = _examples_and_metrics(replies, weight_key)
+    metrics = _old_metrics(aggregate, replies, weight_key)
     metrics["loss"] = sum(examples * values["loss"] for examples, values in pairs) / sum(examples for examples, _ in pairs)
     return metrics

@@ -38,7 +38,7 @@ from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
-from flwr_robustcomp.strategies.server import Defence
+from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server_step import check_vectors
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.transport import Transport
@@ -249,7 +249,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
         Returns the new model, projected if ``radius`` is set (None if the round is skipped), and client and report metrics.
         """
-        result = self._server.aggregate_train(server_round, replies, self._defence())
+        result = self._server.aggregate_train(server_round, replies, self._aggregation_plan())
         report, screened = result.report, result.screened
         if result.arrays is None or result.outcome is None:
             arrays, metrics = self._skip(report, screened, report.skipped or "", quorum=report.quorum)
@@ -262,8 +262,10 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             return conclude(report, screened, wire.from_arrays(result.arrays), [u for u, _ in kept], [w for _, w in kept])
         return result.arrays, self._publish(report, screened)
 
-    def _defence(self) -> Defence:
-        return Defence(type(self).__name__, lambda round_: self.aggregate(round_, self.handed()), self.trim, radius=self.radius)
+    def _aggregation_plan(self) -> AggregationPlan:
+        return AggregationPlan(
+            type(self).__name__, lambda round_: self.aggregate(round_, self.handed()), self.trim, radius=self.radius
+        )
 
     def _publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
         """Log and store a successful round's report, and call ``on_round``; return the client and report metrics."""
@@ -344,7 +346,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             strategy.check_nodes(nodes)
             if (first := self.arrivals.enough(nodes)) < nodes:
                 # All Byzantine clients can be among the first to reply: the trim is for all nodes, and the replies are fewer.
-                trims = [strategy.trim, *strategy._defence().trims]
+                trims = [strategy.trim, *strategy._aggregation_plan().trims]
                 strategy.with_trim(max(trim_of(trim, nodes) for trim in trims)).check_nodes(first)
 
         def largest_trim(nodes: int) -> int | None:

@@ -26,7 +26,7 @@ from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, StandsFor
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
-from flwr_robustcomp.strategies.server import Defence
+from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.transport import Transport
@@ -164,7 +164,7 @@ class Decompressed(StandsFor, PackedStrategy):
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Validate and decompress the replies, and let the inner strategy aggregate them."""
-        result = self._server.aggregate_train(server_round, replies, Defence("Decompressed", step_size=self.step_size))
+        result = self._server.aggregate_train(server_round, replies, AggregationPlan("Decompressed", step_size=self.step_size))
         return result.arrays, MetricRecord({**(result.metrics or {}), **self.history.publish(result.report, result.screened)})
 
     def configure_evaluate(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:

@@ -19,8 +19,8 @@ from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.finish import NextModel
 from flwr_robustcomp.strategies.core.next_model import is_finite_model
+from flwr_robustcomp.strategies.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.defence.attachments import Outlier, outliers, rare_texts
-from flwr_robustcomp.strategies.defended import Decoded, Defended
 from flwr_robustcomp.strategies.flower.builtin import (
     flower_class,
     is_optimiser,
@@ -48,7 +48,7 @@ class DenseAggregation:
     host: Host
     roster: Roster
 
-    def combine(self, decoded: Decoded, trim: int) -> Combined:
+    def combine(self, decoded: AcceptedUpdates, trim: int) -> Combined:
         """Aggregate a round with ``trim`` Byzantine replies.
 
         On failure, reject the replies whose records differ from the majority's, and retry. A differential privacy wrapper is
@@ -57,7 +57,7 @@ class DenseAggregation:
         The strategy may weight updates by a metric, so outliers are clipped. Labels, such as ids and flags, are clipped last.
         """
         decoded.differences, decoded.clipped = self._hands_differences(), is_clipped(self.host.strategy)
-        if isinstance(decoded, Defended):
+        if isinstance(decoded, KeptUpdates):
             self._check_defence(decoded)
         screened, labels, retries = decoded.screened, False, 0 if self.host.private else _RETRIES
         while True:
@@ -78,7 +78,7 @@ class DenseAggregation:
                 return Combined(skipped=shortfall, quorum=False, counted=False)
             labels, retries = not odd or retries == 1, retries - 1
 
-    def _combine_once(self, decoded: Decoded, clipped: Sequence[Outlier]) -> Combined:
+    def _combine_once(self, decoded: AcceptedUpdates, clipped: Sequence[Outlier]) -> Combined:
         """Call the strategy's ``aggregate_train``, with the ``clipped`` values in place of outliers, and finish its model."""
         handed = self._hand_over(decoded)
         handed.correct(clipped)
@@ -90,13 +90,13 @@ class DenseAggregation:
             return Combined(None, metrics or {}, NO_RESULT, quorum=chosen, counted=self.host.wrapper is not None)
         return self.host.checked(decoded, self._finish(handed, arrays), metrics or {})
 
-    def _hand_over(self, decoded: Decoded) -> Handed:
+    def _hand_over(self, decoded: AcceptedUpdates) -> Handed:
         """Prepare the replies, so that Flower's mean or optimiser gives an override a model that is fit to be saved.
 
         That model has not passed `Finish` yet. So the entries that would need its repair are pinned to their repaired values,
         and an optimiser is kept from moving those and the buffers.
         """
-        if not isinstance(decoded, Defended) or not self.host.averages or decoded.differences:
+        if not isinstance(decoded, KeptUpdates) or not self.host.averages or decoded.differences:
             return Handed(decoded)
         if not is_optimiser(core := self.host.core):
             return Handed(decoded, decoded.repairs(decoded.stepped()))
@@ -124,7 +124,7 @@ class DenseAggregation:
     def _finish(self, handed: Handed, arrays: ArrayRecord) -> NextModel | None:
         """Post-process the strategy's model (`Finish`), unless its names or shapes changed; None if it is not finite."""
         decoded, tensors = handed.decoded, {name: wire.view_dense(array) for name, array in arrays.items()}
-        start, defended = decoded.finish.start, decoded if isinstance(decoded, Defended) and not self.host.private else None
+        start, defended = decoded.finish.start, decoded if isinstance(decoded, KeptUpdates) and not self.host.private else None
         if tensors.keys() != start.keys() or any(tensors[name].shape != start[name].shape for name in start):
             further = [RecordDict(dict(update.message.content.array_records)) for update in decoded.updates]
             if defended and 0 < len(odd_ones(further)) < len(further) / 2:  # NumPy may have broadcast the model to one of them
@@ -141,7 +141,7 @@ class DenseAggregation:
         held = is_optimiser(self.host.core) and not self.host.zeroes_integers
         buffers = defended.buffers if defended and self._compares and not held else {}
         counters = {name: array for name, array in buffers.items() if not array.is_floating_point()}
-        counters |= decoded.unclipped if isinstance(decoded, Defended) else {}  # their mean is a float, and got noise
+        counters |= decoded.unclipped if isinstance(decoded, KeptUpdates) else {}  # their mean is a float, and got noise
         model = decoded.finish(((name, combined(name)) for name in tensors), counters, pruned=True)
         if model is not None and self.host.keeps_iterate:
             with contextlib.suppress(Exception):  # a subclass may keep its state in another form
@@ -150,7 +150,7 @@ class DenseAggregation:
             arrays.update(readable(model.arrays))  # as in Flower, the record that the strategy keeps is the model
         return model
 
-    def _odd_ones(self, decoded: Decoded, trim: int) -> dict[int, str]:
+    def _odd_ones(self, decoded: AcceptedUpdates, trim: int) -> dict[int, str]:
         """Find the replies whose records are structured unlike the majority's; return a description by node id.
 
         If some replies lack entries, only those are returned. If all have the same structure, up to ``trim`` replies that hold
@@ -162,7 +162,7 @@ class DenseAggregation:
         odd = {index: how for index, how in odd.items() if how.startswith("lacks")} or odd
         return {nodes[index]: how for index, how in odd.items()} if len(odd) < len(nodes) else {}
 
-    def _outliers(self, decoded: Decoded, trim: int) -> list[Outlier]:
+    def _outliers(self, decoded: AcceptedUpdates, trim: int) -> list[Outlier]:
         """Return the metric and config values that lie far outside the other replies' range, allowing for ``trim`` attackers.
 
         There are none unless the strategy could weight updates by them: QFedAvg by its loss, or user code by any value.
@@ -191,7 +191,7 @@ class DenseAggregation:
             is_optimiser(self.host.core) or flower_class(self.host.core).__name__ == "QFedAvg" or is_clipped(self.host.strategy)
         )
 
-    def _check_defence(self, defended: Defended) -> None:
+    def _check_defence(self, defended: KeptUpdates) -> None:
         """Log once what the defence does to the replies that the strategy gets; raise if Flower's code cannot use them."""
         name = type(self.host.strategy).__name__
         if not defended.has_terms and (self.host.private or not self.host.has_own_code):

@@ -14,8 +14,8 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.flower import UNKNOWN_ERROR, Parameters, error_reply, reply_to
 from flwr_robustcomp.flower.aggregates import pending_aggregates
+from flwr_robustcomp.strategies.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.defence.attachments import Outlier
-from flwr_robustcomp.strategies.defended import Decoded, Defended
 from flwr_robustcomp.strategies.flower.consensus import Consensus
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent, model_key, reply_content, with_content
 from flwr_robustcomp.strategies.flower.optimisers import Pin
@@ -37,7 +37,7 @@ class Handed:
 
     Parameters
     ----------
-    decoded : Decoded
+    decoded : AcceptedUpdates
         The round's updates.
     pins : mapping of str to Pin
         Entries that have the same values in all replies, by array name.
@@ -45,7 +45,7 @@ class Handed:
         Whether floating arrays are float64. An optimiser would magnify the rounding error of a narrower mean into a step.
     """
 
-    def __init__(self, decoded: Decoded, pins: Mapping[str, Pin] | None = None, *, wide: bool = False) -> None:
+    def __init__(self, decoded: AcceptedUpdates, pins: Mapping[str, Pin] | None = None, *, wide: bool = False) -> None:
         self.decoded, self._pins, self._wide = decoded, pins or {}, wide
         self.noised_update = False  # whether a privacy wrapper has added noise to what `is_update`
         self._consensus: dict[str, Consensus] = {}
@@ -190,7 +190,7 @@ class Handed:
         return is_copy and any(expected.model[name].any() for name in compressed)
 
 
-def _settled(decoded: Decoded, pins: Mapping[str, Pin], name: str, array: Tensor) -> Tensor | None:
+def _settled(decoded: AcceptedUpdates, pins: Mapping[str, Pin], name: str, array: Tensor) -> Tensor | None:
     """Mark the entries of a reply that a consensus may restore: in half precision the unmoved and pinned ones, else all (None).
 
     There a mean's rounding error is as large as a step, so it cannot be told from what an override does to a step.
@@ -198,7 +198,7 @@ def _settled(decoded: Decoded, pins: Mapping[str, Pin], name: str, array: Tensor
     start = decoded.finish.start.get(name)
     if array.dtype != torch.float16 or start is None or start.shape != array.shape:
         return None
-    if isinstance(decoded, Defended) and name in decoded.buffers:
+    if isinstance(decoded, KeptUpdates) and name in decoded.buffers:
         return None
     unmoved = array == (0 if decoded.differences else start)
     return unmoved | pins[name].mask if name in pins else unmoved

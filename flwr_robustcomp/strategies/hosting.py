@@ -17,7 +17,7 @@ from flwr_robustcomp.errors import ConfigurationError, in_words, printable
 from flwr_robustcomp.flower import LOG, private_copy
 from flwr_robustcomp.strategies.core.finish import NextModel
 from flwr_robustcomp.strategies.core.round import SkippedRound
-from flwr_robustcomp.strategies.defended import Decoded, Defended
+from flwr_robustcomp.strategies.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.flower.builtin import (
     flower_class,
     is_finite_state,
@@ -100,7 +100,9 @@ class Host:
     zeroes_integers: ClassVar[bool] = False  # whether the mean of an integer array is 0
 
     def __init__(self, strategy: Any, ledger: Ledger, *, wrapper: str | None = None, differences: bool = False) -> None:
-        self.wrapper, self.differences, self.replaced = wrapper, differences, False
+        self.wrapper = wrapper
+        self.differences = differences
+        self.replaced = False
         self.call: dict[str, Any] = {}
         self._ledger = ledger
         self._evaluated = False  # whether its aggregate_evaluate has ever worked
@@ -152,8 +154,10 @@ class Host:
     def evaluation_is_weighted(self) -> bool:
         """Whether evaluation replies need example counts. Without a defence, Flower's mean is replaced by medians."""
         function = getattr(self.core, "evaluate_metrics_aggr_fn", None)
-        own = any(is_overridden(layer, "aggregate_evaluate") for layer in layers_of(self.strategy))
-        return (own or function is not FLOWERS_MEAN) if self.wrapper else not own and function is not median_metrics
+        overrides = any(is_overridden(layer, "aggregate_evaluate") for layer in layers_of(self.strategy))
+        if self.wrapper:
+            return overrides or function is not FLOWERS_MEAN
+        return not overrides and function is not median_metrics
 
     @property
     def stays_packed(self) -> bool:
@@ -190,8 +194,9 @@ class Host:
         if self._restarts_optimiser(server_round) and isinstance(self.core.current_arrays, ArrayRecord):
             self.core.current_arrays = given  # or FedAvgM would continue from its last result, before `Finish`
         messages = list(self._run("configure_train", server_round, given, config, grid))
-        for message in messages if given is not arrays else ():
-            message.content.update({key: arrays for key, record in message.content.items() if record is given})
+        if given is not arrays:
+            for message in messages:
+                message.content.update({key: arrays for key, record in message.content.items() if record is given})
         return messages
 
     def evaluate_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
@@ -233,9 +238,10 @@ class Host:
         except Exception as error:  # noqa: BLE001 - the app's code, on what clients chose to send
             why = f"the inner strategy raised {in_words(error)}"
             combined = Combined(skipped=why, quorum=False, counted=False, failed=True, error=error)
-        for layer, attributes in before if combined.failed else ():
-            vars(layer).clear()
-            vars(layer).update(attributes)
+        if combined.failed:
+            for layer, attributes in before:
+                vars(layer).clear()
+                vars(layer).update(attributes)
         return combined
 
     def undoing(self, largest: int, *, needed: bool) -> Callable[[], None]:
@@ -253,13 +259,14 @@ class Host:
         """Whether the strategy has raised in order to stop the run; see `stopping.means_to_stop`."""
         return means_to_stop(error, layers_of(self.strategy), faultless=faultless, trusting=trusting and self.wrapper is None)
 
-    def combine_packed(self, defended: Defended) -> Combined:
+    def combine_packed(self, kept: KeptUpdates) -> Combined:
         """Do what a stock mean or optimiser does, from the defence's mean."""
         if self.replaced or not is_optimiser(self.core):
-            model: NextModel | None = defended.mean()
+            model: NextModel | None = kept.mean()
         else:
-            model = defended.finish(wire.from_arrays(self.optimise(self.core, defended)).items(), defended.buffers)
-        return self.checked(defended, model, self._metrics(defended))
+            optimised = wire.from_arrays(self.optimise(self.core, kept))
+            model = kept.finish(optimised.items(), kept.buffers)
+        return self.checked(kept, model, self._metrics(kept))
 
     def aggregate(self, server_round: int, handed: Handed) -> Aggregate:
         """Call the strategy's ``aggregate_train``."""
@@ -269,32 +276,40 @@ class Host:
             function = with_further(self.core.train_metrics_aggr_fn, args, options)
             return self._metrics(handed.decoded, functools.partial(handed.as_sent, contents), key, function)
 
-        replies = [*handed.replies.values(), *(handed.errors() if self.wrapper is None else ())]
+        replies = list(handed.replies.values())
+        if self.wrapper is None:
+            replies.extend(handed.errors())
         with self._hooks({"train_metrics_aggr_fn": sum_up}, replies):
             result: Aggregate = self._run(self.method, server_round, replies)
         return result
 
-    def optimise(self, optimiser: Any, defended: Defended) -> ArrayRecord:
+    def optimise(self, optimiser: Any, kept: KeptUpdates) -> ArrayRecord:
         """Let a stock optimiser take its step, on a single reply that holds the defence's mean."""
-        content = RecordDict({"arrays": defended.unfinished_mean(), "metrics": MetricRecord({optimiser.weighted_by_key: 1})})
-        reply = with_content(defended.screened.accepted[0].message, content)
-        quiet: dict[str, Callable[..., Any]] = {CHECK: lambda replies, **_: (replies, [])} if has_check() else {}
-        with Hooks(optimiser, {"train_metrics_aggr_fn": lambda *_: None, **quiet}):
-            arrays: ArrayRecord = optimiser.aggregate_train(defended.finish.round_.number, [reply])[0]
+        content = RecordDict({"arrays": kept.unfinished_mean(), "metrics": MetricRecord({optimiser.weighted_by_key: 1})})
+        reply = with_content(kept.screened.accepted[0].message, content)
+        hooks: dict[str, Callable[..., Any]] = {"train_metrics_aggr_fn": lambda *_: None}
+        if has_check():
+            hooks[CHECK] = lambda replies, **_: (replies, [])
+        with Hooks(optimiser, hooks):
+            arrays: ArrayRecord = optimiser.aggregate_train(kept.finish.round_.number, [reply])[0]
         return arrays
 
-    def _metrics(self, decoded: Decoded, chosen: Any = None, key: str | None = None, function: Any = None) -> Mapping[str, Any]:
+    def _metrics(
+        self, decoded: AcceptedUpdates, chosen: Any = None, key: str | None = None, function: Any = None
+    ) -> Mapping[str, Any]:
         """Call the strategy's metrics function on what the nodes sent. ``chosen`` supplies the replies that it has picked."""
         function = function or self.core.train_metrics_aggr_fn
         key = key or decoded.expected.weight_key
         if function is FLOWERS_MEAN and self.wrapper is not None:
             return median_metrics(decoded.as_sent(bare=True), key)  # of all, not of Krum's choice
-        sent = (chosen or decoded.as_sent)(bare=function in (FLOWERS_MEAN, median_metrics))
+        read_replies = chosen or decoded.as_sent
+        sent = read_replies(bare=function in (FLOWERS_MEAN, median_metrics))
         return aggregate_metrics(function, sent, key, "train_metrics_aggr_fn")
 
     def _hooks(self, functions: Mapping[str, Callable[..., Any]], replies: Sequence[Message] = ()) -> Hooks:
         """Return a context in which a FedAvg has these metrics functions, and accepts the ``replies`` even if they differ."""
-        if not isinstance(core := self.core, self.base):
+        core = self.core
+        if not isinstance(core, self.base):
             return Hooks(core, {})
         functions = {name: with_names_of(getattr(core, name, None), function) for name, function in functions.items()}
         # With differences, the check also restores a hook that the app has replaced: `Handed.note_aggregate` needs it.
@@ -302,11 +317,14 @@ class Host:
             functions = {**functions, CHECK: functools.partial(check_leniently, self.core)}
         return Hooks(core, functions)
 
-    def checked(self, decoded: Decoded, model: NextModel | None, metrics: Mapping[str, Any]) -> Combined:
+    def checked(self, decoded: AcceptedUpdates, model: NextModel | None, metrics: Mapping[str, Any]) -> Combined:
         """Return the round's result; it has failed if the model (then None) or the strategy's state is not finite."""
         if model is not None and is_finite_state(self.core, decoded.expected.model):
             return Combined(model, metrics)
-        what = "the inner strategy's result" if model is None else "what the inner strategy carries to the next round"
+        if model is None:
+            what = "the inner strategy's result"
+        else:
+            what = "what the inner strategy carries to the next round"
         return Combined(None, metrics, f"{what} is not finite", counted=self.wrapper is not None, failed=True)
 
     def sum_up(
@@ -319,8 +337,13 @@ class Host:
         """
         odd = odd_ones([reply.message.content for reply in accepted])
         usual = [reply for index, reply in enumerate(accepted) if index not in odd]
-        for replies in filter(None, (accepted, usual if len(accepted) / 2 < len(usual) < len(accepted) else ())):
-            may_retry = replies is accepted and len(accepted) / 2 < len(usual) < len(accepted)
+        attempts = []
+        if accepted:
+            attempts.append(accepted)
+        if len(accepted) / 2 < len(usual) < len(accepted):
+            attempts.append(usual)
+        for replies in attempts:
+            may_retry = replies is not attempts[-1]
             undo = self.undoing(0, needed=may_retry)
             try:
                 summary = self._evaluate(server_round, replies)
@@ -341,7 +364,8 @@ class Host:
     def _evaluate(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         def sum_up(contents: Sequence[RecordDict], weight_key: str, *args: Any, **options: Any) -> MetricRecord:
             function = with_further(self.core.evaluate_metrics_aggr_fn, args, options)
-            function = median_metrics if function is FLOWERS_MEAN and self.wrapper is not None else function
+            if function is FLOWERS_MEAN and self.wrapper is not None:
+                function = median_metrics
             return aggregate_metrics(function, contents, weight_key, "evaluate_metrics_aggr_fn")
 
         replies = [with_content(reply.message, private_copy(reply.message.content)) for reply in accepted]

@@ -25,7 +25,7 @@ from flwr_robustcomp.strategies.core.guarantee import guarantee_line
 from flwr_robustcomp.strategies.core.order import in_content_order
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.replies.common import Update
-from flwr_robustcomp.strategies.server import Defence
+from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.theory import Adversary, Theorem
 
@@ -108,8 +108,8 @@ class NormThreshold(CompressedStrategy):
         self.weighting = weighting
         self._said = False
 
-    def _defence(self) -> Defence:
-        return replace(super()._defence(), believes_sizes=self.weighting == "examples")
+    def _aggregation_plan(self) -> AggregationPlan:
+        return replace(super()._aggregation_plan(), believes_sizes=self.weighting == "examples")
 
     def check_nodes(self, nodes: int) -> None:
         """Raise `ConfigurationError` unless ``nodes`` exceeds twice the number of updates to drop."""

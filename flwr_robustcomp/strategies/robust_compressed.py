@@ -1,16 +1,13 @@
-"""`RobustCompressed`, the default strategy: its settings, and the defence stages that it runs on compressed updates."""
+"""`RobustCompressed`, the default strategy. It holds the settings and the stages' state, and runs the stages."""
 
 from __future__ import annotations
 
-import functools
 import logging
-import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from logging import INFO
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, Unpack, cast, get_args
+from typing import Any, ClassVar, Literal, Self, Unpack, get_args
 
-import numpy as np
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from flwr.serverapp import Grid
@@ -20,23 +17,19 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp._compat.strategies import robust_aliases
 from flwr_robustcomp.component import resolve
-from flwr_robustcomp.compressors import Arraywise, Compressor, Identity, vector_norm
+from flwr_robustcomp.compressors import Compressor, vector_norm
 from flwr_robustcomp.compressors.by_array import has_ranges
 from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
-from flwr_robustcomp.filters import FILTERS, Bounds, Filter, Matrix, Vectors, bounds_of, fitted, spread_seen
+from flwr_robustcomp.filters import FILTERS, Matrix
 from flwr_robustcomp.filters.base import check_trim, trim_of
-from flwr_robustcomp.filters.chains import own_budgets, walk
-from flwr_robustcomp.filters.vectors import specimen
-from flwr_robustcomp.filters.weights import weight_budget
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.identities import resolved_on
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.roster import RosterSource, load_roster
 from flwr_robustcomp.rules import RULES, Mean, Rule
-from flwr_robustcomp.rules.base import surviving_shares
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.filtering import (
     FEWEST_DEFENDED,
@@ -45,19 +38,19 @@ from flwr_robustcomp.strategies.core.filtering import (
     check_leaves,
     check_served,
     checked_length_screen,
-    distances,
-    federation_sizes,
-    longest_left,
-    verdicts,
 )
 from flwr_robustcomp.strategies.core.finish import NextModel
 from flwr_robustcomp.strategies.core.memory import Memory, checked_memory, memory_in
-from flwr_robustcomp.strategies.core.next_model import PackedSum
 from flwr_robustcomp.strategies.core.order import in_content_order
-from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.checks import check_filters, check_round_size
 from flwr_robustcomp.strategies.defence.context import RunContext
-from flwr_robustcomp.strategies.defence.default import LEARNT, WITNESS, Chain, default_defence, in_running_order, parse_chain
+from flwr_robustcomp.strategies.defence.default import Chain, default_defence, parse_chain
+from flwr_robustcomp.strategies.defence.filter_chain import Sketch
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
+from flwr_robustcomp.strategies.defence.notices import log_settings, setup_warnings
+from flwr_robustcomp.strategies.defence.outcome import compute_step, note_evidence, outcome_of, skipped_round, with_sizes
+from flwr_robustcomp.strategies.defence.pipeline import Pipeline, has_learnt_weights, root_stage
 from flwr_robustcomp.strategies.defence.recorded_chain import (
     FORMER,
     FORMER_RECORD,
@@ -69,26 +62,18 @@ from flwr_robustcomp.strategies.defence.recorded_chain import (
 )
 from flwr_robustcomp.strategies.defence.sizes import Sizes
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.stages import FilterChain, HonestMajority, Sketch
-from flwr_robustcomp.strategies.defence.summation import clipped_sum, clipped_terms
-from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Survivors
+from flwr_robustcomp.strategies.defence.summation import clipped_sum
+from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.nodes.sampling import Need
-from flwr_robustcomp.strategies.server import Defence
-from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
+from flwr_robustcomp.strategies.server import AggregationPlan
+from flwr_robustcomp.strategies.server_step import Plain, ServerStep
 from flwr_robustcomp.strategies.trusted_root import RootFunction, TrustedRoot, checked_root
-
-if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.defence.earlier.agreement import Agreement
-    from flwr_robustcomp.strategies.defence.earlier.learnt_weights import LearntWeights
-    from flwr_robustcomp.strategies.defence.root_witness import RootWitness
 
 __all__ = ["DEFENCE", "FORMER", "FORMER_ROOTED", "RECIPE", "RobustCompressed", "default_filters"]
 
 DEFENCE = "+".join(stage.name for stage in default_defence())
 """The default chain of filters and stages, as names joined by "+"."""
 
-_MOST_NODES = 30_000
-"""The maximum number of nodes in a round. Their Gram matrix, if a filter needs it, takes 7 GB."""
 
 _WANTED_NODES = 5
 """The first round waits briefly for this many nodes to connect, so that early Byzantine nodes are not a majority."""
@@ -99,9 +84,6 @@ _UNDEFENDED = (
     f"none, because it takes {FEWEST_DEFENDED} nodes to outvote a Byzantine one. Updates are still compressed and screened. "
     "Sample more nodes"
 )
-
-_MANY = 1000
-"""A large dummy number of updates, used to test whether a filter drops updates or only clips them."""
 
 
 def default_filters(compressors: Iterable[Compressor], *, rooted: bool = False) -> str:
@@ -195,10 +177,11 @@ class RobustCompressed(CompressedStrategy):
 
     seed: int
     memory: Memory | None = None
-    clipping: tuple[Stage, ...] = ()
+    clipping: tuple[Stage, ...] = ()  # the stages among the configured ``filters``
     _states: Mapping[str, Any] = {}  # of the stages, by name
-    _before_round: tuple[int, Mapping[str, Any]] | None = None  # so that a round that is aggregated twice counts once
-    _default_filters = _default_weighting = False
+    _before_round: tuple[int, Mapping[str, Any]] | None = None  # the latest round, and the states before it
+    _default_filters = False  # whether the user has left the choice to this class
+    _default_weighting = False
     _former_stages = False  # whether the run began before release 0.4.0
 
     state_record: ClassVar[str] = "robustcomp.step"
@@ -226,56 +209,60 @@ class RobustCompressed(CompressedStrategy):
     ) -> None:
         check_trim(trim)
         require(step is None or step_size == 1.0, "step_size", step_size, "set in the step where one is given")
-        require(
-            sketch is None or (isinstance(sketch, int) and sketch >= RUN), "sketch", sketch, f"an integer from {RUN}, or None"
-        )
-        require_one_of(get_args(Weighting), "weighting", "equal" if weighting is None else weighting)
-        require(seed is None or (isinstance(seed, int) and seed >= 0), "seed", seed, "an integer from 0, or None")
+        if sketch is not None:
+            require(isinstance(sketch, int) and sketch >= RUN, "sketch", sketch, f"an integer from {RUN}, or None")
+        if weighting is not None:
+            require_one_of(get_args(Weighting), "weighting", weighting)
+        if seed is not None:
+            require(isinstance(seed, int) and seed >= 0, "seed", seed, "an integer from 0, or None")
         super().__init__(weight_required=weighting == "examples", **options)
         self.receiver.sort_order = 2
         self.trim = trim
-        self.rule = rule if isinstance(rule, Rule) else resolve("rule", RULES, rule, base=Rule)()
-        require(root is None or filters is not None or not self.rule.by_coordinate, "rule", self.rule.name, "mean with a root")
-        self._default_filters = filters is None
-        self.weighting, self._default_weighting = weighting or "equal", weighting is None
-        self._use(self._defaults(rooted=root is not None) if filters is None else filters)
-        self.root = checked_root(root, self.filters, learns=self._learning is not None and self._learning.name)
-        self.memory = checked_memory(memory, self.filters)
-        check_served(self.rule, self.packing, trim, dense=self.sees_dense)
-        for stage in self.filters:
-            missing = [name for name in stage.looks_at if name not in (*self.shows(), "array_norms", "agreement")]
-            require(not missing, "filters", stage.name, f"one that works without {' and '.join(missing)}, which is not set up")
-        dropping = [stage for stage in own_budgets(self.filters) if stage.left(_MANY, trim_of(stage.trim, _MANY)) < _MANY]
-        share = sum(stage.trim for stage in dropping if isinstance(stage.trim, float))
-        require(
-            share < 0.5,
-            "filters",
-            [f"{stage.name}: {stage.trim}" for stage in self.filters],
-            "trimming less than half together",
-        )
-        self.step = Plain(step_size) if step is None else step
-        self.roster = self.history.roster = load_roster(roster)
-        unequal = self.weighting != "equal" or any(site.trusted or site.examples for site in self.roster.sites.values())
-        require(not unequal or isinstance(self.rule, Mean), "rule", self.rule.name, "mean where nodes are weighted or trusted")
-        self._warned: set[str] = set()
-        self._connected: list[int] = []
-        screen = checked_length_screen(
-            (LengthScreen.factor if self._trims and not self._learnt_weights else None)
-            if length_screen == "auto"
-            else length_screen
-        )
-        # The median norm is meaningless if most nodes may be Byzantine; the root is the reference then.
-        self.length_screen = None if any(stage.trusts_root for stage in self.filters) else screen
-        self._auto_screen = length_screen == "auto"
         self.sketch = sketch
         self.seed = secret_seed() if seed is None else seed
+        self.weighting = weighting or "equal"
+        self._default_weighting = weighting is None
+        self._default_filters = filters is None
+        self._warned: set[str] = set()
+        self._connected: list[int] = []
 
-    def _defaults(self, *, rooted: bool = False) -> str:
+        if not isinstance(rule, Rule):
+            rule = resolve("rule", RULES, rule, base=Rule)()
+        self.rule: Rule = rule
+        if filters is None:
+            require(root is None or not self.rule.by_coordinate, "rule", self.rule.name, "mean with a root")
+            filters = self._default_chain(rooted=root is not None)
+        self._set_chain(filters)
+        self.root = checked_root(root, self.filters, learns=self._root_stage is not None and self._root_stage.name)
+        self.memory = checked_memory(memory, self.filters)
+        check_served(self.rule, self.packing, trim, dense=self.sees_dense)
+        check_filters(self.filters, self.shows())
+        self.step = Plain(step_size) if step is None else step
+
+        self.roster = self.history.roster = load_roster(roster)
+        if self.weighting != "equal" or any(site.trusted or site.examples for site in self.roster.sites.values()):
+            require(isinstance(self.rule, Mean), "rule", self.rule.name, "mean where nodes are weighted or trusted")
+        self._auto_screen = length_screen == "auto"
+        self.length_screen = self._screen_factor(length_screen)
+
+    def _screen_factor(self, setting: float | Literal["auto"] | None) -> float | None:
+        factor = None
+        if setting != "auto":
+            factor = checked_length_screen(setting)
+        elif self._trims and not has_learnt_weights(self.clipping):
+            factor = LengthScreen.factor
+        if any(filter_.trusts_root for filter_ in self.filters):
+            return None  # the median norm is meaningless if most nodes may be Byzantine
+        return factor
+
+    def _default_chain(self, *, rooted: bool = False) -> str:
         if type(self.rule) is not Mean or self.sees_dense:
-            return FORMER_ROOTED if rooted else RECIPE
+            if rooted:
+                return FORMER_ROOTED
+            return RECIPE
         return default_filters(self.packing.compressors, rooted=rooted)
 
-    def _use(self, chain: Chain) -> None:
+    def _set_chain(self, chain: Chain) -> None:
         """Parse a defence specification, such as names joined by "+", and set the filters and clipping stages from it."""
         self.filters, self.clipping = parse_chain(chain, self.trim)
         names = "+".join(stage.name for stage in self.clipping)
@@ -292,75 +279,50 @@ class RobustCompressed(CompressedStrategy):
         return not any(map(has_ranges, self.packing.compressors))
 
     @property
-    def _running_filters(self) -> tuple[Filter, ...]:
-        if self.filters or self._learning or not any(stage.reads_directions for stage in self.clipping):
-            return self.filters
-        return (HonestMajority(self.trim),)
-
-    @property
-    def _learning(self) -> RootWitness | LearntWeights | None:
-        return next((cast("RootWitness | LearntWeights", stage) for stage in self.clipping if stage.learns), None)
-
-    @property
-    def _witness(self) -> RootWitness | None:
-        if self._learning is None or self._learning.name != WITNESS:
-            return None
-        return replace(cast("RootWitness", self._learning), root=self.root)
-
-    @property
-    def _learnt_weights(self) -> LearntWeights | None:
-        return None if self._learning is None or self._learning.name == WITNESS else cast("LearntWeights", self._learning)
+    def _root_stage(self) -> Stage | None:
+        return root_stage(self.clipping)
 
     def _context(self, trim: int) -> RunContext:
+        sampled = self.history.sampled
+        if sampled is None:
+            sampled = self.fraction_train < 1
         return RunContext(
             trim=trim,
             seed=self.seed,
             step_size=self.step.step_size,
             plain_steps=type(self.step) is Plain and self._server.takes_plain_steps,
-            sampled=self.fraction_train < 1 if self.history.sampled is None else self.history.sampled,
+            sampled=sampled,
             caps_sizes=self.weighting == "vouched",
-            screened=bool(self.length_screen or self._learning),
+            screened=bool(self.length_screen or self._root_stage),
         )
 
-    def _agreement_class(self) -> type[Agreement] | None:
-        """Return the class that tracks the nodes' agreement, if a filter looks at that."""
-        if not any("agreement" in filter_.looks_at for filter_ in self.filters):
-            return None
-        from flwr_robustcomp.strategies.defence.earlier import agreement, probation  # noqa: PLC0415 - not for the default
-
-        faithful = all(isinstance(compressor, Arraywise | Identity) for compressor in self.packing.compressors)
-        return agreement.Agreement if faithful else probation.Probation
-
-    def _stages(self, trim: int = 0) -> list[Stage]:
-        """Return all stages of the defence in order, for a round with ``trim`` Byzantine updates."""
-        reference = None if self._learning else self.root
-        chain = FilterChain(trim, self._running_filters, reference, self.remember, self._agreement_class())
-        sizes = Sizes(trim, self.weighting, self.roster, self._connected, explains_lengths=reference is None)
-        last = in_running_order(self.clipping, self.sketch)
-        first: list[Stage] = [sizes]
-        if witness := self._witness:  # a majority that it excludes must not set the length screen
-            first.append(witness)
-            del last[0]
-        elif learning := self._learnt_weights:
-            last[0] = replace(learning, root=self.root, step_size=self.step.step_size, reads_sizes=self.weighting != "equal")
-        stages = [*first, self._screen(trim), Sketch(trim, self.sketch, self.seed), chain, *last]
-        if not self._former_stages:
-            return stages
-        from flwr_robustcomp.strategies.defence.earlier.former import former_stage  # noqa: PLC0415 - not for the default
-
-        return [*map(former_stage, stages)]
-
-    def _screen(self, trim: int) -> LengthScreen:
-        of_two = LengthScreen.factor_of_two if self._auto_screen else None
-        return LengthScreen(trim, self.length_screen, of_two, lenient=self._limits_norms)
+    def _pipeline(self, attackers: int = 0) -> Pipeline:
+        """Set the defence up for a round with so many Byzantine updates. Users may change attributes between rounds."""
+        factor_of_two = None
+        if self._auto_screen:
+            factor_of_two = LengthScreen.factor_of_two
+        return Pipeline(
+            sizes=Sizes(attackers, self.weighting, self.roster, self._connected),
+            screen=LengthScreen(attackers, self.length_screen, factor_of_two, lenient=self._limits_norms),
+            sketch=Sketch(attackers, self.sketch, self.seed),
+            filters=self.filters,
+            configured_stages=self.clipping,
+            configured_trim=self.trim,
+            root=self.root,
+            context=self._context(attackers),
+            compressors=self.packing.compressors,
+            remember=self.remember,
+            former=self._former_stages,
+        )
 
     def _state_of(self, stage: Stage) -> Any:
-        return self._states[stage.name] if stage.name in self._states else stage.load(RecordDict())
+        if stage.name in self._states:
+            return self._states[stage.name]
+        return stage.load(RecordDict())
 
-    def _defence(self) -> Defence:
-        return replace(
-            super()._defence(), trims=self._trims, believes_sizes=self.weighting != "equal", rooted=bool(self._learning)
-        )
+    def _aggregation_plan(self) -> AggregationPlan:
+        plan = super()._aggregation_plan()
+        return replace(plan, trims=self._trims, believes_sizes=self.weighting != "equal", rooted=self._root_stage is not None)
 
     @property
     def _trims(self) -> list[int | float]:
@@ -372,19 +334,17 @@ class RobustCompressed(CompressedStrategy):
 
         "signs" is always there; "history" (past updates), "root" (the server's own update) and "losses" only if configured.
         """
-        return ("signs", *(() if self.memory is None else ("history",)), *(() if self.root is None else self.root.shows))
+        inputs = ["signs"]
+        if self.memory is not None:
+            inputs.append("history")
+        if self.root is not None:
+            inputs.extend(self.root.shows)
+        return tuple(inputs)
 
     def check_nodes(self, nodes: int) -> None:
         """Raise `ConfigurationError` if the filters or the rule cannot work with this number of nodes."""
         super().check_nodes(nodes)
-        require(nodes <= _MOST_NODES, "nodes", nodes, f"at most {_MOST_NODES:,} in a round: sample fewer")
-        fit = fitted(self._running_filters, nodes)
-        # A fraction that was fitted down to zero defends nothing, so check the configured filter instead.
-        defending = [fitting if fitting.trim else stage for fitting, stage in zip(fit, self._running_filters, strict=True)]
-        rows = walk(fit if nodes < FEWEST_DEFENDED else defending, specimen(nodes), [False] * len(fit), lean=True).rows
-        check_leaves(self.rule, trim_of(self.trim, nodes), nodes)
-        idle = self.rule.by_coordinate and len(rows) == 1 < nodes
-        require(not idle, "rule", self.rule.name, "mean behind filters that leave a single vector")
+        check_round_size(self._pipeline().running_filters, self.rule, self.trim, nodes)
 
     def trimmed_by_norm(self, nodes: int) -> tuple[int, float]:
         """Return a pair: how many of ``nodes`` replies may be dropped as Byzantine, and 2, as the filters use the l2 norm."""
@@ -409,19 +369,7 @@ class RobustCompressed(CompressedStrategy):
         Raises `ConfigurationError` if the filters need more replies.
         """
         self.check_nodes(nodes)
-        trim = trim_of(self.trim, nodes)
-        if self._learning:
-            last = [stage for stage in self.clipping if stage.runs_last and self._witness]
-            return self._learning.most * math.prod(stage.norm_bound(1.0, self._context(trim)) for stage in last)
-        bounds = bounds_of(fitted(self.filters, nodes), nodes, yielding=True)
-        filter_bound = self.rule.norm_bound(bounds, trim) if self.sketch is None else math.inf
-        if 2 * trim < nodes:
-            for stage in in_running_order(self.clipping, self.sketch):
-                filter_bound = stage.norm_bound(filter_bound, self._context(trim))
-        screen = self._screen(trim).factor_for(nodes) or math.inf
-        return min(
-            filter_bound, self.rule.norm_bound(Bounds(screen, screen, math.inf, min(bounds.count, nodes - trim), nodes), trim)
-        )
+        return self._pipeline(trim_of(self.trim, nodes)).norm_bound(self.rule, nodes)
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
         """Return a log level and a message that says which guarantee holds for this run, as no published theorem applies.
@@ -438,24 +386,7 @@ class RobustCompressed(CompressedStrategy):
 
     def summary(self) -> None:
         """Log the configuration."""
-        LOG.info("\t├──> RobustCompressed settings:")
-        LOG.info("\t│\t├── Compressor: %s", self.packing)
-        LOG.info(
-            "\t│\t├── Filters: %s | rule: %s",
-            ", then ".join(map(str, (*self.filters, *self.clipping))) or "none",
-            self.rule.name,
-        )
-        if self._default_filters and self.clipping and self._sparse:
-            LOG.info("\t│\t├── Left out: the limit on coordinates, because sparse updates give most coordinates no range")
-        screen = "none" if self.length_screen is None else f"{self.length_screen:g} times the median norm"
-        kept = "none" if self.memory is None else f"{self.memory.keep:g}"
-        LOG.info("\t│\t├── Length screen: %s | sketch: %s | memory: %s", screen, self.sketch or "none", kept)
-        weights = "equal, whatever 'num-examples' says" if self.weighting == "equal" else "as reported, as far as others vouch"
-        weights = "as declared" if self.roster.smallest else weights
-        weights = "as reported, unless declared" if self.weighting == "examples" else weights
-        trusted = sum(site.trusted for site in self.roster.sites.values())
-        LOG.info("\t│\t├── Weights: %s | nodes in the roster: %d, %d trusted", weights, len(self.roster.sites), trusted)
-        LOG.info("\t│\t└── Step: %s | radius: %s", self.step, self.radius)
+        log_settings(self, omits_coordinates=self._default_filters and bool(self.clipping) and self._sparse)
         super().summary()
 
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
@@ -466,20 +397,14 @@ class RobustCompressed(CompressedStrategy):
         self._before_round = None
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.roster = self.history.roster = resolved_on(self.roster, grid)
-        self.history.believed = believed = self.weighting == "examples"
-        self.history.learns = self._learning is not None
+        self.history.believed = self.weighting == "examples"
+        self.history.learns = self._root_stage is not None
         self.history.takes_root = self._default_filters and type(self.rule) is Mean and self.root is None
-        self._connected = list(grid.get_node_ids()) if self.roster.sites or believed else []
-        if self._learning and (root := self.root) and root != TrustedRoot(root.train, reply=root.reply):
-            self._warn(
-                "unused", f'{self._learning.name} ignores the loss and the share of the root: filters = "fl-trust" uses them'
-            )
-        if self.roster.sites:
-            from flwr_robustcomp.strategies.nodes.diagnostics import unlisted_warning  # noqa: PLC0415 - for a roster only
-
-            self._warn("unlisted", unlisted_warning(self.roster, self._connected, believed=believed))
-        if self.roster.smallest and not believed:
-            self._check_coverage(federation_sizes(self._connected, self.roster), len(messages))
+        self._connected = []
+        if self.roster.sites or self.history.believed:
+            self._connected = list(grid.get_node_ids())
+        for topic, warning in setup_warnings(self, self._trims, self._connected, len(messages)):
+            self._log_once(topic, warning)
         return messages
 
     @property
@@ -489,14 +414,7 @@ class RobustCompressed(CompressedStrategy):
     def _need(self) -> Need:
         return replace(super()._need(), wanted=_WANTED_NODES if self._trims else 0)
 
-    def _check_coverage(self, sizes: Mapping[int, float], m: int) -> None:
-        from flwr_robustcomp.strategies.nodes.diagnostics import uncovered_warning  # noqa: PLC0415 - for a roster only
-
-        if self._trims and m >= FEWEST_DEFENDED:
-            trim = max(trim_of(trim, m) for trim in self._trims)
-            self._warn("uncovered", uncovered_warning(sizes, self.roster, weight_budget(trim / m, sizes.values())))
-
-    def _warn(self, topic: str, warning: str | None, level: int = logging.WARNING) -> None:
+    def _log_once(self, topic: str, warning: str | None, level: int = logging.WARNING) -> None:
         """Log the first warning on a topic."""
         if warning is not None and topic not in self._warned:
             self._warned.add(topic)
@@ -505,56 +423,52 @@ class RobustCompressed(CompressedStrategy):
     @in_content_order
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         """Run the defence stages on the updates, aggregate the survivors, and compute the server step."""
+        self._rewind_states(round_.number)
         budget = replace(round_.budget, rounds_down=self._limits_norms)
-        trim = max(map(budget.expected, self._trims), default=0)
-        if round_.number == 1:
-            self._states = {}
-        elif self._before_round is not None and self._before_round[0] == round_.number:
-            self._states = self._before_round[1]
-        self._before_round = round_.number, self._states
-        sizes, *stages = self._stages(trim)
+        attackers = max(map(budget.expected, self._trims), default=0)
+        pipeline = self._pipeline(attackers)
+        sizes_stage, *later_stages = pipeline.stages()
+
         updates = WeightedUpdates.equal(round_.nodes, round_.norms())
-        survivors = Survivors(round_, updates, budget, max(len(round_), round_.asked), context=self._context(trim))
-        survivors = weighted = self._run(sizes, survivors)
-        lengths = weighted.by_node(weighted.updates.lengths)
+        survivors = Survivors(round_, updates, budget, max(len(round_), round_.asked), context=pipeline.context)
+        survivors = self._run_stage(sizes_stage, survivors)
+        norms = survivors.by_node(survivors.updates.lengths)  # for the report, which lists the dropped updates too
+        sizes = survivors.by_node(survivors.updates.sizes)
         try:
-            for stage in stages:
-                survivors = self._run(stage, survivors)
-            require(
-                len(survivors.round_) > 0 and len(survivors.combinations) > 0, "updates left by the stages", 0, "at least 1"
-            )
+            for stage in later_stages:
+                survivors = self._run_stage(stage, survivors)
+            any_left = len(survivors.round_) > 0 and len(survivors.combinations) > 0
+            require(any_left, "updates left by the stages", 0, "at least 1")
             check_leaves(self.rule, survivors.budget.left(self.trim), len(survivors.round_))
         except ConfigurationError as error:
-            stopped = {node: lengths[node] for node in lengths if node not in survivors.round_.nodes}
-            causes = {node: survivors.causes[node].stage for node in stopped}
-            raise SkippedRound(
-                str(error), norms=lengths, trimmed=stopped, filtered=verdicts(causes, lengths, {}, {})
-            ) from error
-        counted = weighted.by_node(weighted.updates.sizes) | survivors.by_node(survivors.updates.sizes)
-        after_step = self._after_step(survivors)
-        outcome = self._outcome(survivors, lengths, trim, dict(state))
-        if (learnt := survivors.learnt) is not None:
-            for topic, warning in learnt.warnings.items():
-                self._warn(topic, warning)
-            counted = dict.fromkeys(counted, 0.0) | survivors.by_node(learnt.sizes(survivors))
-            return replace(outcome, sizes=counted, buffers=learnt.buffers, threshold=None)
-        if survivors.momentum is not None and survivors.directions is not None:
-            self._warn("momentum", _MOMENTUM, logging.INFO)
-        if (verdict := survivors.verdict) is not None:
-            self.history.evidence.hear_root(verdict.cosines, verdict.failure, opposed=verdict.opposed)
-            credited = dict.fromkeys(counted, 0.0) | survivors.by_node(survivors.credited_sizes)
-            outcome = replace(outcome, buffers=verdict.buffers, after_step=after_step, threshold=None)
-            return replace(outcome, sizes=counted, credited_sizes=credited)
-        if self.weighting == "equal" and not self.roster.smallest:
-            return outcome
-        if survivors.credits:
-            self.history.evidence.sizes = counted
-            outcome = replace(outcome, credited_sizes=survivors.by_node(survivors.credited_sizes))
-        return replace(outcome, sizes=counted)
+            raise skipped_round(str(error), survivors, norms) from error
 
-    def _after_step(self, survivors: Survivors) -> Callable[[NextModel], NextModel] | None:
+        after_step = self._after_step(pipeline, survivors)  # it reads the sum before the step scales it
+        step = compute_step(survivors, self.rule, self.trim, self.step, dict(state))
+        outcome = replace(outcome_of(survivors, step, norms, self.filters), after_step=after_step)
+        if self.weighting != "equal" or self.roster.smallest or survivors.learnt or survivors.verdict:
+            outcome = with_sizes(outcome, survivors, sizes | survivors.by_node(survivors.updates.sizes))
+        if self._trims and survivors.asked < FEWEST_DEFENDED and self.root is None:
+            outcome = replace(outcome, weakened=_UNDEFENDED)
+        note_evidence(self.history.evidence, survivors, outcome, self.filters)
+        self._log_notices(survivors)
+        return outcome
+
+    def _rewind_states(self, server_round: int) -> None:
+        """Set the stages' states to those before this round, so that a round that is aggregated twice counts once."""
+        if server_round == 1:
+            self._states = {}
+        elif self._before_round is not None:
+            last_round, states = self._before_round
+            if last_round == server_round:
+                self._states = states
+        self._before_round = (server_round, self._states)
+
+    def _after_step(self, pipeline: Pipeline, survivors: Survivors) -> Callable[[NextModel], NextModel] | None:
         """Return the function that shows the root the step that the strategy takes."""
-        witness, round_, verdict = self._witness, survivors.round_, survivors.verdict
+        witness = pipeline.witness
+        round_ = survivors.round_
+        verdict = survivors.verdict
         if witness is None or verdict is None:
             return None
         aggregate_norm = vector_norm(clipped_sum(survivors).total, 2)
@@ -566,70 +480,17 @@ class RobustCompressed(CompressedStrategy):
 
         return after_step
 
-    def _run(self, stage: Stage, survivors: Survivors) -> Survivors:
+    def _run_stage(self, stage: Stage, survivors: Survivors) -> Survivors:
         survivors, state = stage.run(survivors, self._state_of(stage))
         self._states = {**self._states, stage.name: state}
         return survivors
 
-    def _outcome(self, survivors: Survivors, lengths: dict[int, float], trim: int, state: StepState) -> Outcome:
-        """Aggregate the remaining updates, apply the server optimiser, and record who was dropped or clipped, and why."""
-        left, root, rows = survivors.round_, survivors.root, survivors.combinations
-        total: Tensor | None = None
-        terms = None
-        uncut, unclipped, causes = np.ones(len(rows)), survivors.length_shares, survivors.causes
-        braked = survivors.learnt is not None and survivors.learnt.brake < 1
-        cause = Cause(LEARNT if braked else "length-clipping")
-        shortened = {left.updates[int(i)].node_id: cause for i in np.flatnonzero(unclipped < REPORTED)}
-        causes = {**shortened, **causes} if survivors.learnt else {**causes, **shortened}
-        unclipped = unclipped * survivors.stage_shares
-        if survivors.is_clipped:
-            clipped = clipped_sum(survivors)
-            total, unclipped, causes = clipped.total, unclipped * clipped.shares, {**clipped.causes, **causes}
-            self.history.evidence.silenced = survivors.silenced
-        elif type(self.rule) is not Mean or type(self.step) is not Plain or root is not None:
-            total, uncut = left.combine(self.rule, np.asarray(rows), survivors.budget.left(self.trim))
-        step: Tensor | PackedSum
-        if total is None:  # a plain weighted sum, which can be computed part by part
-            step = left.packed_sum(survivors.weights.tolist(), self.step.step_size)
-        elif type(self.step) is Plain and root is None:
-            step = total.mul_(self.step.step_size)
-            terms = functools.partial(clipped_terms, survivors, self.step.step_size) if type(self.rule) is Mean else None
-        else:
-            step, state = self.step.apply(total if root is None else root.joined(total), state, left.number)
-        vectors = cast("Vectors", survivors.vectors)
-        if survivors.directions is not None and not vectors.has_products:
-            _ = vectors.gram  # for the report's spread and distances
-        averaged = survivors.updates.weights or survivors.lengths or survivors.credits or survivors.norm_factors
-        filtered = survivors.shares if averaged else surviving_shares(rows, uncut)
-        nothing, survived = dict.fromkeys(lengths, 0.0), survivors.by_node(filtered * unclipped)
-        stages = {node: cause.stage for node, cause in causes.items()}
-        judged = verdicts(
-            stages,
-            lengths,
-            survived,
-            survivors.by_node(distances(vectors, filtered * survivors.stage_shares) if causes else None),
-        )
-        if any(stage.trim and "agreement" in stage.looks_at for stage in self.filters):
-            self.history.evidence.agreement = survivors.by_node(vectors.agreement)
-        elif survivors.learnt:
-            self.history.evidence.agreement = survivors.learnt.agreement
-        elif survivors.directions is not None:
-            support = np.tanh(survivors.directions.cosines.support).tolist()
-            self.history.evidence.agreement = dict(zip(survivors.directions.nodes, support, strict=True))
-        undefended = self._trims and survivors.asked < FEWEST_DEFENDED and self.root is None
-        return Outcome(
-            step,
-            list((nothing | survivors.by_node((rows * uncut[:, None]).mean(axis=0))).values()),
-            norms=lengths,
-            threshold=longest_left(lengths, [node for node in lengths.keys() - left.nodes if causes[node].array is None]),
-            state=state,
-            weakened=_UNDEFENDED if undefended else survivors.weakened,
-            survived=nothing | survived,
-            spread=spread_seen(self.filters, vectors, max(0, trim - survivors.budget.spent)),
-            buffers=None if root is None else root.aside,
-            filtered={node: replace(verdict, array=causes[node].array) for node, verdict in judged.items()},
-            terms=terms,
-        )
+    def _log_notices(self, survivors: Survivors) -> None:
+        if survivors.learnt is not None:
+            for topic, warning in survivors.learnt.warnings.items():
+                self._log_once(topic, warning)
+        elif survivors.momentum is not None and survivors.directions is not None:
+            self._log_once("momentum", _MOMENTUM, logging.INFO)
 
     def remember(self, round_: Round) -> Callable[[], Matrix] | None:
         """Add the round's updates to the nodes' histories (moving averages of their sketched updates).
@@ -651,7 +512,7 @@ class RobustCompressed(CompressedStrategy):
             state[FORMER_RECORD] = ConfigRecord()
         if self.memory is not None:
             state[self.memory_record] = wire.to_arrays(self.memory.state())
-        for stage in self._stages():
+        for stage in self._pipeline().stages():
             state.update(stage.save(self._state_of(stage)))
         return state
 
@@ -676,11 +537,11 @@ class RobustCompressed(CompressedStrategy):
             rooted = self.root is not None
             chain = recorded_chain(state, sparse=self._sparse, rooted=rooted)
             if type(self.rule) is not Mean or self.sees_dense:
-                chain = self._defaults(rooted=rooted)
-            self._use(chain)
-            if chain == FORMER_ROOTED or (self._learnt_weights and self._auto_screen):
+                chain = self._default_chain(rooted=rooted)
+            self._set_chain(chain)
+            if chain == FORMER_ROOTED or (has_learnt_weights(self.clipping) and self._auto_screen):
                 self.length_screen = None
-        self._states = {stage.name: stage.load(state) for stage in self._stages()}
+        self._states = {stage.name: stage.load(state) for stage in self._pipeline().stages()}
         self._before_round = None
 
     def _check_stages(self, state: RecordDict) -> None:

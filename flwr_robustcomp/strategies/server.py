@@ -20,7 +20,7 @@ from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
-from flwr_robustcomp.strategies.defended import Decoded, Defended, sizes_of
+from flwr_robustcomp.strategies.decoding import AcceptedUpdates, KeptUpdates, sizes_of
 from flwr_robustcomp.strategies.flower.builtin import has_rule, is_optimiser
 from flwr_robustcomp.strategies.hosting import Combined, Host
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
@@ -28,11 +28,11 @@ from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import NO_GARBAGE, RoundReport
 from flwr_robustcomp.strategies.transport import Transport
 
-__all__ = ["Defence", "RoundResult", "Server"]
+__all__ = ["AggregationPlan", "RoundResult", "Server"]
 
 
 @dataclass(frozen=True)
-class Defence:
+class AggregationPlan:
     """The aggregation settings that a strategy passes to `Server` for a round.
 
     Attributes
@@ -89,13 +89,17 @@ class Server:
     def takes_plain_steps(self) -> bool:
         """Whether one model follows the mean of fresh updates, as under FedAvg, without an optimiser or a step of the app's."""
         host = self.host
-        plain = host is None or (host.averages and not is_optimiser(host.core) and not (host.has_own_code and host.differences))
-        return plain and self._one_model and not self.transport.arrivals.asynchronous
+        if host is not None:
+            applies_updates_itself = host.has_own_code and host.differences
+            if not host.averages or is_optimiser(host.core) or applies_updates_itself:
+                return False
+        return self._one_model and not self.transport.arrivals.asynchronous
 
-    def aggregate_train(self, server_round: int, replies: Iterable[Message], defence: Defence) -> RoundResult:
+    def aggregate_train(self, server_round: int, replies: Iterable[Message], plan: AggregationPlan) -> RoundResult:
         """Compute the next model from a round's replies. No client reply can cause an exception."""
-        self.transport.trims = (defence.trim, *defence.trims, *(_trims_of(self.host.core) if self.host else ()))
-        result = self._aggregate(server_round, self.transport.receive(replies), defence)
+        self.transport.trims = (plan.trim, *plan.trims, *_trims_of(self.host))
+        screened = self.transport.receive(replies)
+        result = self._aggregate(server_round, screened, plan)
         evidence = self.transport.history.evidence
         evidence.private = self.private or self.transport.outgoing.private
         if result.screened.accepted and not evidence.private:  # the noise would hide the model's statistics
@@ -103,29 +107,30 @@ class Server:
         self.transport.settle(result.screened)
         return result
 
-    def _aggregate(self, server_round: int, screened: Screened, defence: Defence) -> RoundResult:
-        trim = max(0, min(trim_of(defence.trim, screened.voters), (len(screened.accepted) - 1) // 2))
-        replaced = False
-        if self.host is not None:
-            warn = not self.transport.history.reports and defence.step_size == 1
-            self.host.screen(screened, self.transport.receiver.expected, trim, warn=warn)
-            if self.host.may_sum and defence.step_size == 1 and not self.transport.outgoing.private:
-                replaced = self.transport.rebase(screened)
-            self.transport.receiver.pad(screened, trim)
-        self._one_model = not (replaced or self.transport.receiver.expected.personal)
-        ahead, self.transport.sent_ahead = self.transport.sent_ahead, 0
-        report = self.transport.outgoing.traffic.account(RoundReport(server_round), bytes_sent_ahead=ahead)
-        if (why := self.transport.policy.shortfall(len(screened.accepted), screened.voters)) is not None:
+    def _aggregate(self, server_round: int, screened: Screened, plan: AggregationPlan) -> RoundResult:
+        largest_minority = max(0, (len(screened.accepted) - 1) // 2)
+        trim = min(trim_of(plan.trim, screened.voters), largest_minority)
+        self._prepare_replies(screened, plan, trim)
+        report = self.transport.outgoing.traffic.account(RoundReport(server_round), bytes_sent_ahead=self.transport.sent_ahead)
+        self.transport.sent_ahead = 0
+        why = self.transport.policy.shortfall(len(screened.accepted), screened.voters)
+        if why is not None:
             return RoundResult(replace(report, skipped=why, quorum=False), screened)
-        round_, outcome = self._round(server_round, screened), None
+
+        round_ = self._round(server_round, screened)
         report = replace(report, kept=tuple(round_.nodes), delta=median_delta(round_.updates))
-        if defence.aggregate is not None:
-            outcome, report = _defend(defence, defence.aggregate, round_, report)
+        outcome = None
+        if plan.aggregate is not None:
+            outcome, report = _defend(plan, plan.aggregate, round_, report)
             if outcome is None:
                 return RoundResult(report, screened)
-        combined = self._combine(self._decoded(round_, screened, defence, outcome), trim)
+
+        decoded = self._decoded(round_, screened, plan, outcome)
+        combined = self._combine(decoded, trim)
         accepted = {update.node_id for update in screened.accepted} - screened.spent  # a host may have rejected some more
-        kept = tuple(node for node in report.kept if node in accepted) if combined.counted else ()
+        kept: tuple[int, ...] = ()
+        if combined.counted:
+            kept = tuple(node for node in report.kept if node in accepted)
         report = replace(report, kept=kept, skipped=combined.skipped, quorum=combined.quorum)
         if combined.model is None:
             return RoundResult(report, screened, None, combined.metrics)
@@ -134,16 +139,34 @@ class Server:
             model = outcome.after_step(model)
         return RoundResult(replace(report, step=model.step), screened, model.arrays, combined.metrics, outcome)
 
+    def _prepare_replies(self, screened: Screened, plan: AggregationPlan, trim: int) -> None:
+        """Fit the replies to the app's strategy, in place, and note whether all nodes have trained one model."""
+        transport = self.transport
+        arrays_replaced = False
+        if self.host is not None:
+            warn = not transport.history.reports and plan.step_size == 1
+            self.host.screen(screened, transport.receiver.expected, trim, warn=warn)
+            if self.host.may_sum and plan.step_size == 1 and not transport.outgoing.private:
+                arrays_replaced = transport.rebase(screened)
+            transport.receiver.pad(screened, trim)
+        self._one_model = not (arrays_replaced or transport.receiver.expected.personal)
+
     def _round(self, server_round: int, screened: Screened) -> Round:
-        transport, receiver = self.transport, self.transport.receiver
-        expected, order, private = receiver.expected, receiver.sort_order, self.private
-        missing = screened.missing if transport.arrivals.cuts else 0
-        garbage = {rejection.node_id for rejection in screened.rejected if rejection.reason not in NO_GARBAGE}
+        transport = self.transport
+        receiver = transport.receiver
+        expected = receiver.expected
         asked = {*screened.asked, *screened.late}
-        silent = asked - garbage - {update.node_id for update in screened.accepted}
-        absent = max(0, len(silent) - missing) + transport.history.resting
-        if private:  # every node that was asked counts, if only with a zero update
-            missing, absent = len(asked) - len(screened.accepted), 0
+        if self.private:  # every node that was asked counts, if only with a zero update
+            missing = len(asked) - len(screened.accepted)
+            absent = 0
+        else:
+            missing = screened.missing if transport.arrivals.cuts else 0
+            malformed = {rejection.node_id for rejection in screened.rejected if rejection.reason not in NO_GARBAGE}
+            silent = asked - malformed - {update.node_id for update in screened.accepted}
+            absent = max(0, len(silent) - missing) + transport.history.resting
+        known_norms = {}
+        if receiver.sort_order is not None:
+            known_norms[receiver.sort_order] = self._norms(screened, receiver.sort_order)
         return Round(
             server_round,
             transport.packing,
@@ -155,31 +178,38 @@ class Server:
             transport.policy,
             missing=missing,
             absent=absent,
-            known_norms={} if order is None else {order: self._norms(screened, order)},
+            known_norms=known_norms,
             asked=len(asked) - len(screened.abstentions),
-            private=private,
+            private=self.private,
             full_norms=screened.full_norms,
             needs_terms=self.host is not None and not self.host.stays_packed,
         )
 
     def _norms(self, screened: Screened, order: float) -> dict[int, float]:
         """Return the norm of every update. Under differential privacy buffers count too, as they reach the mean as they are."""
-        expected, private, norms = self.transport.receiver.expected, self.private, {}
-        skipped = skipped_arrays(expected.model) if private else ()
+        expected = self.transport.receiver.expected
+        norms = {}
         for update in screened.accepted:
-            norm = screened.norms.get(node := update.node_id) or expected.of(node).norm(update, order)
-            buffers = {name: array for name, array in (update.buffers | update.exact).items() if name not in skipped}
-            norms[node] = math.hypot(norm, _moved(buffers, expected.model)) if private else norm
+            node = update.node_id
+            norms[node] = screened.norms.get(node) or expected.of(node).norm(update, order)
+        if self.private:
+            skipped = skipped_arrays(expected.model)
+            for update in screened.accepted:
+                buffers = {name: array for name, array in (update.buffers | update.exact).items() if name not in skipped}
+                norms[update.node_id] = math.hypot(norms[update.node_id], _distance(buffers, expected.model))
         return norms
 
-    def _decoded(self, round_: Round, screened: Screened, defence: Defence, outcome: Outcome | None) -> Decoded:
+    def _decoded(self, round_: Round, screened: Screened, plan: AggregationPlan, outcome: Outcome | None) -> AcceptedUpdates:
         """Wrap the updates for lazy decompression. ``outcome``, if given, says which to drop and how to clip the rest."""
-        expected, start = self.transport.receiver.expected, round_.model
-        ranged = not (expected.personal or round_.private or self.transport.outgoing.private)
-        trim = round_.to_trim(defence.trim) if ranged else None
+        expected = self.transport.receiver.expected
+        start = round_.model
+        repairs_ranges = not (expected.personal or round_.private or self.transport.outgoing.private)
+        trim = None
+        if repairs_ranges:
+            trim = round_.to_trim(plan.trim)
         if outcome is None:
             sizes: dict[int, Any] = {update.node_id: update.metrics[expected.weight_key] for update in round_.updates}
-            return Decoded(screened, expected, Finish(round_, start, trim), sizes, defence.step_size)
+            return AcceptedUpdates(screened, expected, Finish(round_, start, trim), sizes, plan.step_size)
         kept = {node: weight for node, weight in zip(round_.nodes, outcome.weights, strict=True) if weight > 0}
         sizes = sizes_of(round_.updates, outcome.sizes)
         if any(update.padding for update in round_.updates):  # the app undoes padding by these sizes, whatever was clipped
@@ -187,29 +217,32 @@ class Server:
         if expected.personal.keys() & kept:  # the step starts from the mean of the models that the nodes were sent
             models = [expected.of(node).model for node in kept]
             start = {name: weighted_mean([model[name] for model in models], list(kept.values())) for name in start}
-        if (buffers := outcome.buffers) is None:  # weighted means only without any trim; otherwise medians
-            believed = defence.believes_sizes and kept and not defence.trim and not defence.trims
-            buffers = new_buffers(round_.updates, round_.layout, start, outcome.weights if believed else None)
-        finish = Finish(round_, start, trim, defence.radius)
-        unanimous = defence.rooted and self.host is not None and has_rule(self.host.core)
-        return Defended(screened, expected, finish, sizes, outcome.step_size, outcome, buffers, unanimous)
+        buffers = outcome.buffers
+        if buffers is None:  # weighted means only without any trim; otherwise medians
+            weights = None
+            if plan.believes_sizes and kept and not plan.trim and not plan.trims:
+                weights = outcome.weights
+            buffers = new_buffers(round_.updates, round_.layout, start, weights)
+        finish = Finish(round_, start, trim, plan.radius)
+        unanimous = plan.rooted and self.host is not None and has_rule(self.host.core)
+        return KeptUpdates(screened, expected, finish, sizes, outcome.step_size, outcome, buffers, unanimous)
 
-    def _combine(self, decoded: Decoded, trim: int) -> Combined:
+    def _combine(self, decoded: AcceptedUpdates, trim: int) -> Combined:
         if self.host is not None:
-            return self._combine_in(self.host, decoded, trim)
+            return self._combine_in_host(self.host, decoded, trim)
         try:
             return Combined(decoded.mean())
         except SkippedRound as skipped:
             return Combined(skipped=str(skipped), counted=False)
 
-    def _combine_in(self, host: Host, decoded: Decoded, trim: int) -> Combined:
+    def _combine_in_host(self, host: Host, decoded: AcceptedUpdates, trim: int) -> Combined:
         """Aggregate with the app's strategy. If it raises, the round is skipped, unless no client can be at fault.
 
         That is so while no round has succeeded, if no reply was rejected or differs from the majority. An exception by
         which the app means to stop the run passes too.
         """
         blameless = not decoded.screened.rejected and all(report.skipped for report in self.transport.history.reports)
-        if isinstance(decoded, Defended) and host.stays_packed:
+        if isinstance(decoded, KeptUpdates) and host.stays_packed:
             combined = host.attempt(functools.partial(host.combine_packed, decoded))
         else:
             from flwr_robustcomp.strategies.dense_aggregation import DenseAggregation  # noqa: PLC0415 - not for the default
@@ -233,10 +266,12 @@ class Server:
 
         The app's own strategy aggregates if there is one, and otherwise ``sum_up``.
         """
-        accepted, evaluation = self.transport.receive_evaluations(replies), self.transport.evaluation
+        accepted = self.transport.receive_evaluations(replies)
+        evaluation = self.transport.evaluation
         if not accepted and not evaluation.rejected:
             return None
-        self.transport.history.progress.hear_nodes(server_round, [*filter(evaluation.votes, accepted)], evaluation.attackers)
+        voting = [reply for reply in accepted if evaluation.votes(reply)]
+        self.transport.history.progress.hear_nodes(server_round, voting, evaluation.attackers)
         if self.host is not None:
             complete = len(accepted) == len(evaluation.nodes)
             sum_up = functools.partial(self.host.sum_up, complete=complete, trusting=not any(self.transport.trims))
@@ -248,7 +283,7 @@ class Server:
 
 
 def _defend(
-    defence: Defence, aggregate: Callable[[Round], Outcome], round_: Round, report: RoundReport
+    plan: AggregationPlan, aggregate: Callable[[Round], Outcome], round_: Round, report: RoundReport
 ) -> tuple[Outcome | None, RoundReport]:
     """Run the defence; return its outcome (None if the round is skipped) and the report updated with its results."""
     try:
@@ -258,18 +293,20 @@ def _defend(
         return None, replace(report, kept=(), delta=None, skipped=str(skipped), quorum=False)
     except ConfigurationError as error:
         return None, replace(report, kept=(), delta=None, skipped=str(error), quorum=False)
-    if (why := check_outcome(outcome, round_, defence.name)) is not None:
+    why = check_outcome(outcome, round_, plan.name)
+    if why is not None:
         return None, replace(report, kept=(), delta=None, skipped=why)
     weight_of = dict(zip(round_.nodes, outcome.weights, strict=True))
     sizes = {**outcome.sizes, **outcome.credited_sizes}
     total = sum(sizes.values())
+    weaknesses = [note for note in (outcome.weakened, round_.budget.shortfall(plan.trim)) if note]
     report = replace(
         report,
         kept=tuple(node for node, weight in weight_of.items() if weight > 0),
         trimmed={node: outcome.norms.get(node, 0.0) for node, weight in weight_of.items() if weight <= 0},
         threshold=outcome.threshold,
         norms=dict(outcome.norms),
-        weakened="; ".join(filter(None, (outcome.weakened, round_.budget.shortfall(defence.trim)))) or None,
+        weakened="; ".join(weaknesses) or None,
         filtered=dict(outcome.filtered),
         survived=dict(outcome.survived),
         spread=outcome.spread,
@@ -280,13 +317,17 @@ def _defend(
     return outcome, report
 
 
-def _trims_of(strategy: object) -> tuple[int | float, ...]:
-    """Return the count or fraction of Byzantine nodes that one of Flower's robust rules expects."""
-    if isinstance(strategy, MultiKrum | Bulyan):
-        return (strategy.num_malicious_nodes,)
-    return (float(strategy.beta),) if isinstance(strategy, FedTrimmedAvg) else ()
+def _trims_of(host: Host | None) -> tuple[int | float, ...]:
+    """Return the count or fraction of Byzantine nodes that the app's strategy expects, if it is a robust rule of Flower's."""
+    if host is None:
+        return ()
+    if isinstance(host.core, MultiKrum | Bulyan):
+        return (host.core.num_malicious_nodes,)
+    if isinstance(host.core, FedTrimmedAvg):
+        return (float(host.core.beta),)
+    return ()
 
 
-def _moved(arrays: Mapping[str, Tensor], model: Mapping[str, Tensor]) -> float:
+def _distance(arrays: Mapping[str, Tensor], model: Mapping[str, Tensor]) -> float:
     """Return the l2 distance between ``arrays`` and the model's arrays of the same names."""
     return math.hypot(*(finite_norm((array.double() - model[name].double()).reshape(-1)) for name, array in arrays.items()))

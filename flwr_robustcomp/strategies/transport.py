@@ -64,16 +64,26 @@ class Transport:
     ) -> None:
         require(arrivals is None or isinstance(arrivals, Arrivals), "arrivals", arrivals, "an Arrivals")
         self.arrivals = Arrivals() if arrivals is None else arrivals
-        self.receiver, self.packing = receiver, receiver.packing
-        name = "asynchronous" if self.arrivals.asynchronous else "late"
-        changing = ", ".join(q.name for q in self.packing.changing if not isinstance(q, Arraywise))  # it can be repacked
-        allowed = f"{getattr(Arrivals, name)!r} with the compressor {changing}, which changes in every round"
-        require(not (self.arrivals.staleness_limit and changing), f"arrivals.{name}", getattr(self.arrivals, name), allowed)
+        self.receiver = receiver
+        self.packing = receiver.packing
+        self._check_late_updates()
         self.evaluation = EvaluationReceiver(receiver.weight_key, weight_required=False)
         self.history = RunHistory(on_round, policy, self.arrivals)
         self.policy = self.history.policy
-        downlink = downlink.sparing(self.packing.uncompressed) if isinstance(downlink, Downlink) else downlink
+        if isinstance(downlink, Downlink):
+            downlink = downlink.sparing(self.packing.uncompressed)
         self.outgoing = Outgoing(downlink, receiver.arrays_key, self.history)
+
+    def _check_late_updates(self) -> None:
+        """Refuse late updates with a compressor that changes in every round. `Arraywise` does, but can be repacked."""
+        changing = [compressor.name for compressor in self.packing.changing if not isinstance(compressor, Arraywise)]
+        if self.arrivals.staleness_limit:
+            if self.arrivals.asynchronous:
+                setting = "asynchronous"
+            else:
+                setting = "late"
+            allowed = f"{getattr(Arrivals, setting)!r} with the compressor {', '.join(changing)}, which changes in every round"
+            require(not changing, f"arrivals.{setting}", getattr(self.arrivals, setting), allowed)
 
     def __getstate__(self) -> dict[str, Any]:
         """Exclude the attributes that are tied to the current run's Grid from pickling."""
@@ -86,7 +96,8 @@ class Transport:
             return grid
         check_internals()
         LOG.info("How long rounds wait: %s", self.arrivals)
-        whole = self.arrivals.memory_limit is None if whole is None else whole
+        if whole is None:
+            whole = self.arrivals.memory_limit is None
         self.close_stream()
         self.outgoing.begin(self.arrivals.limit(timeout))
         link = Link(grid, self.arrivals, self.receiver.largest_reply, lambda messages: self.outgoing.bundle(messages))
@@ -104,7 +115,8 @@ class Transport:
         self._refuse_asynchronous(bypassed, "unless the rounds run on strategy.begin(grid)")
         if self._collector is not None or self.history.reports or not isinstance(grid, Grid):
             return
-        wrapper = next((type(owner).__name__ for _, owner in callers("flwr", {"start"}) if isinstance(owner, Strategy)), None)
+        starters = (owner for _, owner in callers("flwr", {"start"}) if isinstance(owner, Strategy))
+        wrapper = next((type(owner).__name__ for owner in starters), None)
         if wrapper is None and is_simulated(grid) and not self.arrivals.cuts:
             return
         remedy = f"{wrapper or 'your loop'} runs the rounds. Give it strategy.begin(grid) in place of grid"
@@ -150,11 +162,14 @@ class Transport:
         self.history.check()
         training_on(grid).model = arrays
         self.history.progress.note_model(arrays)
-        sampled = [] if self.history.progress.stopped else list(sample())
+        sampled = []
+        if not self.history.progress.stopped:
+            sampled = list(sample())
         self.history.exclusion.resolve(grid)
         sampled = self.history.exclusion.admitted(sampled)
         budget = Budget(len(sampled), missing=0, absent=0, rejected=(), policy=self.policy, rounds_down=True)
-        asked = self.evaluation.ask(sampled, attackers=max(map(budget.wanted, self.trims), default=0))
+        attackers = max(map(budget.wanted, self.trims), default=0)
+        asked = self.evaluation.ask(sampled, attackers=attackers)
         self._expect("evaluate")
         return self.outgoing.pack(arrays, asked, grid)
 
@@ -167,9 +182,11 @@ class Transport:
         screened = self.receiver.screen(self._collect(replies), self.arrivals)
         collected = self.close_stream()
         screened.came = {node: collected.arrived.get(node, read_at) for node, read_at in screened.came.items()}
-        screened.timing = timing = Timing(self.receiver.asked_at, time.monotonic(), screened.came)
-        screened.waited = timing.read_at - timing.asked_at if self.arrivals.cuts else None
-        screened.overdue = {} if self._collector is None else self._collector.overdue.came()
+        screened.timing = Timing(self.receiver.asked_at, time.monotonic(), screened.came)
+        if self.arrivals.cuts:
+            screened.waited = screened.timing.read_at - screened.timing.asked_at
+        if self._collector is not None:
+            screened.overdue = self._collector.overdue.came()
         if self._stand_ins is not None:
             self._stand_ins.fill(screened, collected.busy)
         screened.abstentions += [update for update in screened.accepted if self._abstains(update.node_id)]
@@ -182,7 +199,9 @@ class Transport:
 
     @property
     def _stand_ins(self) -> StandIns | None:
-        return None if self._collector is None else self._collector.stand_ins
+        if self._collector is None:
+            return None
+        return self._collector.stand_ins
 
     def settle(self, screened: Screened) -> None:
         """End a training round. An update that was rejected, at whatever stage, does not stand in later."""
@@ -195,7 +214,8 @@ class Transport:
         Each update is rewritten in place as if its node had received zeros in those arrays. That needs the model that the node
         received, so once such arrays appear, the server stops substituting earlier updates for late nodes.
         """
-        if (replaced := self.receiver.rebase(screened, self.outgoing.model_of)) and self._stand_ins is not None:
+        replaced = self.receiver.rebase(screened, self.outgoing.model_of)
+        if replaced and self._stand_ins is not None:
             self._stand_ins.suspend("the nodes replace some of the model's arrays")
         return replaced
 
@@ -212,12 +232,15 @@ class Transport:
 
     def close_stream(self) -> Collected:
         """Go on without the replies that have not come."""
-        return Collected() if self._collector is None else self._collector.close()
+        if self._collector is None:
+            return Collected()
+        return self._collector.close()
 
     def state(self) -> RecordDict:
         """Return the checkpoint state: rejection counts, downlink state, and the compressors that clients may use."""
         state = RecordDict({LEDGER_RECORD: self.history.state(), **self.history.progress.state(), **self.outgoing.state()})
-        if reads := self.receiver.offer.get(wire.offer.READS):
+        reads = self.receiver.offer.get(wire.offer.READS)
+        if reads:
             state[_OFFERS] = ConfigRecord({"reads": reads})
         return state
 
@@ -228,13 +251,16 @@ class Transport:
         downlink compression with the clients.
         """
         progress = self.history.progress.restored(state)
-        packing, outgoing = configured = self._configured or (self.packing, self.outgoing)
-        if packing.fallback is not packing and _OFFERS not in state:
+        configured = self._configured or (self.packing, self.outgoing)
+        packing, outgoing = configured
+        falls_back = packing.fallback is not packing and _OFFERS not in state
+        if falls_back:
             LOG.warning("The checkpoint's run began without the compressor arraywise, so it goes on with drive")
             packing = packing.fallback
             if outgoing.negotiates:
                 outgoing = Outgoing(None, outgoing.key, self.history)
         outgoing.restore(state)
         self.packing = self.receiver.packing = packing
-        self.outgoing, self._configured = outgoing, None if packing is configured[0] else configured
+        self.outgoing = outgoing
+        self._configured = configured if falls_back else None
         self.history.restore(state.get(LEDGER_RECORD), progress)

@@ -58,7 +58,9 @@ def norm_key(order: float) -> str:
 
 def stype_of(compressor: Compressor, version: int | None = None) -> str:
     """Return the Array stype of a compressor's payloads, for its current wire version or a given older one."""
-    return f"robustcomp/{compressor.codec}/{compressor.version if version is None else version}"
+    if version is None:
+        version = compressor.version
+    return f"robustcomp/{compressor.codec}/{version}"
 
 
 def pack(payload: Payload, compressor: Compressor) -> Array:
@@ -134,13 +136,16 @@ class PackedReader:
     def _sizes(self) -> tuple[int, int]:
         """The minimum and maximum size of a valid payload in bytes, with its header."""
         largest = self._header.size + self.compressor.body_size_of(self.shape, self.dtype)
-        return largest if self.compressor.exact_size else self._header.size, largest
+        if self.compressor.exact_size:
+            return largest, largest
+        return self._header.size, largest
 
     def _older_sizes(self, data: bytes) -> tuple[int, int]:
         """Return the (minimum, maximum) valid size in bytes of an older-format payload, given the parameters in its header."""
         if len(data) < self._header.size or "+" in self.compressor.codec:  # a composed codec checks the length of each part
             return self._header.size, self._sizes[1]
-        return PackedReader(self.compressor.writer_of(self._header.unpack_from(data)), self.shape, self.dtype)._sizes
+        writer = self.compressor.writer_of(self._header.unpack_from(data))
+        return PackedReader(writer, self.shape, self.dtype)._sizes
 
     def read(self, array: Array) -> Payload:
         """Validate an untrusted Array and return its payload, which must be one that the compressor could have produced.
@@ -148,40 +153,61 @@ class PackedReader:
         Anything else, even a non-canonical encoding, raises `WireError`, without allocating more than the announced length.
         """
         array = _without_low_rank_frame(array)
-        other = None if array.stype in self._versions else self._others.get(array.stype)
-        payload = self._parse(array) if other is None else self.compressor.adopted(other._parse(array))
+        if array.stype not in self._versions and array.stype in self._others:
+            other_form = self._others[array.stype]._parse(array)
+            payload = self.compressor.adopted(other_form)
+        else:
+            payload = self._parse(array)
         self.compressor.check(payload)
         return payload
 
     def _parse(self, array: Array) -> Payload:
         """Validate an Array's stype, dtype, shape, length and header; return its payload, upgraded to the current version."""
-        compressor, header, data = self.compressor, self._header, array.data
-        if (version := self._versions.get(array.stype)) is None:
-            wraps = is_instance(compressor, "AsValues") or compressor.plain is not None  # users know the one inside
-            wanted = stype_of(next(iter(compressor.other_forms), compressor) if wraps else compressor)
-            raise WireError(f"stype must be {wanted!r}, got {array.stype[:64]!r}")
+        compressor = self.compressor
+        header = self._header
+        version = self._check_frame(array)
+        scalars = header.unpack_from(array.data)
+        if header.pack(*scalars) != array.data[: header.size]:
+            raise WireError("the header is not canonical")  # for example a boolean that is neither 0 nor 1
+
+        if version == compressor.version:
+            writer = compressor.writer_of(scalars)
+            if writer is not compressor:
+                raise WireError(f"the compressor must be {compressor}, as configured, got {writer}")
+            body = memoryview(array.data)[header.size :]  # a copy would take longer than all the checks
+            payload = Payload(self.shape, self.dtype, scalars, cast("bytes", body))
+        else:
+            older = Payload(self.shape, self.dtype, scalars, array.data[header.size :])
+            payload = compressor.upgraded(older, version)
+
+        sent_as, _ = compressor.sent_as(payload)
+        if sent_as is not compressor and self._others:
+            raise WireError(f"this payload must be sent as {sent_as.codec!r}")
+        return payload
+
+    def _check_frame(self, array: Array) -> int:
+        """Validate an Array's stype, dtype, shape and length; return the version of its format."""
+        version = self._versions.get(array.stype)
+        if version is None:
+            named = self.compressor
+            if is_instance(named, "AsValues") or named.plain is not None:  # users know the compressor inside a wrapper
+                named = next(iter(named.other_forms), named)
+            raise WireError(f"stype must be {stype_of(named)!r}, got {array.stype[:64]!r}")
         if array.dtype != dtype_name(self.dtype):
             raise WireError(f"dtype must be {dtype_name(self.dtype)}, got {array.dtype[:32]!r}")
         if tuple(array.shape) != self.shape:
             raise WireError(f"shape must be {self.shape}, got {tuple(array.shape)[:8]}")
-        current = version == compressor.version
-        smallest, largest = self._sizes if current else self._older_sizes(data)
-        if not smallest <= len(data) <= largest:
-            wanted = f"{largest}" if smallest == largest else f"{smallest} to {largest}"
-            raise WireError(f"data must be {wanted} bytes, got {len(data)}")
-        scalars = header.unpack_from(data)
-        if header.pack(*scalars) != data[: header.size]:
-            raise WireError("the header is not canonical")  # for example a boolean that is neither 0 nor 1
-        if current and (writer := compressor.writer_of(scalars)) is not compressor:
-            raise WireError(f"the compressor must be {compressor}, as configured, got {writer}")
-        # A copy of the body would take longer than all the tests. Older versions are rewritten anyway.
-        body = cast("bytes", memoryview(data)[header.size :]) if current else data[header.size :]
-        payload = Payload(self.shape, self.dtype, scalars, body)
-        if not current:
-            payload = compressor.upgraded(payload, version)
-        if (sent_as := compressor.sent_as(payload)[0]) is not compressor and self._others:
-            raise WireError(f"this payload must be sent as {sent_as.codec!r}")
-        return payload
+        if version == self.compressor.version:
+            smallest, largest = self._sizes
+        else:
+            smallest, largest = self._older_sizes(array.data)
+        if not smallest <= len(array.data) <= largest:
+            if smallest == largest:
+                wanted = f"{largest}"
+            else:
+                wanted = f"{smallest} to {largest}"
+            raise WireError(f"data must be {wanted} bytes, got {len(array.data)}")
+        return version
 
 
 def _without_low_rank_frame(array: Array) -> Array:
@@ -191,7 +217,8 @@ def _without_low_rank_frame(array: Array) -> Array:
     """
     if not (array.stype.startswith(_FRAMED) and array.stype.endswith("/1")):
         return array
-    codec, kind = array.stype[len(_FRAMED) : -2], array.data[4:5]
+    codec = array.stype[len(_FRAMED) : -2]
+    kind = array.data[4:5]
     if kind == b"\1":
         return Array(array.dtype, tuple(array.shape), "robustcomp/low-rank/2", bytes(array.data[:4]) + array.data[5:])
     inner = _class_named(codec.partition("+")[0])
@@ -225,20 +252,34 @@ def compressor_of(array: Array) -> Compressor:
     Raises `WireError` if the Array is not compressed, or has an unknown codec or version, or invalid parameters.
     """
     array = _without_low_rank_frame(array)
-    parts = array.stype.split("/")
-    names = parts[1].split("+") if len(parts) == 3 and parts[0] == "robustcomp" else []
-    known = [cls for name in names if (cls := _class_named(name)) is not None]
-    if not known or len(known) != len(names) or parts[2] not in map(str, (known[0].version, *known[0].older_versions)):
-        raise WireError(f"not a packed array of this version: stype {array.stype[:64]!r}")
-    header = known[0].header_of(known[1:])
+    outer, *inner = _classes_in(array.stype)
+    header = outer.header_of(inner)
     header_size = struct.calcsize(header)
     if len(array.data) < header_size:
         raise WireError(f"data must be at least {header_size} bytes, got {len(array.data)}")
     scalars = struct.unpack_from(header, array.data)
     try:
-        return known[0].from_payload(scalars, array.data[header_size:], known[1:])
+        return outer.from_payload(scalars, array.data[header_size:], inner)
     except ConfigurationError as error:
         raise WireError(f"the header of {array.stype[:64]!r} is not one that it can have: {error}") from error
+
+
+def _classes_in(stype: str) -> list[type[Compressor]]:
+    """Return the classes that an stype names, the outermost first; raise `WireError` for an unknown codec or version."""
+    unknown = WireError(f"not a packed array of this version: stype {stype[:64]!r}")
+    parts = stype.split("/")
+    if len(parts) != 3 or parts[0] != "robustcomp":
+        raise unknown
+    _, codec, version = parts
+    classes = []
+    for name in codec.split("+"):
+        cls = _class_named(name)
+        if cls is None:
+            raise unknown
+        classes.append(cls)
+    if version not in map(str, (classes[0].version, *classes[0].older_versions)):
+        raise unknown
+    return classes
 
 
 def unpack_trusted(array: Array, shapes: Sequence[tuple[int, ...]] = ()) -> tuple[Compressor, Payload]:

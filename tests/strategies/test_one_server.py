@@ -19,7 +19,7 @@ from flwr_robustcomp import configured_mod, configured_strategy
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.simulations import InProcessGrid, run_server_app
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.defended import Defended
+from flwr_robustcomp.strategies.decoding import KeptUpdates
 from tests.support.federation import Federation, descend, noise, record, values
 
 NODES = 5
@@ -188,8 +188,8 @@ def test_a_subclass_with_slots_keeps_what_it_writes():
 
 @pytest.mark.parametrize("name", ["FedMedian", "FedTrimmedAvg", "Krum"])
 def test_each_reply_is_decoded_once(name, monkeypatch):
-    decoded, decode = [], Defended._decode
-    monkeypatch.setattr(Defended, "_decode", lambda self, update: decoded.append(update.node_id) or decode(self, update))
+    decoded, decode = [], KeptUpdates._decode
+    monkeypatch.setattr(KeptUpdates, "_decode", lambda self, update: decoded.append(update.node_id) or decode(self, update))
     run("stock", name, "arraywise", "float32", "weights")
     assert len(decoded) == len(set(decoded)) == NODES
 

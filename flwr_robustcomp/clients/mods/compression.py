@@ -121,15 +121,17 @@ class CompressionMod(TrainingMod):
         require(report_norm is None or report_norm in NORM_ORDERS, "report_norm", report_norm, "one of 1, 2, inf, None")
         known = error_feedback is None or isinstance(error_feedback, bool)
         require(known, "error_feedback", error_feedback, "True, False or None")  # "no" would count as True
-        self.error_feedback = feedback_helps(self.packing.compressors) if error_feedback is None else error_feedback
+        if error_feedback is None:
+            self.error_feedback = feedback_helps(self.packing.compressors)
+        else:
+            self.error_feedback = error_feedback
         self._server_may_choose = error_feedback is None
         self.report_norm = report_norm
         self.seed = seed
         self.report_delta = report_delta
-        moving = [q for q in self.packing.compressors if not (q.keeps_zeros or q.wants_non_zeros or q.wants_matrices)]
-        moving = [q for q in moving if not isinstance(q, Arraywise)]
-        named = ", ".join(map(repr, moving))
-        require(not (partial and moving), "partial", partial, f"False with {named}, which moves what a reply leaves out")
+        if partial:
+            noisy = ", ".join(repr(compressor) for compressor in self.packing.compressors if _moves_zeros(compressor))
+            require(not noisy, "partial", partial, f"False with {noisy}, which moves what a reply leaves out")
         self.partial = partial
         self._checked_run: int | None = None
 
@@ -159,9 +161,12 @@ class CompressionMod(TrainingMod):
         unbiased and without error feedback. The reason is that biased `Drive` sends only 2/pi of an update, and leaves the rest
         in a residual that such a node would never get to send.
         """
-        packing, feedback, content = self.packing, self.error_feedback, message.content
+        packing = self.packing
+        feedback = self.error_feedback
+        content = message.content
         if isinstance(packing.compressor, Arraywise) and not offer.reads(content, wire.stype_of(packing.compressor)):
-            packing, feedback = packing.fallback, feedback or self._server_may_choose
+            packing = packing.fallback
+            feedback = feedback or self._server_may_choose
         rare = offer.offered(content, RARELY_SAMPLED) is True
         needs_contraction = ESTIMATE in content or clipping_norm(message) is not None
         if rare and self._server_may_choose and not needs_contraction and packing.unbiased is not None:
@@ -189,11 +194,18 @@ class CompressionMod(TrainingMod):
         """Replace the model's arrays in the reply by the compressed update, a few arrays at a time to bound memory."""
         check_names(exchange.layout, exchange.arrays, partial=self.partial)
         bound = clipping_norm(exchange.message)
-        exact = dict(wire.to_arrays(self.exact_arrays(exchange))) if self._subclassed else self._exact(exchange)
+        if self._subclassed:
+            exact = dict(wire.to_arrays(self.exact_arrays(exchange)))
+        else:
+            exact = self._exact(exchange)
         trained = Trained.taken(exchange, self.reply, exact, clipped=bound is not None)
-        if not self._subclassed and bound is None and (compressor := self._sole_step(exchange.message)) is not None:
+        compressor = None
+        if not self._subclassed and bound is None:
+            compressor = self._numpy_compressor(exchange.message)
+        if compressor is not None:  # the default
             self._write(trained, {wire.MODEL_ARRAY: _encode_without_torch(trained, compressor)})
             return
+
         plan = self._plan(trained, bound, context)
         encoded = [self._encode(trained, plan, index) for index in range(len(plan.parts))]
         sent = {name: array for part in encoded for name, array in part.arrays.items()}
@@ -202,7 +214,8 @@ class CompressionMod(TrainingMod):
         # Update the state last: if anything above raises, nothing is sent and the state must not change.
         if plan.estimate is not None:
             plan.estimate.keep(sent, round_of(exchange.message), exchange.answer.content, context.state)
-        if residuals := [part.residual for part in encoded if part.residual is not None]:
+        residuals = [part.residual for part in encoded if part.residual is not None]
+        if residuals:
             context.state[RESIDUAL.record] = RESIDUAL.record_of(residuals)
 
     @property
@@ -211,32 +224,33 @@ class CompressionMod(TrainingMod):
         return type(self) is not CompressionMod
 
     def _tensors(self, model: ArrayRecord) -> Mapping[str, Tensor]:
-        return super()._tensors(model) if self._subclassed else LazyTensors(wire.npy.shared_model(model))
+        if self._subclassed:
+            return super()._tensors(model)
+        return LazyTensors(wire.npy.shared_model(model))
 
-    def _sole_step(self, message: Message) -> Arraywise | None:
+    def _numpy_compressor(self, message: Message) -> Arraywise | None:
         """Return this round's compressor if the update can be compressed with NumPy alone, without importing torch; else None.
 
         That needs `Arraywise` on the whole model, without error feedback, EF21, or a reported norm or compression quality.
         """
         packing, feedback = self.for_message(message)
-        more = feedback or ESTIMATE in message.content or self.report_norm is not None or self.report_delta
-        if more or type(packing.compressor) is not Arraywise or packing.granularity != "model":
+        needs_torch = feedback or ESTIMATE in message.content or self.report_norm is not None or self.report_delta
+        if needs_torch or type(packing.compressor) is not Arraywise or packing.granularity != "model":
             return None
         return packing.compressor.for_round(round_of(message))
 
     def _plan(self, trained: Trained, bound: float | None, context: Context) -> _Plan:
-        message, layout = trained.exchange.message, trained.exchange.layout
+        message = trained.exchange.message
+        layout = trained.exchange.layout
         packing, feedback = self.for_message(message)
-        estimates = bound is None and ESTIMATE in message.content  # the clipping norm does not bound a difference x - g
-        spans = trained.prepare(
-            packing.spans(layout, round_of(message)),
-            feedback=feedback or estimates,
-        )
-        parts = parts_of(spans, layout.compressed, whole=self.report_norm is not None or self.report_delta or bound is not None)
+        uses_ef21 = bound is None and ESTIMATE in message.content  # the clipping norm does not bound a difference x - g
+        spans = trained.prepare(packing.spans(layout, round_of(message)), feedback=feedback or uses_ef21)
+        needs_whole_update = self.report_norm is not None or self.report_delta or bound is not None
+        parts = parts_of(spans, layout.compressed, whole=needs_whole_update)
         plan = _Plan(parts, bound)
         if packing.randomized:
             plan.rng = self.generator(seed_of(context, self.seed), round_of(message), partition_of(context))
-        if estimates:
+        if uses_ef21:
             from flwr_robustcomp.clients.state.estimate import KeptEstimate  # noqa: PLC0415 - for EF21 only
 
             plan.estimate = KeptEstimate.agreed(message, context.state, self.packing, layout, parts)
@@ -247,14 +261,18 @@ class CompressionMod(TrainingMod):
 
     def _encode(self, trained: Trained, plan: _Plan, index: int) -> _Encoded:
         """Compress the update of the ``index``-th group of arrays, applying error feedback, clipping and EF21 as configured."""
-        part, exchange = plan.parts[index], trained.exchange
+        part = plan.parts[index]
+        exchange = trained.exchange
         buffer = VectorBuffer(part.stop - part.start, working_name(exchange.layout.dtype_name))
-        trained.take_update(part.slots, buffer.view(), keep_range=any(isinstance(s.compressor, Arraywise) for s in part.spans))
+        is_arraywise = any(isinstance(span.compressor, Arraywise) for span in part.spans)
+        trained.take_update(part.slots, buffer.view(), keep_range=is_arraywise)
         x = torch.from_numpy(buffer.view())  # then x + e, then the new residual
-        residual, held = hold_back(x, plan.residuals[index] if plan.residuals else None, part.slots)
+        residual = plan.residuals[index] if plan.residuals else None
+        residual, held = hold_back(x, residual, part.slots)
         if plan.bound is not None:
             buffers = {name: wire.view_dense(array) for name, array in (trained.buffers | trained.exact).items()}
-            x, residual = within_clip(plan.bound, exchange.model, x, buffers, residual, spans=part.spans, rng=plan.rng), None
+            x = within_clip(plan.bound, exchange.model, x, buffers, residual, spans=part.spans, rng=plan.rng)
+            residual = None
         if plan.estimate is not None:
             x = plan.estimate.difference(x, index)
         try:
@@ -272,7 +290,8 @@ class CompressionMod(TrainingMod):
         return encoded
 
     def _write(self, trained: Trained, sent: dict[str, Array]) -> None:
-        exchange, arrays = trained.exchange, ArrayRecord()
+        exchange = trained.exchange
+        arrays = ArrayRecord()
         arrays.update({**sent, **trained.buffers})
         exchange.write(arrays)
         wire.exact.write(exchange.answer.content, arrays, exchange.layout, trained.exact, trained.tied)
@@ -313,25 +332,34 @@ class CompressionMod(TrainingMod):
         consume : bool
             Whether the new residuals may overwrite the rows.
         """
-        dropped = None
+        new_residuals = None
         if residuals is not None:
             in_place = consume and self.report_norm is None and not self.report_delta
-            payloads, dropped = compress_with_feedback(rows, residuals, spans, rngs, in_place=in_place)
+            payloads, new_residuals = compress_with_feedback(rows, residuals, spans, rngs, in_place=in_place)
         else:
             payloads = compress_rows(rows, spans, rngs)
-        order = self.report_norm
-        return Packed(
-            payloads,
-            dropped,
-            norms=[] if order is None else [vector_norm(row, order) for row in rows],
-            deltas=measured_deltas(rows, payloads, spans, dropped) if self.report_delta else [],
-        )
+        norms = []
+        if self.report_norm is not None:
+            norms = [vector_norm(row, self.report_norm) for row in rows]
+        deltas = []
+        if self.report_delta:
+            deltas = measured_deltas(rows, payloads, spans, new_residuals)
+        return Packed(payloads, new_residuals, norms, deltas)
+
+
+def _moves_zeros(compressor: Compressor) -> bool:
+    """Whether a compressor adds noise to an array of zeros."""
+    if isinstance(compressor, Arraywise):
+        return False
+    return not (compressor.keeps_zeros or compressor.wants_non_zeros or compressor.wants_matrices)
 
 
 def _encode_without_torch(trained: Trained, compressor: Arraywise) -> Array:
     """Compress the update to the same bytes as `CompressionMod.pack`, using NumPy only, because importing torch is slow."""
-    layout, spared = trained.exchange.layout, trained.spared()
-    compressor = compressor.for_shapes(layout.shapes).sparing(i for i, s in enumerate(layout.compressed) if s.name in spared)
+    layout = trained.exchange.layout
+    spared = trained.spared()
+    spared_indices = [i for i, slot in enumerate(layout.compressed) if slot.name in spared]
+    compressor = compressor.for_shapes(layout.shapes).sparing(spared_indices)
     x = np.zeros(layout.dim, working_name(layout.dtype_name))
     trained.take_update(layout.compressed, x, keep_range=True)
     try:

@@ -7,7 +7,7 @@ import difflib
 import functools
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Self
 
 from flwr.app import Context, Message
@@ -19,7 +19,7 @@ from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.component import Component, one_line, unflatten
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean
-from flwr_robustcomp.packing import Granularity, Packing, build_compressor, reported_norm, with_own_compressor
+from flwr_robustcomp.packing import Granularity, Packing, build_compressor, component_name, reported_norm, with_own_compressor
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
 
 __all__ = ["TABLE", "ClientSettings", "configured_mod"]
@@ -27,7 +27,7 @@ __all__ = ["TABLE", "ClientSettings", "configured_mod"]
 TABLE = "robustcomp"
 """The name of this package's table in the run config."""
 
-_SPELT = "robust[-_]?comp"
+_SPELLINGS = "robust[-_]?comp"
 """A regular expression that matches likely misspellings of the table's name."""
 
 
@@ -52,12 +52,15 @@ class ClientSettings(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _compressor_of_the_strategy(cls, fields: Any) -> Any:
-        return _with_own_downlink(with_own_compressor(fields))
+        return _with_default_downlink(with_own_compressor(fields))
 
     @field_validator("compressor", "strategy", "downlink", mode="before")
     @classmethod
-    def _changed_default(cls, value: Any, info: ValidationInfo) -> Any:
-        return {"name": cls.model_fields[str(info.field_name)].default.name, **value} if isinstance(value, Mapping) else value
+    def _with_default_name(cls, value: Any, info: ValidationInfo) -> Any:
+        if not isinstance(value, Mapping):
+            return value
+        default = cls.model_fields[str(info.field_name)].default
+        return {"name": default.name, **value}
 
     @classmethod
     def from_run_config(cls, config: Mapping[str, str | int | float | bool]) -> Self:
@@ -68,22 +71,14 @@ class ClientSettings(BaseModel):
         ConfigurationError
             In one line: every bad key, its value and what is allowed.
         """
-        heads = {key.split(".")[0] for key in config}
-        if joined := sorted(head for head in heads if re.match(rf"{_SPELT}($|[-_])", head, re.IGNORECASE) and head != TABLE):
-            raise ConfigurationError(f"settings must be in the table {TABLE}, as {TABLE}.compressor is, got {joined[0]!r}")
-        if TABLE not in heads and (near := difflib.get_close_matches(TABLE, heads, n=1, cutoff=0.76)):
-            raise ConfigurationError(f"{TABLE} must be the name of the table, got {near[0]!r}")
+        _check_table_name({key.split(".")[0] for key in config})
         entries = {key: copy.deepcopy(value) for key, value in config.items() if key.split(".")[0] == TABLE}
         data = unflatten(entries).get(TABLE, {})
         if not isinstance(data, dict):
             raise ConfigurationError(f"{TABLE} must be a table of the run config, got {data!r}")
-        if unknown := data.keys() - cls.model_fields:
-            known = ", ".join(f"{TABLE}.{name}" for name in sorted(cls.model_fields))
-            hint = did_you_mean(min(unknown), cls.model_fields)
-            if min(unknown) in ("roster", "weighting", "trim", "filters"):
-                hint = f", did you mean {TABLE}.strategy.{min(unknown)}?"
-            hint += "; it belongs in a SuperNode's --node-config" if min(unknown) == "state_folder" else ""
-            raise UnknownKeyError(f"{TABLE}.{min(unknown)} is no setting, allowed: {known}{hint}")
+        unknown = data.keys() - cls.model_fields
+        if unknown:
+            raise _unknown_setting(min(unknown), cls.model_fields)
         try:
             return cls.model_validate(data)
         except ValidationError as error:
@@ -113,11 +108,32 @@ class ClientSettings(BaseModel):
         )
 
 
-def _with_own_downlink(fields: Any) -> Any:
+def _check_table_name(tables: Collection[str]) -> None:
+    """Refuse a run config in which the name of this package's table is misspelt."""
+    for table in sorted(tables):
+        if table != TABLE and re.match(rf"{_SPELLINGS}($|[-_])", table, re.IGNORECASE):
+            raise ConfigurationError(f"settings must be in the table {TABLE}, as {TABLE}.compressor is, got {table!r}")
+    if TABLE not in tables:
+        similar = difflib.get_close_matches(TABLE, tables, n=1, cutoff=0.76)
+        if similar:
+            raise ConfigurationError(f"{TABLE} must be the name of the table, got {similar[0]!r}")
+
+
+def _unknown_setting(key: str, settings: Collection[str]) -> UnknownKeyError:
+    allowed = ", ".join(f"{TABLE}.{name}" for name in sorted(settings))
+    hint = did_you_mean(key, settings)
+    if key in ("roster", "weighting", "trim", "filters"):
+        hint = f", did you mean {TABLE}.strategy.{key}?"
+    elif key == "state_folder":
+        hint += "; it belongs in a SuperNode's --node-config"
+    return UnknownKeyError(f"{TABLE}.{key} is no setting, allowed: {allowed}{hint}")
+
+
+def _with_default_downlink(fields: Any) -> Any:
     """Return the raw settings, with the downlink uncompressed by default if the uplink compressor is not ``arraywise``."""
-    compressor = fields.get("compressor") if isinstance(fields, Mapping) else None
-    name = compressor.get("name") if isinstance(compressor, Mapping) else getattr(compressor, "name", compressor)
-    return fields if name in (None, "arraywise") else {"downlink": "dense", **fields}
+    if component_name(fields, "compressor") in (None, "arraywise"):
+        return fields
+    return {"downlink": "dense", **fields}
 
 
 def configured_mod(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
@@ -125,9 +141,11 @@ def configured_mod(message: Message, context: Context, call_next: ClientAppCalla
 
     Invalid settings raise `ConfigurationError`, which Flower reports to the server as an error of this node.
     """
-    return _mod(json.dumps(dict(context.run_config), sort_keys=True, default=str))(message, context, call_next)
+    cache_key = json.dumps(dict(context.run_config), sort_keys=True, default=str)
+    mod = _cached_mod(cache_key)
+    return mod(message, context, call_next)
 
 
 @functools.lru_cache(maxsize=4)
-def _mod(config: str) -> CompressionMod:
+def _cached_mod(config: str) -> CompressionMod:
     return ClientSettings.from_run_config(json.loads(config)).make_mod()

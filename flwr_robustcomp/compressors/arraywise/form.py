@@ -70,19 +70,23 @@ class Coded:
 
     def values(self, piece: Piece) -> Floats | None:
         """Return the entries in ``piece``, a slice of one array, if that array was sent unquantised; otherwise None."""
-        if (body := self.exact.get(piece.array)) is None:
+        body = self.exact.get(piece.array)
+        if body is None:
             return None
-        return body[piece.coordinates.start - self.blocks.edges[piece.array] :][: piece.size]
+        start = piece.coordinates.start - self.blocks.edges[piece.array]
+        return body[start : start + piece.size]
 
     def quantised(self, piece: Piece) -> tuple[Planes, Doubles] | None:
         """Return the levels (one bitmap per bit) and block scales of a slice of an array; None if none of it is quantised."""
-        start, stop = self._words[piece.blocks.start], self._words[piece.blocks.stop]
+        start = self._words[piece.blocks.start]
+        stop = self._words[piece.blocks.stop]
         if start == stop:
             return None
         planes = self.planes[:, start:stop]
         if stop - start < piece.size // WORD:
             planes = np.zeros((len(planes), piece.size // WORD), np.uint64)
-            planes[:, np.repeat(self.sent[piece.blocks], self.blocks.sizes[piece.blocks] // WORD)] = self.planes[:, start:stop]
+            sent_words = np.repeat(self.sent[piece.blocks], self.blocks.sizes[piece.blocks] // WORD)
+            planes[:, sent_words] = self.planes[:, start:stop]
         return planes, self._scales[piece.blocks]
 
     @functools.cached_property
@@ -129,11 +133,14 @@ class Form:
         multiplied by its factor. ``start`` is an offset into the slice and a multiple of `MAX_BLOCK`. The function returns
         ``out``, or if ``lazy`` it may leave the decoding to `ClippedSum`.
         """
-        planes, scales = {}, np.zeros((len(vectors), len(piece.sizes)), dtype)
+        planes = {}
+        scales = np.zeros((len(vectors), len(piece.sizes)), dtype)
         for i, vector in enumerate(vectors):
             if vector is not None:
-                planes[i], scales[i] = vector[0], factors[i] * vector[1]
-        kernel, seed = kernels.kernel(f"unpack_planes_f{8 * dtype.itemsize}"), signs_seed(self.seed, self.round_)
+                planes[i], block_scales = vector
+                scales[i] = factors[i] * block_scales
+        kernel = kernels.kernel(f"unpack_planes_f{8 * dtype.itemsize}")
+        seed = signs_seed(self.seed, self.round_)
         pointers = (ctypes.c_void_p * (len(vectors) * self.bits))()
         for i, rows in planes.items():
             first = kernels.address(rows[0])
@@ -163,29 +170,54 @@ class Form:
 
         ``least_error`` selects the block scales that minimise the error, which shorten the update.
         """
-        blocks, rows = self.blocks, self.blocks.rows.touched(x)
-        tails, bodies = blocks.tails.gather(x), {}
-        _peak(tails)
-        for array in np.flatnonzero(blocks.touched_by(rows)[0] & (blocks.bodies.lengths > 0)).tolist():
-            entries, first = x[blocks.edges[array] : blocks.edges[array + 1]], blocks.rows.firsts[array]
-            if not _PEAKS[0] <= _peak(entries) <= self._largest_norm / _GROWTH or array in exact:
-                bodies[array] = entries[: blocks.bodies.lengths[array]]
-            elif (width := blocks.rows.lengths[first]) < 2 * MAX_BLOCK:  # a wider row has blocks to itself
-                rows[first : first + entries.size // width] &= ~_quiet_rows(entries.reshape(-1, width))
-        sent = blocks.touched_by(rows)[1] & ~np.isin(blocks.arrays, [*bodies])
-        planes, norms = [np.empty((self.bits, 0), np.uint64)], np.zeros(sent.size, np.float32)
-        for piece in blocks.pieces:
-            if (wanted := sent[piece.blocks]).any():
-                rotated = self.rotate(x[piece.coordinates], piece)
-                words, norms[piece.blocks] = quantise(rotated, self.bits, least_error=least_error)
-                planes.append(words if wanted.all() else words[:, np.repeat(wanted, blocks.sizes[piece.blocks] // WORD)])
-        return Coded(blocks, None if rows.all() else rows, tails, bodies, sent, norms[sent], np.concatenate(planes, axis=1))
+        blocks = self.blocks
+        rows = blocks.rows.touched(x)
+        tails = blocks.tails.gather(x)
+        _finite_peak(tails)
+
+        exact_bodies = {}
+        touched_arrays, _ = blocks.touched_by(rows)
+        for array in np.flatnonzero(touched_arrays & (blocks.bodies.lengths > 0)).tolist():
+            entries = x[blocks.edges[array] : blocks.edges[array + 1]]
+            first_row = blocks.rows.firsts[array]
+            width = blocks.rows.lengths[first_row]
+            can_rotate = _PEAKS[0] <= _finite_peak(entries) <= self._largest_norm / _GROWTH
+            if not can_rotate or array in exact:
+                exact_bodies[array] = entries[: blocks.bodies.lengths[array]]
+            elif width < 2 * MAX_BLOCK:  # a wider row has blocks to itself
+                quiet = _quiet_rows(entries.reshape(-1, width))
+                rows[first_row : first_row + quiet.size] &= ~quiet
+
+        _, touched_blocks = blocks.touched_by(rows)
+        sent = touched_blocks & ~np.isin(blocks.arrays, list(exact_bodies))
+        norms, planes = self._quantise_blocks(x, sent, least_error=least_error)
+        return Coded(blocks, None if rows.all() else rows, tails, exact_bodies, sent, norms, planes)
+
+    def _quantise_blocks(self, x: Floats, sent: Mask, *, least_error: bool) -> tuple[Floats, Planes]:
+        """Rotate and quantise the blocks of x that are ``sent``; return their norms and their bitmaps."""
+        planes = [np.empty((self.bits, 0), np.uint64)]
+        norms = np.zeros(sent.size, np.float32)
+        for piece in self.blocks.pieces:
+            wanted = sent[piece.blocks]
+            if not wanted.any():
+                continue
+            rotated = self.rotate(x[piece.coordinates], piece)
+            words, norms[piece.blocks] = quantise(rotated, self.bits, least_error=least_error)
+            if not wanted.all():
+                words = words[:, np.repeat(wanted, self.blocks.sizes[piece.blocks] // WORD)]
+            planes.append(words)
+        return norms[sent], np.concatenate(planes, axis=1)
 
     def write(self, coded: Coded) -> tuple[int, int, bytes]:
         """Serialise a quantised update. Return (count of large arrays left exact, byte length of the row mask, body)."""
-        mask = b"" if coded.rows is None else write_mask(coded.rows)
-        tails = coded.tails[np.repeat(self.blocks.touched_by(coded.rows)[0], self.blocks.tails.lengths)]
-        fields = [*map(self._narrowed, (tails, *coded.exact.values())), coded.norms.astype("<f4"), coded.planes.ravel()]
+        if coded.rows is None:
+            mask = b""
+        else:
+            mask = write_mask(coded.rows)
+        touched_arrays, _ = self.blocks.touched_by(coded.rows)
+        tails = coded.tails[np.repeat(touched_arrays, self.blocks.tails.lengths)]
+        exact_fields = [self._narrowed(entries) for entries in (tails, *coded.exact.values())]
+        fields = [*exact_fields, coded.norms.astype("<f4"), coded.planes.ravel()]
         numbers = np.array(list(coded.exact), "<u4").tobytes()
         return len(coded.exact), len(mask), b"".join([numbers, mask, *cast("list[bytes]", fields)])
 
@@ -194,12 +226,17 @@ class Form:
 
         Two header fields are needed: the count of large unquantised arrays, and the byte length of the mask of non-zero rows.
         """
-        blocks, numbers = self.blocks, exact_numbers(exact_count, body)
+        blocks = self.blocks
+        numbers = exact_numbers(exact_count, body)
         cursor = _Cursor(body, 4 * exact_count)
-        rows = read_mask(cursor.take(mask_size, "u1").tobytes(), len(blocks.rows)) if mask_size else None
+        rows = None
+        if mask_size:
+            rows = read_mask(cursor.take(mask_size, "u1").tobytes(), len(blocks.rows))
         arrays, sent = blocks.touched_by(rows)
         if exact_count:
-            if not np.isin(numbers, blocks.arrays).all() or not arrays[numbers].all() or (numbers[1:] <= numbers[:-1]).any():
+            are_ascending = (numbers[1:] > numbers[:-1]).all()
+            are_large = np.isin(numbers, blocks.arrays).all()
+            if not (are_ascending and are_large and arrays[numbers].all()):
                 raise WireError(f"exact arrays must be ascending, large and touched, got {numbers[:8].tolist()}")
             sent &= ~np.isin(blocks.arrays, numbers)
         in_tails = np.repeat(arrays, blocks.tails.lengths)
@@ -221,7 +258,9 @@ class Form:
     @property
     def _largest_norm(self) -> float:
         """The largest block norm allowed. No entry exceeds its block's norm, so no decoded entry overflows."""
-        return float(np.finfo(np.float16).max) if self.dtype == "float16" else _GROWTH * _PEAKS[1]
+        if self.dtype == "float16":
+            return float(np.finfo(np.float16).max)
+        return _GROWTH * _PEAKS[1]
 
     def _narrowed(self, entries: Floats) -> npt.NDArray[Any]:
         if self.dtype == "bfloat16":  # the upper half of a float32
@@ -231,8 +270,11 @@ class Form:
     def _take_entries(self, cursor: _Cursor, count: int) -> Floats:
         if self.dtype == "bfloat16":
             return (cursor.take(count, "<u2").astype(np.uint32) << 16).view(np.float32)
-        if (entries := cursor.take(count, self.dtype)).itemsize > 2:
-            return entries if entries.flags.aligned else entries.copy()
+        entries = cursor.take(count, self.dtype)
+        if entries.itemsize > 2:
+            if entries.flags.aligned:
+                return entries
+            return entries.copy()
         with np.errstate(invalid="ignore"):  # a signalling NaN
             return entries.astype(np.float32)
 
@@ -247,12 +289,14 @@ def _quiet_rows(rows: Floats) -> Mask:
 
     The dead filters of a pretrained network change only by weight decay, and BatchNorm would amplify any noise in them.
     """
-    energies, group = wide_squares(rows), MAX_BLOCK // rows.shape[1] + 2
-    means = total(np.pad(energies, (0, -len(rows) % group), "reflect").reshape(-1, group).T) / group
+    energies = wide_squares(rows)
+    group = MAX_BLOCK // rows.shape[1] + 2
+    padded = np.pad(energies, (0, -len(rows) % group), "reflect")
+    means = total(padded.reshape(-1, group).T) / group
     return energies < QUIET * np.repeat(means, group)[: len(rows)]
 
 
-def _peak(x: Floats) -> float:
+def _finite_peak(x: Floats) -> float:
     peak = array_norm(x, math.inf)
     require(math.isfinite(peak), "x", "NaN or inf", "finite")
     return peak
@@ -264,7 +308,8 @@ class _Cursor:
     offset: int = 0
 
     def take(self, count: int, dtype: str) -> npt.NDArray[Any]:
-        start, self.offset = self.offset, self.offset + count * np.dtype(dtype).itemsize
+        start = self.offset
+        self.offset += count * np.dtype(dtype).itemsize
         if self.offset > len(self.body):
             raise WireError(f"the body must be at least {self.offset} bytes, got {len(self.body)}")
         return np.frombuffer(self.body, dtype, count, start)

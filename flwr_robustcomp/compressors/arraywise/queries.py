@@ -40,26 +40,38 @@ def decode_array(form: Form, out: Floats, vector: Coded, array: int, rows: Mask 
 
     A ``weight`` is applied before the rotation, so that the product is rounded as in `accumulate`.
     """
-    blocks, start = form.blocks, 0
-    for piece in blocks.pieces_of[array]:
-        part = out[start : (start := start + piece.size)]
+    start = 0
+    for piece in form.blocks.pieces_of[array]:
+        part = out[start : start + piece.size]
+        start += piece.size
         if weight == 1:
             _decode_piece(form, part, vector, piece, rows)
         else:
             part[:] = 0
             _add_piece(form, part, [vector], np.array([weight]), piece, rows)
-    out[start:] = weight * vector.tails[blocks.tails.lengths[:array].sum() :][: blocks.tails.lengths[array]].astype(np.float64)
+    out[start:] = weight * _tail(vector, array).astype(np.float64)
+
+
+def _tail(vector: Coded, array: int) -> Floats:
+    """Return the entries of the array at this index that lie outside the blocks."""
+    lengths = vector.blocks.tails.lengths
+    start = lengths[:array].sum()
+    return vector.tails[start : start + lengths[array]]
 
 
 def _decode_piece(form: Form, out: Floats, vector: Coded, piece: Piece, rows: Mask | None) -> None:
-    if (values := vector.values(piece)) is not None:
+    values = vector.values(piece)
+    if values is not None:
         out[:] = values
-    elif (quantised := vector.quantised(piece)) is None:
+        return
+    quantised = vector.quantised(piece)
+    if quantised is None:
         out[:] = 0
-    else:
-        form.unpacker(piece, [quantised], np.ones(1), out.dtype)(out[None], 0, False)
-        if rows is not None:
-            form.blocks.untouched_in(piece, rows).clear(out)
+        return
+    unpack = form.unpacker(piece, [quantised], np.ones(1), out.dtype)
+    unpack(out[None], 0, False)
+    if rows is not None:
+        form.blocks.untouched_in(piece, rows).clear(out)
 
 
 def exact_entries(vector: Coded, array: int) -> Floats | None:
@@ -67,13 +79,15 @@ def exact_entries(vector: Coded, array: int) -> Floats | None:
     blocks = vector.blocks
     if vector.sent[blocks.arrays == array].any():
         return None
-    tail = vector.tails[blocks.tails.lengths[:array].sum() :][: blocks.tails.lengths[array]]
-    return np.concatenate([vector.exact.get(array, np.zeros(blocks.bodies.lengths[array], tail.dtype)), tail])
+    tail = _tail(vector, array)
+    body = vector.exact.get(array, np.zeros(blocks.bodies.lengths[array], tail.dtype))
+    return np.concatenate([body, tail])
 
 
 def array_norms(vector: Coded) -> Doubles:
     """Return the l2 norm of each array from the stored block norms and unquantised entries, without decoding."""
-    blocks, count = vector.blocks, vector.blocks.edges.size - 1
+    blocks = vector.blocks
+    count = vector.blocks.edges.size - 1
     owners = np.concatenate([np.repeat(np.arange(count), blocks.tails.lengths), blocks.arrays[vector.sent], [*vector.exact]])
     parts = np.concatenate([vector.tails, vector.norms, vector.exact_norms], dtype=np.float64)
     return np.sqrt(np.bincount(owners.astype(np.intp), np.square(parts), count))
@@ -81,8 +95,12 @@ def array_norms(vector: Coded) -> Doubles:
 
 def accumulate(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubles) -> None:
     """Add the weighted sum to ``out``, with weights of shape (m,) or (m, arrays). Rows that no vector updates are unchanged."""
-    blocks, masks = form.blocks, [vector.rows for vector in vectors if vector.rows is not None]
-    touched = None if len(masks) < len(vectors) else functools.reduce(np.logical_or, masks)
+    blocks = form.blocks
+    masks = [vector.rows for vector in vectors if vector.rows is not None]
+    if len(masks) < len(vectors):
+        touched = None
+    else:
+        touched = functools.reduce(np.logical_or, masks)
     weights = np.broadcast_to(weights.reshape(len(vectors), -1), (len(vectors), blocks.edges.size - 1))
     tails = blocks.tails.gather(out).astype(np.float64)
     for vector, weight in zip(vectors, weights, strict=True):
@@ -93,7 +111,8 @@ def accumulate(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubl
 
 
 def _add_piece(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubles, piece: Piece, touched: Mask | None) -> None:
-    if quantised := _present(Coded.quantised, vectors, piece):
+    quantised = _present(Coded.quantised, vectors, piece)
+    if quantised:
         total = np.zeros(piece.size, out.dtype)
         bitmaps, scales = bitmaps_of([*quantised.values()])
         scales *= np.repeat(weights[[*quantised]], form.bits)[:, None]
@@ -110,9 +129,11 @@ def dots(form: Form, vectors: Sequence[Coded], x: Floats) -> Doubles:
     """Return the inner product of each of m compressed updates with the dense vector x, shape (m,)."""
     products = dense_dots((vector.tails for vector in vectors), form.blocks.tails.gather(x).astype(np.float64))
     for piece in form.blocks.pieces:
-        if quantised := _present(Coded.quantised, vectors, piece):
+        quantised = _present(Coded.quantised, vectors, piece)
+        if quantised:
             products[[*quantised]] += _quantised_dots(form, piece, quantised.values(), x[piece.coordinates])
-        if exact := _present(Coded.values, vectors, piece):
+        exact = _present(Coded.values, vectors, piece)
+        if exact:
             products[[*exact]] += dense_dots(exact.values(), x[piece.coordinates].astype(np.float64))
     return products
 
@@ -124,7 +145,8 @@ def gram(form: Form, vectors: Sequence[Coded], chosen: npt.NDArray[np.intp] | No
     """
     products = _dense_gram([vector.tails for vector in vectors])
     for piece in form.blocks.pieces:
-        quantised, exact = _present(Coded.quantised, vectors, piece), _present(Coded.values, vectors, piece)
+        quantised = _present(Coded.quantised, vectors, piece)
+        exact = _present(Coded.values, vectors, piece)
         if quantised:
             products[np.ix_([*quantised], [*quantised])] += _quantised_gram(form, piece, quantised.values(), chosen)
             for i, values in exact.items():
@@ -135,13 +157,17 @@ def gram(form: Form, vectors: Sequence[Coded], chosen: npt.NDArray[np.intp] | No
 
 
 def _present(part: Callable[[Coded, Piece], T | None], vectors: Sequence[Coded], piece: Piece) -> dict[int, T]:
-    return {i: content for i, vector in enumerate(vectors) if (content := part(vector, piece)) is not None}
+    """Return, by index, the quantised or the exact ``part`` of a piece, for the vectors that have it."""
+    contents = {i: part(vector, piece) for i, vector in enumerate(vectors)}
+    return {i: content for i, content in contents.items() if content is not None}
 
 
 def _quantised_dots(form: Form, piece: Piece, vectors: Iterable[tuple[Planes, Doubles]], x: Floats) -> Doubles:
     bitmaps, scales = bitmaps_of([*vectors])
     rotated = np.asarray(form.rotate(x.astype(np.float64), piece), np.float64)
-    return np.asarray((scales * sign_dots(bitmaps, rotated, piece.sizes)).reshape(len(bitmaps) // form.bits, -1).sum(axis=1))
+    products = scales * sign_dots(bitmaps, rotated, piece.sizes)  # (m bits, blocks)
+    m = len(bitmaps) // form.bits
+    return np.asarray(products.reshape(m, -1).sum(axis=1))
 
 
 def _quantised_gram(
@@ -150,10 +176,12 @@ def _quantised_gram(
     runs = None
     if chosen is not None:
         runs = chosen - piece.coordinates.start // WORD
-        if not (runs := runs[(runs >= 0) & (runs < piece.size // WORD)]).size:
+        runs = runs[(runs >= 0) & (runs < piece.size // WORD)]
+        if not runs.size:
             return 0.0
     bitmaps, scales = bitmaps_of([*vectors])
-    pairs, b = sign_products(Signs(scales, piece.sizes, bitmaps), runs), form.bits  # (m b, m b)
+    b = form.bits
+    pairs = sign_products(Signs(scales, piece.sizes, bitmaps), runs)  # (m b, m b)
     factor = scale_of(int(form.blocks.edges[-1]), chosen) / scale_of(piece.size, runs)
     return factor * sum(pairs[j::b, k::b] for j in range(b) for k in range(b))
 

@@ -67,12 +67,15 @@ class Finish:
         pruned : bool
             Whether zeros may be intended, as in the result of the app's strategy. Only negative entries are then repaired.
         """
-        layout, distances = self.round_.layout, []
+        layout = self.round_.layout
+        distances = []
         compressed = {slot.name for slot in layout.compressed}
         finished: dict[str, Array] = {name: wire.to_array(tensor) for name, tensor in buffers.items()}
         if not is_finite_model(buffers, self.start):
             return None
-        for name, combined in arrays if self.radius is None else self._projected(arrays):
+        if self.radius is not None:
+            arrays = self._projected(arrays)
+        for name, combined in arrays:
             if name in buffers:
                 continue
             before = self.start[name]
@@ -91,8 +94,10 @@ class Finish:
         return NextModel(ArrayRecord({name: finished[name] for name in layout.order}), math.hypot(*distances))
 
     def _projected(self, arrays: Iterable[tuple[str, Tensor]]) -> Iterable[tuple[str, Tensor]]:
-        layout, model = self.round_.layout, {name: tensor.clone() for name, tensor in arrays}
-        return (model | layout.split(project(layout.flatten(model), self.radius))).items()
+        layout = self.round_.layout
+        model = {name: tensor.clone() for name, tensor in arrays}
+        projected = project(layout.flatten(model), self.radius)
+        return (model | layout.split(projected)).items()
 
     def in_range(self, name: str, after: Tensor, *, pruned: bool) -> Tensor:
         """Keep a non-negative array, such as a variance, from turning negative through rounding, an optimiser or an attack.
@@ -101,12 +106,18 @@ class Finish:
         ``after`` that fell to zero or below then becomes the smaller of its old value and those nodes' median, so the step
         never grows. ``pruned`` leaves zeros alone. If nothing is repaired, ``after`` itself is returned.
         """
-        if (trim := self.trim) is None or not after.is_floating_point():
+        trim = self.trim
+        if trim is None or not after.is_floating_point():
             return after
-        if not is_non_negative(before := as_numpy(self.start[name]).ravel()):
+        before = as_numpy(self.start[name]).ravel()
+        if not is_non_negative(before):
             return after
         values = as_numpy(after).ravel()
-        if not (fallen := np.flatnonzero((values < 0) if pruned else (values <= 0) & (values < before))).size:
+        if pruned:
+            fallen = np.flatnonzero(values < 0)
+        else:
+            fallen = np.flatnonzero((values <= 0) & (values < before))
+        if not fallen.size:
             return after
         number = next((i for i, slot in enumerate(self.round_.layout.compressed) if slot.name == name), None)
         sent = [self._exact_values(index, name, number, before) for index in range(len(self.round_))]
@@ -115,7 +126,8 @@ class Finish:
         if len(kept) < len(voters) - trim or 2 * len(kept) <= len(voters):
             return after
         repaired = values.copy()
-        repaired[fallen] = np.minimum(np.sort(kept, axis=0)[(len(kept) - 1) // 2], before[fallen])
+        median = np.sort(kept, axis=0)[(len(kept) - 1) // 2]
+        repaired[fallen] = np.minimum(median, before[fallen])
         return torch.from_numpy(repaired).reshape(after.shape).to(after.dtype)
 
     def _exact_values(self, index: int, name: str, number: int | None, before: np.ndarray) -> np.ndarray | None:
@@ -124,17 +136,28 @@ class Finish:
         ``index`` selects the client's update, and ``name`` the array. ``number`` is the array's position among the compressed
         arrays, or None if it is not one of them. ``before`` is its value in the global model.
         """
-        round_, update = self.round_, self.round_.updates[index]
+        round_ = self.round_
+        update = self.round_.updates[index]
         if number is None or name in update.exact:
             return as_numpy((update.buffers | update.exact)[name]).ravel()
-        span, within = (0, number) if round_.spans[0].name is None else (number, 0)
+        if round_.spans[0].name is None:  # one span holds all arrays
+            span = 0
+            within = number
+        else:
+            span = number
+            within = 0
         compressor = round_.spans[span].compressor
         if not isinstance(compressor, Arraywise) or ESTIMATE in update.message.content:  # that is a difference of updates
             return None
         with np.errstate(over="ignore"):
-            return None if (x := compressor.exact_entries(update.payloads[span], within)) is None else before - x
+            entries = compressor.exact_entries(update.payloads[span], within)
+            if entries is None:
+                return None
+            return before - entries
 
 
 def _in_dtype_of(before: Tensor, after: Tensor) -> Tensor:
     """Cast ``after`` to the dtype of ``before``, because Flower's means of float16 and of integers have wider dtypes."""
-    return (after.round() if after.is_floating_point() and not before.is_floating_point() else after).to(before.dtype)
+    if after.is_floating_point() and not before.is_floating_point():
+        after = after.round()
+    return after.to(before.dtype)

@@ -153,18 +153,22 @@ class Round:
         """
         compressors = [span.compressor for span in self.spans]
         known = self.known_norms.get(order, {})
-        return [
-            known[update.node_id]
-            if update.node_id in known
-            else sort_norm(list(zip(compressors, update.payloads, strict=True)), order, update.reported_norm)
-            for update in self.updates
-        ]
+        norms = []
+        for update in self.updates:
+            norm = known.get(update.node_id)
+            if norm is None:
+                packed = list(zip(compressors, update.payloads, strict=True))
+                norm = sort_norm(packed, order, update.reported_norm)
+            norms.append(norm)
+        return norms
 
     @property
     def arrays_by_span(self) -> list[slice]:
         """For each payload of an update, the slice of the model's compressed arrays that it encodes: all, or just one."""
         whole = self.spans[0].name is None
-        return [slice(None)] if whole else [slice(i, i + 1) for i in range(len(self.spans))]
+        if whole:
+            return [slice(None)]
+        return [slice(i, i + 1) for i in range(len(self.spans))]
 
     def by_span(self) -> list[tuple[Span, list[Payload]]]:
         """Return each span with the m updates' payloads for it."""
@@ -176,17 +180,11 @@ class Round:
 
     @functools.cached_property
     def _array_norms(self) -> Matrix:
-        spans = [
-            (span.compressor, self.layout.shapes[arrays]) for span, arrays in zip(self.spans, self.arrays_by_span, strict=True)
-        ]
-        return np.array(
-            [
-                np.concatenate(
-                    [array_norms(q, payload, shapes) for (q, shapes), payload in zip(spans, update.payloads, strict=True)]
-                )
-                for update in self.updates
-            ]
-        )
+        by_span = []
+        for (span, payloads), arrays in zip(self.by_span(), self.arrays_by_span, strict=True):
+            shapes = self.layout.shapes[arrays]
+            by_span.append([array_norms(span.compressor, payload, shapes) for payload in payloads])
+        return np.array([np.concatenate(of_update) for of_update in zip(*by_span, strict=True)])
 
     def gram(self, runs: Sequence[Runs | None] | None = None) -> Matrix:
         """Return the Gram matrix of the updates, shape (m, m), float64, computed in compressed form.
@@ -194,8 +192,9 @@ class Round:
         With ``runs`` it is estimated from a sample of coordinates. For each payload of an update, ``runs`` gives the indices of
         the sampled blocks, or None to use all.
         """
-        chosen = [None] * len(self.spans) if runs is None else runs
-        parts = [span.compressor.inner_products(payloads, chosen[i]) for i, (span, payloads) in enumerate(self.by_span())]
+        if runs is None:
+            runs = [None] * len(self.spans)
+        parts = [span.compressor.inner_products(payloads, runs[i]) for i, (span, payloads) in enumerate(self.by_span())]
         return np.asarray(np.sum(parts, axis=0))
 
     def signs(self) -> Matrix:
@@ -352,7 +351,9 @@ def check_outcome(outcome: object, round_: Round, rule: str) -> str | None:
     """
     if not isinstance(outcome, Outcome):
         raise ConfigurationError(f"{rule}.aggregate must return an Outcome, got {type(outcome).__name__}")
-    shape, count, m = (round_.layout.dim,), len(outcome.weights), len(round_)
+    shape = (round_.layout.dim,)
+    count = len(outcome.weights)
+    m = len(round_)
     if not isinstance(outcome.step, PackedSum):
         _check_vector(f"the step of {rule}", outcome.step, shape)
     require(count == m, f"weights of {rule}", count, f"one for each of {m} updates")
@@ -361,10 +362,15 @@ def check_outcome(outcome: object, round_: Round, rule: str) -> str | None:
         _check_vector(f"state {name!r} of {rule}", vector, shape)
     if not all(map(math.isfinite, outcome.weights)):
         return "a weight is not finite"
-    return None if abs(outcome.step_size) <= LARGEST_STEP else "the step size overflows"
+    if abs(outcome.step_size) <= LARGEST_STEP:
+        return None
+    return "the step size overflows"
 
 
 def _check_vector(what: str, vector: object, shape: tuple[int, ...]) -> None:
     fits = isinstance(vector, Tensor) and vector.is_floating_point() and tuple(vector.shape) == shape
-    got = f"{vector.dtype} {tuple(vector.shape)}" if isinstance(vector, Tensor) else type(vector).__name__
+    if isinstance(vector, Tensor):
+        got = f"{vector.dtype} {tuple(vector.shape)}"
+    else:
+        got = type(vector).__name__
     require(fits, what, got, f"a Tensor of floats of shape {shape}")

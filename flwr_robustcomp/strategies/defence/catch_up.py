@@ -67,8 +67,11 @@ class CatchUp(Stage):
         round_ = survivors.round_
         if survivors.directions is None or not survivors.context.plain_steps or _has_statistics(round_):
             return survivors, _State(state.skew)
-        skew = state.skew.after(min(_skew(survivors, survivors.expected(self.trim)), self.most_lag))
-        lag = min(skew.value**2, self.most_lag) if survivors.context.sampled else skew.value
+        round_skew = _skew(survivors, survivors.expected(self.trim))
+        skew = state.skew.after(min(round_skew, self.most_lag))
+        lag = skew.value
+        if survivors.context.sampled:
+            lag = min(lag**2, self.most_lag)
         gain = max(survivors.directions.heterogeneity, lag**self.exponent)
         if gain <= 1 or not survivors.weights.any():
             return survivors, _State(skew)
@@ -94,11 +97,15 @@ class CatchUp(Stage):
 
     def norm_bound(self, bound: float, context: RunContext) -> float:
         """Return the bound times the largest lag, if there can be momentum and a lag."""
-        return bound * self.most_lag if context.plain_steps and context.caps_sizes else bound
+        if context.plain_steps and context.caps_sizes:
+            return bound * self.most_lag
+        return bound
 
     def save(self, state: _State) -> RecordDict:
         """Serialise the skew and the last step for a checkpoint."""
-        return super().save({"skew": state.skew} | ({} if state.last is None else state.last._asdict()))
+        if state.last is None:
+            return super().save({"skew": state.skew})
+        return super().save({"skew": state.skew, **state.last._asdict()})
 
     def load(self, records: RecordDict) -> _State:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
@@ -122,7 +129,9 @@ def _skew(survivors: Survivors, trim: int) -> float:
 
     def ratio(values: Matrix) -> float:
         median = float(np.median(values))
-        return float(np.sort(values)[-1 - trim]) / median if median > 0 else 1.0
+        if median > 0:
+            return float(np.sort(values)[-1 - trim]) / median
+        return 1.0
 
     sizes = np.array([update.weight for update in survivors.round_.updates], float)
     return min(ratio(sizes), ratio(survivors.updates.norms))

@@ -90,7 +90,10 @@ class Comparison(Stage):
         rng = generator(survivors.context.seed, self.name, round_=round_.number)
         witnesses = np.sort(rng.permutation(len(nodes))[: self.witnesses])
         trim = min(math.ceil(attackers * len(witnesses) / len(nodes)), (len(witnesses) - 1) // 2)
-        coordinates = self.entries // len(witnesses) if self.sketch is None else self.sketch
+        if self.sketch is None:
+            coordinates = self.entries // len(witnesses)
+        else:
+            coordinates = self.sketch
 
         def cosines_of(senders: Sequence[int], values: Matrix) -> Cosines:
             same_node = np.equal.outer(np.array(senders, np.uint64), np.array(nodes, np.uint64)[witnesses])
@@ -100,7 +103,9 @@ class Comparison(Stage):
         strata = draw_blocks(round_.layout.shapes, moving, coordinates, rng, len(nodes))
         last = state.last
         last_updates = None if last is None else _comparable(last, round_)
-        rounds = [updates] if last_updates is None else [updates, last_updates]
+        rounds = [updates]
+        if last_updates is not None:
+            rounds.append(last_updates)
         present, *past = cosines_with_witnesses(rounds, witnesses, strata)
 
         cosines = cosines_of(nodes, present)
@@ -112,7 +117,8 @@ class Comparison(Stage):
             scores = cosines_of(last.nodes, past[0]).scores(last.conformity, last.lead, leeway)
             hindsight = dict(zip(last.nodes, scores.tolist(), strict=True))
         survivors = replace(survivors, directions=Directions(nodes, cosines, hindsight, heterogeneity))
-        return survivors, _State(spread, _LastRound(round_.number, nodes, updates, cosines.conformity, cosines.lead(attackers)))
+        this_round = _LastRound(round_.number, nodes, updates, cosines.conformity, cosines.lead(attackers))
+        return survivors, _State(spread, this_round)
 
     def save(self, state: _State) -> RecordDict:
         """Serialise the spread, and the last round's updates in their wire format."""
@@ -170,7 +176,9 @@ def _comparable(last: _LastRound, round_: Round) -> PackedUpdates | None:
     if last.number >= round_.number:
         return None
     if isinstance(updates, PackedUpdates):
-        return updates if updates.layout == round_.layout else None
+        if updates.layout != round_.layout:
+            return None
+        return updates
     spans = round_.packing.spans(round_.layout, last.number, reading=True)
     if len(updates.arrays) != len(last.nodes) * len(spans) or updates.factors.shape[1] != len(round_.layout.shapes):
         return None

@@ -50,8 +50,11 @@ def default_defence() -> tuple[Filter | Stage, ...]:
     )
 
 
-WITNESS, LEARNT = "root-witness", "learnt-weights"
-"""The stages that need a root: today's, and that of release 0.5.0."""
+WITNESS = "root-witness"
+"""The stage that weights the nodes by a root."""
+
+LEARNT = "learnt-weights"
+"""The stage that did so in release 0.5.0."""
 
 STAGES = ChainMap[str, Any](
     {stage.name: type(stage) for stage in default_defence()},
@@ -82,12 +85,9 @@ def in_running_order(stages: Sequence[Stage], sketch: int | None) -> list[Stage]
 
 def parse_chain(chain: Chain, trim: int | float) -> tuple[tuple[Filter, ...], tuple[Stage, ...]]:
     """Build the filters and clipping stages that ``chain`` names. ``trim`` is their default number of attackers."""
-    if isinstance(chain, str):
-        members: Sequence[Filter | Stage | str] = [name.strip() for name in chain.split("+")] if chain else []
-    else:
-        members = chain if isinstance(chain, Sequence) else [chain]
+    members = _members(chain)
     require(LengthScreen.name not in members, "filters", chain, "a chain without length-screen, which length_screen sets")
-    built = [_built(member, trim) for member in members]
+    built = [_build_member(member, trim) for member in members]
     filters = tuple(member for member in built if isinstance(member, Filter))
     stages = tuple(member for member in built if isinstance(member, Stage))
     names = [stage.name for stage in stages]
@@ -98,15 +98,29 @@ def parse_chain(chain: Chain, trim: int | float) -> tuple[tuple[Filter, ...], tu
     return filters, stages
 
 
-def _built(member: Filter | Stage | str, trim: int | float) -> Filter | Stage:
+def _members(chain: Chain) -> Sequence[Filter | Stage | str]:
+    if chain == "":
+        return []
+    if isinstance(chain, str):
+        return [name.strip() for name in chain.split("+")]
+    if isinstance(chain, Sequence):
+        return chain
+    return [chain]
+
+
+def _build_member(member: Filter | Stage | str, trim: int | float) -> Filter | Stage:
     if isinstance(member, Filter | Stage):
         require(isinstance(getattr(member, "name", None), str), "filters", member, "a class with the attribute name")
-        return member if member.trim else replace(member, trim=trim)
+        if member.trim:
+            return member
+        return replace(member, trim=trim)
     require(isinstance(member, str), "filters", member, "instances of Filter or Stage, or their names")
     require(member.count(":") <= MAX_NESTING, "filters", printable(member, 40), f"nested at most {MAX_NESTING} deep")
     over_time, colon, name = member.partition(":")
     if colon and over_time == "over-time":
-        require(isinstance(inner := _built(name, 0), Filter), "filters", member, "a filter after over-time")
+        inner = _build_member(name, 0)
+        require(isinstance(inner, Filter), "filters", member, "a filter after over-time")
         return replace(FILTERS[over_time](trim), filter=inner)  # type: ignore[call-arg]
-    built: Filter | Stage = resolve("filters", ChainMap[str, Any](FILTERS, STAGES), member, base=(Filter, Stage))(trim)
+    cls = resolve("filters", ChainMap[str, Any](FILTERS, STAGES), member, base=(Filter, Stage))
+    built: Filter | Stage = cls(trim)
     return built

@@ -129,7 +129,10 @@ class CoordinateLimit(Stage):
         trim = survivors.attackers(self.trim, int(np.count_nonzero(survivors.weights)))
         if not trim or is_small_model(survivors.round_.layout.shapes):
             return survivors, state
-        margin = 1.0 if survivors.directions is None else survivors.directions.heterogeneity
+        if survivors.directions is None:
+            margin = 1.0
+        else:
+            margin = survivors.directions.heterogeneity
         rng = generator(survivors.context.seed, self.name, round_=survivors.round_.number)
         clipping = Clipping(trim, margin, draw=int(rng.integers(1 << 16)), stage=self.name)
         return replace(survivors, coordinate_clipping=clipping), state

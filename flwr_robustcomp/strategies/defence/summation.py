@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import cast
 
 import numpy as np
 import torch
 
-from flwr_robustcomp.compressors.by_array import PackedArrays, unmasked_norms
+from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, unmasked_norms
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.base import shortening
+from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.terms import Ranges, Terms
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Clipped, Survivors
+from flwr_robustcomp.strategies.replies.common import Update
 
 __all__ = ["clip_arrays", "clipped_sum", "clipped_terms", "masked", "with_momentum"]
 
@@ -31,8 +34,10 @@ def clip_arrays(survivors: Survivors, radii: Matrix, last_radii: Matrix | None, 
     radii = np.where(np.count_nonzero(norms, axis=0) > trim, radii, 0.0)
     if np.count_nonzero(survivors.updates.norms) <= trim and last_radii is not None and last_radii.shape == radii.shape:
         radii = last_radii
-    if not survivors.array_factors and (_unmasked(survivors) > radii)[:, norms.any(axis=0)].any():
-        survivors = masked(survivors, stage)
+    if not survivors.array_factors:
+        noise_exceeds_radius = (_unmasked_norms(survivors) > radii) & norms.any(axis=0)
+        if noise_exceeds_radius.any():
+            survivors = masked(survivors, stage)
     factors = shortening(norms, radii)
     zeroed = (factors == 0) & ~survivors.spared[:, None]
     nodes = survivors.round_.nodes
@@ -46,7 +51,7 @@ def masked(survivors: Survivors, stage: Stage) -> Survivors:
     return replace(survivors, array_factors={stage.name: np.ones_like(survivors.factors), **survivors.array_factors})
 
 
-def _unmasked(survivors: Survivors) -> Matrix:
+def _unmasked_norms(survivors: Survivors) -> Matrix:
     """Return the per-array norms, shape (m, arrays), that `MaskedDrive` updates have if decoded without their row masks.
 
     These include the quantisation noise in untouched rows, and the scaling by the filters and by norm clipping. Updates from
@@ -62,74 +67,125 @@ def _unmasked(survivors: Survivors) -> Matrix:
 
 def clipped_terms(survivors: Survivors, step_size: float) -> Terms:
     """Return the summands of ``step_size`` times `clipped_sum`, one for each kept update."""
-    terms = cast("Terms", clipped_sum(survivors).terms or _summed(survivors, with_terms=True).terms)
+    terms = cast("Terms", clipped_sum(survivors).terms or _compute_sum(survivors, with_terms=True).terms)
     return replace(terms, scale=step_size)
 
 
 def clipped_sum(survivors: Survivors) -> Clipped:
     """Return the weighted mean of the surviving updates, with array and coordinate clipping applied. The result is cached."""
     if not survivors.summed:
-        survivors.summed.append(_summed(survivors, with_terms=survivors.round_.needs_terms))
+        survivors.summed.append(_compute_sum(survivors, with_terms=survivors.round_.needs_terms))
     return survivors.summed[0]
 
 
-def _summed(survivors: Survivors, *, with_terms: bool) -> Clipped:
+def _compute_sum(survivors: Survivors, *, with_terms: bool) -> Clipped:
     """Compute the weighted mean of the clipped updates. Its terms cost two models of memory, for the bounds."""
-    round_, kept = survivors.round_, np.flatnonzero(survivors.weights)
-    norms, weights, judged = round_.array_norms(), survivors.weights[kept], survivors.length_factors[kept]
-    by_array, by_coordinate, cut = survivors.factors, np.ones_like(norms), np.zeros_like(norms)
-    if (clipping := survivors.coordinate_clipping) is not None:  # a later stage may have dropped updates
-        clipping = replace(clipping, trim=min(clipping.trim, (kept.size - 1) // 2))
+    if survivors.coordinate_clipping is None:
+        summed = _sum_scaled_arrays(survivors)
+    else:
+        summed = _sum_clipped_coordinates(survivors, survivors.coordinate_clipping, with_bounds=with_terms)
+    if not with_terms:
+        summed = replace(summed, terms=None)
+    return _plus_momentum(summed, survivors)
+
+
+def _sum_scaled_arrays(survivors: Survivors) -> Clipped:
+    """Sum the updates with a factor for each array. The default compressor needs no decoding for that."""
+    round_ = survivors.round_
+    kept = np.flatnonzero(survivors.weights)
+    updates = [round_.updates[i] for i in kept.tolist()]
+    coefficients = survivors.weights[kept, None] * survivors.factors[kept]  # (kept, arrays)
+    total = _zero_step(round_)
+    for packed, coordinates, arrays in _packed_spans(round_, updates):
+        packed.add(total[coordinates], coefficients[:, arrays])
+
+    shares, causes = _losses(survivors, survivors.factors, survivors.array_factors)
+    terms = Terms(updates, round_.layout, round_.spans, coefficients)
+    return Clipped(total, shares, 1 - survivors.factors, causes, terms)
+
+
+def _sum_clipped_coordinates(survivors: Survivors, clipping: Clipping, *, with_bounds: bool) -> Clipped:
+    """Decode the updates a few blocks at a time, scale their arrays, clip their coordinates, and sum them."""
+    round_ = survivors.round_
+    kept = np.flatnonzero(survivors.weights)
+    updates = [round_.updates[i] for i in kept.tolist()]
+    clipping = replace(clipping, trim=min(clipping.trim, (kept.size - 1) // 2))  # a later stage may have dropped updates
     spared = survivors.spared[kept]
-    total = torch.from_numpy(np.zeros(round_.layout.dim, f"f{round_.layout.working_dtype.itemsize}"))
-    bounds = np.zeros((2, len(total)), total.numpy().dtype) if with_terms and clipping else None
-    for index, (span, arrays) in enumerate(zip(round_.spans, round_.arrays_by_span, strict=True)):
-        packed = PackedArrays(
-            span.compressor, [round_.updates[i].payloads[index] for i in kept.tolist()], round_.layout.shapes[arrays]
+    # Coordinates are compared at the clipped lengths. So these factors apply first, and the rest of a weight afterwards.
+    weights = survivors.weights[kept]
+    length_factors = survivors.length_factors[kept]
+    array_factors = survivors.factors
+    scales = length_factors[:, None] * array_factors[kept]  # (kept, arrays)
+
+    total = _zero_step(round_)
+    bounds = None
+    if with_bounds:
+        bounds = np.zeros((2, len(total)), total.numpy().dtype)
+    remaining = np.ones_like(array_factors)  # (m, arrays): the norm after this clipping, over the norm before
+    cut_off = np.zeros_like(array_factors)  # the same for the part that it cuts off
+    for packed, coordinates, arrays in _packed_spans(round_, updates):
+        span_bounds = None if bounds is None else bounds[:, coordinates]
+        remaining[kept, arrays], cut_off[kept, arrays] = packed.write_clipped(
+            total[coordinates], np.ascontiguousarray(scales[:, arrays]), weights / length_factors, spared, clipping, span_bounds
         )
-        out, factors = total[span.start : span.stop], by_array[kept, arrays]
-        if clipping is None:
-            packed.add(out, weights[:, None] * factors)
-        else:
-            ranges = None if bounds is None else bounds[:, span.start : span.stop]
-            by_coordinate[kept, arrays], cut[kept, arrays] = packed.write_clipped(
-                out, judged[:, None] * factors, weights / judged, spared, clipping, ranges
-            )
-    terms = Terms([round_.updates[i] for i in kept.tolist()], round_.layout, round_.spans, weights[:, None] * by_array[kept])
-    if clipping is not None:
-        shortened = 1.0
-        if survivors.shortest < 1:
-            shortened = _shortening(survivors, vector_norm(total, 2), clipping.trim)
-            total.mul_(shortened)
-        if bounds is not None:
-            terms = Terms.weighted(terms.updates, round_.layout, round_.spans, (shortened * weights / judged).tolist())
-            terms = replace(terms, ranges=Ranges(judged[:, None] * by_array[kept], bounds, spared))
-    left, causes = by_array * by_coordinate, {}
-    by_stage = dict(survivors.array_factors)
-    if clipping is not None:
-        by_stage[clipping.stage] = by_coordinate
-    for i in kept[left[kept].min(axis=1) < REPORTED].tolist():
-        worst = int(left[i].argmin())
+
+    shrinkage = 1.0
+    if survivors.shortest < 1:
+        shrinkage = _shortening(survivors, vector_norm(total, 2), clipping.trim)
+        total.mul_(shrinkage)
+    terms = None
+    if bounds is not None:
+        terms = Terms.weighted(updates, round_.layout, round_.spans, (shrinkage * weights / length_factors).tolist())
+        terms = replace(terms, ranges=Ranges(scales, bounds, spared))
+    shares, causes = _losses(survivors, array_factors * remaining, {**survivors.array_factors, clipping.stage: remaining})
+    errors = 1 - array_factors * (1 - cut_off)
+    return Clipped(total, shares, errors, causes, terms)
+
+
+def _zero_step(round_: Round) -> torch.Tensor:
+    return torch.from_numpy(np.zeros(round_.layout.dim, f"f{round_.layout.working_dtype.itemsize}"))
+
+
+def _packed_spans(round_: Round, updates: Sequence[Update]) -> Iterator[tuple[PackedArrays, slice, slice]]:
+    """Yield the updates' payloads for each span, with the span's slice of the coordinates and its slice of the arrays."""
+    for index, (span, arrays) in enumerate(zip(round_.spans, round_.arrays_by_span, strict=True)):
+        payloads = [update.payloads[index] for update in updates]
+        yield PackedArrays(span.compressor, payloads, round_.layout.shapes[arrays]), slice(span.start, span.stop), arrays
+
+
+def _losses(survivors: Survivors, remaining: Matrix, by_stage: Mapping[str, Matrix]) -> tuple[Matrix, dict[int, Cause]]:
+    """Return the fraction of each update's norm that clipping has left, and the causes to report.
+
+    ``remaining``, shape (m, arrays), has that fraction for each array. It is the product of the stages' in ``by_stage``.
+    """
+    round_ = survivors.round_
+    causes = {}
+    clipped_hard = (survivors.weights != 0) & (remaining.min(axis=1) < REPORTED)
+    for i in np.flatnonzero(clipped_hard).tolist():
+        worst = int(remaining[i].argmin())
         stage = min(by_stage, key=lambda name: by_stage[name][i, worst])
         causes[round_.updates[i].node_id] = Cause(stage, round_.layout.compressed[worst].name)
-    before, after = np.hypot.reduce(norms, axis=1), np.hypot.reduce(norms * left, axis=1)
-    errors = 1 - by_array * (1 - cut)
-    shares = np.divide(after, before, out=np.ones_like(before), where=before > 0)
-    return _plus_momentum(Clipped(total, shares, errors, causes, terms if with_terms else None), survivors)
+    before = np.hypot.reduce(round_.array_norms(), axis=1)
+    after = np.hypot.reduce(round_.array_norms() * remaining, axis=1)
+    return np.divide(after, before, out=np.ones_like(before), where=before > 0), causes
 
 
 def _plus_momentum(summed: Clipped, survivors: Survivors) -> Clipped:
     """Add the survivors' momentum, if any, to their sum. Each summand takes a share in proportion to its node's size."""
-    if (momentum := survivors.momentum) is None:
+    momentum = survivors.momentum
+    if momentum is None:
         return summed
-    sizes = survivors.updates.sizes[np.flatnonzero(survivors.weights)]
-    terms = summed.terms and replace(summed.terms, common=(momentum, sizes / sizes.sum()))
+    terms = summed.terms
+    if terms:
+        sizes = survivors.updates.sizes[np.flatnonzero(survivors.weights)]
+        terms = replace(terms, common=(momentum, sizes / sizes.sum()))
     return replace(summed, total=summed.total + torch.from_numpy(momentum), terms=terms)
 
 
 def with_momentum(survivors: Survivors, momentum: Floats) -> Survivors:
     """Add a vector to the step, without computing the clipped sum again."""
-    summed, survivors = clipped_sum(survivors), replace(survivors, momentum=momentum)
+    summed = clipped_sum(survivors)
+    survivors = replace(survivors, momentum=momentum)
     survivors.summed.append(_plus_momentum(summed, survivors))
     return survivors
 
@@ -144,8 +200,11 @@ def _shortening(survivors: Survivors, length: float, trim: int) -> float:
     product with the rest, and the ``trim`` lowest of these are raised to the next lowest.
     """
     kept = np.flatnonzero(survivors.weights)
-    weights, vectors = (survivors.weights * survivors.updates.scales)[kept], cast("Vectors", survivors.vectors).subset(kept)
+    weights = (survivors.weights * survivors.updates.scales)[kept]
+    vectors = cast("Vectors", survivors.vectors).subset(kept)
     agreements = vectors.cross_products(weights)
     lifts = np.maximum(np.sort(agreements)[trim] - agreements, 0)
     plain = math.sqrt(max(0.0, float(weights @ (agreements + weights * vectors.squares + 2 * lifts))))
-    return max(plain / length, survivors.shortest) if plain < length else 1.0
+    if plain < length:
+        return max(plain / length, survivors.shortest)
+    return 1.0

@@ -116,7 +116,7 @@ class Reputation(Stage):
         directions = survivors.directions
         if directions is None:
             return survivors, state
-        state = self._scored(state, self._with_root(directions.hindsight, survivors.verdict))
+        state = self._add_scores(state, self._with_root(directions.hindsight, survivors.verdict))
         standings = np.array([state.get(node, _Scores()).standing for node in directions.nodes])
         standings += np.minimum(0, directions.cosines.scores(conformity=0) + self.chance)
         if len(standings) == FEWEST_DEFENDED:
@@ -146,7 +146,7 @@ class Reputation(Stage):
         beyond_chance = usual > self.chance / math.sqrt(cosines.dimension)
         return (cosines.support < -usual / 2) & beyond_chance
 
-    def _scored(self, state: Mapping[int, _Scores], scores: Mapping[int, float]) -> dict[int, _Scores]:
+    def _add_scores(self, state: Mapping[int, _Scores], scores: Mapping[int, float]) -> dict[int, _Scores]:
         state = dict(state)
         for node, score in scores.items():
             past = state.get(node, _Scores())
@@ -156,7 +156,9 @@ class Reputation(Stage):
 
     def save(self, state: Mapping[int, _Scores]) -> RecordDict:
         """Serialise the nodes' scores for a checkpoint."""
-        return super().save({"nodes": ids_to_bytes(state), "scores": [*state.values()]} if state else {})
+        if not state:
+            return RecordDict()
+        return super().save({"nodes": ids_to_bytes(state), "scores": list(state.values())})
 
     def load(self, records: RecordDict) -> Mapping[int, _Scores]:
         """Load and validate the nodes' scores."""
@@ -189,7 +191,8 @@ class Overreach(Stage):
         norms = survivors.round_.array_norms()
         cuts = clipped_sum(survivors).errors ** 2 * norms  # (m, arrays)
         lost = np.divide(cuts.sum(axis=1), norms.sum(axis=1), out=np.zeros(len(cuts)), where=norms.any(axis=1))
-        suspects = survivors.suspects(survivors.by_node(lost - np.sort(lost)[-1 - trim] - self.share), self.trim)
+        excess = lost - np.sort(lost)[-1 - trim] - self.share
+        suspects = survivors.suspects(survivors.by_node(excess), self.trim)
         if not suspects:
             return survivors, state
         names = survivors.array_names

@@ -87,7 +87,9 @@ class NegotiatedRing(Ring):
     @property
     def exact_frozen(self) -> Collection[str]:
         """The names of the frozen arrays that the nodes hold exactly, and that a whole model may round."""
-        return () if self._checksums.frozen_rounded else self._checksums.frozen
+        if self._checksums.frozen_rounded:
+            return ()
+        return self._checksums.frozen
 
     def is_plain_since(self, version: int) -> bool:
         """Whether no model diff after ``version`` uses the ten-bit encoding, which nodes on older releases cannot decode."""
@@ -106,15 +108,20 @@ class NegotiatedRing(Ring):
         if checksums == self._checksums.arrays:
             return
         resting = {name for name, now, last in zip(model, checksums, self._checksums.arrays, strict=False) if now == last}
-        before = self.replica if self.replica.version else Replica.of(0, model)
+        if self.replica.version:
+            before = self.replica
+        else:
+            before = Replica.of(0, model)
         self._note(arrays=checksums, lossy=tuple(lossy_arrays(model, before, self.downlink.uncompressed, resting)))
-        frozen = (
-            [name for name in lossy_arrays(model, before, self.downlink.uncompressed, ()) if name in resting] if resting else []
-        )
+        frozen = []
+        if resting:
+            frozen = [name for name in lossy_arrays(model, before, self.downlink.uncompressed, ()) if name in resting]
         self._note(frozen=tuple(frozen), frozen_rounded=False)
-        if not (usable := (self._digests.keys() - {0}).intersection(in_use)):
+        usable = (self._digests.keys() - {0}).intersection(in_use)
+        if not usable:
             self.replica = Replica.of(self.replica.version + 1, model)
-            self._changes, self._digests = {}, {self.replica.version: self.replica.digest}
+            self._changes = {}
+            self._digests = {self.replica.version: self.replica.digest}
             self._note(gap=0.0)
             return
         if not settled and self.was_rounded:
@@ -126,42 +133,62 @@ class NegotiatedRing(Ring):
             del self._changes[version], self._digests[version - 1]
 
     def _change(self, model: Mapping[str, Tensor], step: float | None) -> tuple[Change, Replica]:
-        old, lossy = self.replica.values, self._checksums.lossy
-        aim = {**model, **{name: _moved_rows(model[name], old[name]) for name in lossy if self.was_rounded}}
+        old = self.replica.values
+        lossy = self._checksums.lossy
+        aim = dict(model)
+        if self.was_rounded:
+            aim |= {name: _moved_rows(model[name], old[name]) for name in lossy}
         for rung in self.downlink.rungs:
             compressor = cast("Arraywise", rung).for_round(2**32 - 1 - self.replica.version)  # no rotation of the uplink's
             change = change_of(aim, self.replica, dict.fromkeys(lossy, compressor.for_feedback()))
             replica = self.replica.after(change)
-            gap = 0.0 if step is None else distance(aim, replica.arrays)
+            if step is None:
+                gap = 0.0
+            else:
+                gap = distance(aim, replica.arrays)
             if step is None or gap <= self.downlink.lag * (step + self._checksums.gap):  # rounding may exceed many steps
                 break
         else:
-            change, gap = change_of(model, self.replica, {}), 0.0
+            change = change_of(model, self.replica, {})
+            gap = 0.0
             replica = self.replica.after(change)
         self._note(gap=gap)
-        for name, part in change.items() if self.was_rounded else ():
-            plain = isinstance(part, Replaced) and part.dtype == "float32" and _is_roundable(part.values, part.dtype)
-            if plain and nearest(new := replica.values[name]).tobytes() == old[name].tobytes():
-                change[name] = Replaced(new, part.dtype, Kind.REST)
-                self._note(coded_at=replica.version)
+        if self.was_rounded:
+            change.update(self._rests(change, replica))
         return change, replica
+
+    def _rests(self, change: Change, new: Replica) -> Change:
+        """Return only the missing bits for the arrays that a change replaces, and that the nodes hold rounded."""
+        rests = {}
+        for name, part in change.items():
+            if not (isinstance(part, Replaced) and part.dtype == "float32" and _is_roundable(part.values, part.dtype)):
+                continue
+            if nearest(new.values[name]).tobytes() == self.replica.values[name].tobytes():
+                rests[name] = Replaced(new.values[name], part.dtype, Kind.REST)
+                self._note(coded_at=new.version)
+        return rests
 
     def roundable(self) -> list[str]:
         """Return the names of the arrays to round to about ten bits per weight when a node is sent the whole model."""
-        values, dtypes = self.replica.values, self.replica.dtypes
-        lossy = () if self.downlink.exact else self._checksums.lossy + self._checksums.frozen
+        values = self.replica.values
+        dtypes = self.replica.dtypes
+        if self.downlink.exact:
+            return []
+        lossy = self._checksums.lossy + self._checksums.frozen
         large = size_beyond([values[name].size for name in lossy], _EXACT_SHARE)
         return [name for name in lossy if values[name].size >= large and _is_roundable(values[name], dtypes[name])]
 
     def whole(self, names: Collection[str]) -> ArrayRecord:
         """Serialise all arrays of the shared model copy: those in ``names`` rounded to about ten bits, the rest exact."""
-        values, dtypes = self.replica.values, self.replica.dtypes
+        values = self.replica.values
+        dtypes = self.replica.dtypes
         return change_record({n: Replaced(values[n], dtypes[n], Kind.VALUES if n in names else None) for n in values})
 
     def round(self, names: Collection[str], model: Mapping[str, Tensor]) -> None:
         """Round the named arrays of the nodes' model copy, as a new version, and store that copy's distance to ``model``."""
         change = {name: Replaced(nearest(self.replica.values[name]), self.replica.dtypes[name], Kind.ROUND) for name in names}
-        self._append(change, replica := self.replica.after(change))
+        replica = self.replica.after(change)
+        self._append(change, replica)
         gap = distance({name: model[name] for name in model if name not in self._checksums.frozen}, replica.arrays)
         self._note(rounded_at=replica.version, coded_at=replica.version, gap=gap, frozen_rounded=True)
 
@@ -183,7 +210,8 @@ def _moved_rows(tensor: Tensor, old: Values) -> Tensor:
     """
     if old.ndim < 2:
         return tensor
-    new, old = as_numpy(tensor).reshape(len(old), -1), old.reshape(len(old), -1)
+    new = as_numpy(tensor).reshape(len(old), -1)
+    old = old.reshape(len(old), -1)
     if not (nearest(new[:, :16]) == old[:, :16]).all(axis=1).any():  # the first columns rule out most arrays
         return tensor
     resting = (nearest(new) == old).all(axis=1, keepdims=True)
@@ -195,10 +223,15 @@ def _is_roundable(values: Values, dtype: str) -> bool:
 
     It must be all zeros, or have a non-integer value and a largest magnitude that is safe from overflow and underflow.
     """
+    if values.ndim == 0 or values.size == 0:
+        return False
     largest = max(-float(values.min(initial=0)), float(values.max(initial=0)))
-    if not values.ndim or not 1e-30 < largest < (6e4 if dtype == "float16" else 1e30):
-        return largest == 0 and values.ndim > 0 and values.size > 0
-    return any((part != np.rint(part)).any() for part in (values.flat[:64], values))
+    if largest == 0:
+        return True
+    limit = 6e4 if dtype == "float16" else 1e30
+    if not 1e-30 < largest < limit:
+        return False
+    return any((part != np.rint(part)).any() for part in (values.flat[:64], values))  # the first entries settle most arrays
 
 
 class NegotiatedContents(Contents):
@@ -216,13 +249,16 @@ class NegotiatedContents(Contents):
         If some nodes need the whole model, all copies may be rounded to about ten bits, to equal the model sent to those nodes.
         ``step`` is the largest recent step norm, which scales the copy's allowed error.
         """
-        model, ring, known = self._begin(arrays, nodes), self.ring, nodes.by_id
-        ring.follow(
-            model, step, self._dense_size, {node.version for node in known.values()}, settled=self._is_settled(nodes, asked)
-        )
-        if names := ring.roundable():  # the size is an estimate, because most rounds send no whole model
-            saved = array_bytes(ArrayRecord({n: arrays[n] for n in names})) - sum(model[n].numel() * 6 // 5 for n in names)
-            self._shot = Shot(self._dense_size - saved, lambda: ring.whole(names))
+        model = self._begin(arrays, nodes)
+        ring = self.ring
+        known = nodes.by_id
+        versions_in_use = {node.version for node in known.values()}
+        ring.follow(model, step, self._dense_size, versions_in_use, settled=self._is_settled(nodes, asked))
+        names = ring.roundable()
+        if names:  # the size is an estimate, because most rounds send no whole model
+            dense_bytes = array_bytes(ArrayRecord({name: arrays[name] for name in names}))
+            rounded_bytes = sum(model[name].numel() * 6 // 5 for name in names)
+            self._shot = Shot(self._dense_size - dense_bytes + rounded_bytes, lambda: ring.whole(names))
         lacking = [known[id_] for id_ in asked if not known[id_].pause and self._cheapest(known[id_]) is Form.QUANTISED]
         if lacking and ring.age and self._may_round(lacking, len(asked)):
             ring.round(names, model)
@@ -257,10 +293,13 @@ class NegotiatedContents(Contents):
         sizes = self._sizes(node.version)
         if whole or (node.older and not self.ring.is_plain_since(node.version)):
             sizes[Form.REPLICA] = None
-        if sizes[Form.REPLICA] is not None and (size := sizes[Form.QUANTISED]) is not None:
+        size = sizes[Form.QUANTISED]
+        if node.older:
+            sizes[Form.QUANTISED] = None
+        elif sizes[Form.REPLICA] is not None and size is not None:
             # A whole model would round the frozen arrays, so it also costs the bytes that make them exact again.
             sizes[Form.QUANTISED] = size + sum(self.ring.replica.values[name].nbytes for name in self.ring.exact_frozen)
-        return cheapest(sizes | {Form.QUANTISED: None} if node.older else sizes)
+        return cheapest(sizes)
 
     def second_form(self, node: Node) -> Form:
         """Return the smallest usable encoding in which to resend the model to a node that could not decode it."""

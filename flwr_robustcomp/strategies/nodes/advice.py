@@ -44,13 +44,17 @@ class Remedies:
         Wrong labels look just like rare data, so only clean examples can settle that. Trust is offered only for the
         ``trustable`` nodes, whose updates point the others' way and so cannot turn the step.
         """
-        *others, last = (_CHECKS[cause] for cause in finding.causes)
-        check = f"Check that it {', '.join([*others, f'and {last}']) if others else last}."
+        checks = [_CHECKS[cause] for cause in finding.causes]
+        if len(checks) > 1:
+            checks[-1] = f"and {checks[-1]}"
+        check = f"Check that it {', '.join(checks)}."
         if finding.node == ROOT:
             return f"{check} Meanwhile the nodes judge each other."
         if self.roster is not None and self.roster[finding.node].trusted:
-            remedy = " Remove its trust from the roster until it is mended." * (finding.level == "broken")
-            return f"{check} It is trusted, so the defence does not hold it back.{remedy}"
+            check += " It is trusted, so the defence does not hold it back."
+            if finding.level == "broken":
+                check += " Remove its trust from the roster until it is mended."
+            return check
         if finding.level == "broken" or finding.kind in ("size", "lone array", "short", "pair"):
             return check
         check += " Its data may also just differ"
@@ -58,7 +62,9 @@ class Remedies:
             return f"{check}: then add clean examples of that kind to the root's. A mended node regains its weight slowly."
         if self.roster is not None and finding.node in trustable:
             return f"{check}. If you know that they do, {_trust(trustable, self.roster)}"
-        return check + ": clean examples of every kind of site, passed as root=, would settle that" * self.takes_root + "."
+        if self.takes_root:
+            return f"{check}: clean examples of every kind of site, passed as root=, would settle that."
+        return f"{check}."
 
     def for_sizes(self, examples: float, *, proven: bool) -> str:
         """Return the advice for large nodes that lack weight. Their sizes may be believed only once they are ``proven``."""
@@ -68,11 +74,15 @@ class Remedies:
                 'put this in the run config: robustcomp.strategy.weighting = "examples"'
             )
         check = f"Check that they have {examples:,.0f} examples in all, and load the received model before training."
-        return check + " Clean examples, passed as root=, can give them more weight." * self.takes_root
+        if self.takes_root:
+            check += " Clean examples, passed as root=, can give them more weight."
+        return check
 
 
 def _trust(nodes: Collection[int], roster: Roster) -> str:
     if roster.in_file or len(roster.sites) + len(nodes) > _MOST_ENTRIES:  # every node can read the run config
         return "give it trusted = true in the roster."
-    sites = {**roster.sites, **{roster.key(node): replace(roster[node], trusted=True) for node in sorted(nodes)}}
+    sites = dict(roster.sites)
+    for node in sorted(nodes):
+        sites[roster.key(node)] = replace(roster[node], trusted=True)
     return f"put this in the run config: robustcomp.strategy.roster = {quoted(Roster(sites).inline())}"

@@ -16,8 +16,8 @@ from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.finding import ROOT, Finding, grouped, ranked, table
 from flwr_robustcomp.strategies.nodes.advice import USE_DEFAULTS, Remedies
-from flwr_robustcomp.strategies.nodes.findings import Findings, times
 from flwr_robustcomp.strategies.nodes.steps import StepWatch, growing
+from flwr_robustcomp.strategies.nodes.symptom_tracker import SymptomTracker, times
 from flwr_robustcomp.strategies.nodes.symptoms import FAR_OUT, Evidence
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, RoundReport, listed, node_label
 
@@ -38,7 +38,13 @@ Drops = tuple[frozenset[int], frozenset[int]]
 WayBack = Callable[[int, Collection[int]], str | None]
 """Returns the command that goes back to a round without some nodes, if a checkpoint allows that."""
 
-_ROUNDS, _WITH_DROPS, _LEVEL = 10, 8, 0.05
+_ROUNDS = 10
+"""So many rounds of drops are remembered. Alarms at most so many rounds apart are of one collapse."""
+
+_WITH_DROPS = 8
+"""So many of the remembered rounds must have drops for a warning that the filters trim honest minorities."""
+
+_SIGNIFICANCE = 0.05
 
 _SIZE_ROUNDS = 3
 """Advice on sizes waits so many rounds, in which a large node's bug can show."""
@@ -59,16 +65,16 @@ _MOST_LINES = 8
 
 
 class NodeWatch(BaseModel):
-    """Turns the rounds' evidence into `Findings` and alarms. It changes no weights.
+    """Turns the rounds' evidence into findings and alarms. It changes no weights.
 
     Three warnings concern the settings instead of a node, and come once per run: that large nodes get much less weight than
     their reported share of the data, later that their sizes could be believed, and that filters drop all nodes about equally.
     """
 
     rounds: int = 0
-    told: set[str] = set()
+    told: set[str] = set()  # the topics of the warnings given so far; checkpoints fix this name
     drops: list[Drops] = []
-    findings: Findings = Field(default_factory=Findings)
+    findings: SymptomTracker = Field(default_factory=SymptomTracker)
     collapse: tuple[int, int] | None = None  # the last good round, and the latest alarm after it
     unproven: float | None = None  # after the first warning on sizes, how far the model has yet to move (`_PROOF`)
 
@@ -76,7 +82,9 @@ class NodeWatch(BaseModel):
     def restored(cls, state: object) -> NodeWatch:
         """Rebuild this tracker of filtered nodes from a checkpoint's JSON; None (older checkpoints) gives an empty one."""
         try:
-            return cls() if state is None else cls.model_validate_json(str(state), strict=True)
+            if state is None:
+                return cls()
+            return cls.model_validate_json(str(state), strict=True)
         except ValidationError as error:
             why = printable(one_line(error))
             raise ConfigurationError(f"the last drops must be as a checkpoint keeps them, got others: {why}") from error
@@ -101,7 +109,10 @@ class NodeWatch(BaseModel):
         """
         evidence = evidence or Evidence()
         # Trust, sizes and a root would each void a privacy guarantee.
-        remedies = Remedies() if evidence.private else Remedies(roster, learns, takes_root)
+        if evidence.private:
+            remedies = Remedies()
+        else:
+            remedies = Remedies(roster, learns, takes_root)
         changes = self.findings.update(
             report.round_,
             evidence,
@@ -112,20 +123,26 @@ class NodeWatch(BaseModel):
         lines = [self._announce(group, roster, way_back) for group in arisen]
         if len(lines) > _MOST_LINES:
             lines[_MOST_LINES:] = [f"and {len(lines) - _MOST_LINES} more in RoundReport.findings: a common bug, or an attack"]
-        self.rounds += not report.skipped
-        sizes = rotating = None
+
+        if not report.skipped:
+            self.rounds += 1
         if self.unproven and report.step:
             self.unproven = max(0.0, self.unproven - report.step)
-        if remedies.roster is not None and not (changes or report.skipped or believed or learns or "roster" in self.told):
-            sizes = self._underweighted(report, remedies.roster, evidence, remedies)
+        warning = "\n".join(lines) or None
+        sizes_are_settled = believed or learns or "roster" in self.told
+        if remedies.roster is not None and not (changes or report.skipped or sizes_are_settled):
+            warning = self._size_warning(report, remedies.roster, evidence, remedies)
+        minority_warning = None
         if report.spread is not None and "minority" not in self.told and not learns:
-            rotating = self._rotating(report)
-        if rotating:
+            minority_warning = self._minority_warning(report)
+        if minority_warning:
             self.told.add("minority")
+
         standing = [self.findings.latest[node] for node in self.findings.calm]
-        findings = tuple(ranked([*standing, *(finding for finding in changes if finding.cleared)]))
-        warning, alarm = "\n".join(lines) or sizes, self._alarm(report, roster, evidence, steps, way_back)
-        return replace(report, findings=findings, roster_warning=warning, minority_warning=rotating, alarm=alarm)
+        cleared = [finding for finding in changes if finding.cleared]
+        findings = tuple(ranked(standing + cleared))
+        alarm = self._alarm(report, roster, evidence, steps, way_back)
+        return replace(report, findings=findings, roster_warning=warning, minority_warning=minority_warning, alarm=alarm)
 
     def _announce(self, group: Sequence[Finding], roster: Roster | None, way_back: WayBack | None) -> str:
         """Return the log's line about like findings, and add to their advice how to go back without their nodes."""
@@ -135,7 +152,9 @@ class NodeWatch(BaseModel):
         before_collapse = self._before_collapse(first.round_)
         if before_collapse is not None:
             good = min(good, before_collapse)
-        command = way_back(good, nodes) if way_back and first.node != ROOT else None
+        command = None
+        if way_back and first.node != ROOT:
+            command = way_back(good, nodes)
         if command is not None:
             advice = f"{first.advice} {_TO_GO_BACK} {command}"
             self.findings.latest |= {finding.node: replace(finding, advice=advice) for finding in group}
@@ -148,14 +167,18 @@ class NodeWatch(BaseModel):
         self, report: RoundReport, roster: Roster | None, evidence: Evidence, steps: Iterable[float], way_back: WayBack | None
     ) -> str | None:
         """Return an alarm if the model's step or statistics jumped, or if a huge update got through."""
-        symptoms, seen = evidence.symptoms, report.alarm if report.step else None
+        symptoms = evidence.symptoms
+        seen = report.alarm if report.step else None
         passed = [node for node, symptom in symptoms.items() if symptom.kind == "huge" and report.survived.get(node, 0) > 0.5]
-        if (collapse := evidence.collapse) is not None:
+        collapse = evidence.collapse
+        if collapse is not None:
             seen = f"the model's running statistic {printable(collapse.array)!r} grew {times(collapse.ratio)} times"
             passed = [node for node, symptom in symptoms.items() if symptom.kind in FAR_OUT]
         elif passed and report.step and not seen:
             seen = f"an update of {times(max(symptoms[node].ratio for node in passed))} times the usual norm entered the model"
-        return report.alarm if seen is None else self.alarm(seen, report, roster, steps, passed, way_back=way_back)
+        if seen is None:
+            return report.alarm
+        return self.alarm(seen, report, roster, steps, passed, way_back=way_back)
 
     def alarm(
         self,
@@ -174,24 +197,36 @@ class NodeWatch(BaseModel):
         """
         good = self._before_collapse(report.round_)
         if good is None:
-            earlier = [*steps][: -1 if report.step else None]
+            earlier = list(steps)
+            if report.step:
+                earlier = earlier[:-1]
             good = max(0, report.round_ - 1 - growing(earlier))
         if good_round is not None:
             good = min(good, good_round)
         self.collapse = good, report.round_
         suspects = suspects or [*filter(self.findings.doubts, report.kept)]
-        who = "These nodes stand out" if suspects else "No node stands out among those kept"
-        model = f"The last good round is {good}" if good else "The last good model is the initial one"
+        if suspects:
+            who = "These nodes stand out"
+        else:
+            who = "No node stands out among those kept"
+        if good:
+            model = f"The last good round is {good}"
+        else:
+            model = "The last good model is the initial one"
         alarm = f"{seen}. {who}: {_with_shares(suspects or report.kept, {}, roster)}. {model}"
         command = way_back(good, suspects) if way_back else None
-        return alarm if command is None else f"{alarm}. {_TO_GO_BACK} {command}"
+        if command is None:
+            return alarm
+        return f"{alarm}. {_TO_GO_BACK} {command}"
 
     def _before_collapse(self, round_: int) -> int | None:
         """Return the last good round if a round belongs to a collapse."""
         if self.collapse is None:
             return None
         good, latest = self.collapse
-        return good if 0 <= round_ - latest <= _ROUNDS else None
+        if 0 <= round_ - latest <= _ROUNDS:
+            return good
+        return None
 
     def prolong_collapse(self, round_: int) -> None:
         """Note that the model has not recovered by a round."""
@@ -210,7 +245,7 @@ class NodeWatch(BaseModel):
         """Return the lines of the table of findings at the end of a run."""
         return table(self.findings.latest.values(), lambda node: _label(node, roster))
 
-    def _underweighted(self, report: RoundReport, roster: Roster, evidence: Evidence, remedies: Remedies) -> str | None:
+    def _size_warning(self, report: RoundReport, roster: Roster, evidence: Evidence, remedies: Remedies) -> str | None:
         """Return advice if large nodes lack weight. It would hand them the model, so none of them may be in any doubt."""
         nodes = [*report.kept, *report.trimmed]
         if self.rounds < _SIZE_ROUNDS or self.unproven or not nodes:
@@ -219,13 +254,15 @@ class NodeWatch(BaseModel):
         data = _shares(sizes)
         weights = _shares(evidence.sizes or report.weights or dict.fromkeys(nodes, 1))
         capped = [node for node in nodes if weights.get(node, 0) < 0.9 * data[node] and roster[node].examples is None]
-        share, weight = (sum(shares.get(node, 0) for node in capped) for shares in (data, weights))
+        share = sum(data.get(node, 0) for node in capped)
+        weight = sum(weights.get(node, 0) for node in capped)
         clipped = any(2 * weights.get(node, 0) < data[node] and report.survived.get(node, 1) < 0.5 for node in capped)
         if share - weight < _MISPLACED and not clipped:
             return None
         if self.findings.calm.keys() - nodes or not all(self._looks_sound(node, report, evidence) for node in capped):
             return None  # a doubtful node outside the sample may be large, too
-        if proven := self.unproven is not None:
+        proven = self.unproven is not None
+        if proven:
             self.told.add("roster")
         else:
             self.unproven = _PROOF * max(report.norms.get(node, 0.0) for node in capped)
@@ -237,15 +274,20 @@ class NodeWatch(BaseModel):
 
     def _looks_sound(self, node: int, report: RoundReport, evidence: Evidence) -> bool:
         """Whether a large node has never had a finding, and its update has no symptom, is not short, and agrees."""
-        norm, agreement = (statistics.median(values.values() or [0]) for values in (report.norms, evidence.agreement))
-        useful = 2 * report.norms.get(node, 0) >= norm and 2 * evidence.agreement.get(node, 1) >= agreement
-        return useful and not self.findings.doubts(node) and node not in self.findings.latest
+        usual_norm = statistics.median(report.norms.values() or [0])
+        usual_agreement = statistics.median(evidence.agreement.values() or [0])
+        moves = 2 * report.norms.get(node, 0) >= usual_norm
+        agrees = 2 * evidence.agreement.get(node, 1) >= usual_agreement
+        return moves and agrees and not self.findings.doubts(node) and node not in self.findings.latest
 
-    def _rotating(self, report: RoundReport) -> str | None:
+    def _minority_warning(self, report: RoundReport) -> str | None:
         """Return a warning of false positives if filters drop nodes in most rounds, but no node more often than by chance."""
         self.drops = [*self.drops, (frozenset(report.kept), frozenset(report.trimmed))][-_ROUNDS:]
         count = sum(bool(out) for _, out in self.drops)
-        if len(self.drops) < _ROUNDS or count < _WITH_DROPS or _tested(self.drops) != (set(), True):
+        if len(self.drops) < _ROUNDS or count < _WITH_DROPS:
+            return None
+        outliers, is_conclusive = _test_drops(self.drops)
+        if outliers or not is_conclusive:
             return None
         return (
             f"the filters dropped nodes in {count} of the last {_ROUNDS} rounds, and no node more often than chance would have "
@@ -260,8 +302,12 @@ def unlisted_warning(roster: Roster, connected: Collection[int], *, believed: bo
     that the nodes' own reports of that number are used.
     """
     unmatched = [printable(str(key)) for key in roster.sites.keys() - map(roster.key, connected)]
-    unsized = [node for node in connected if roster[node].examples is None] if roster.smallest and not believed else []
-    parts = [f"these roster entries match no connected node, or several: {listed(sorted(unmatched))}"] if unmatched else []
+    unsized = []
+    if roster.smallest and not believed:
+        unsized = [node for node in connected if roster[node].examples is None]
+    parts = []
+    if unmatched:
+        parts = [f"these roster entries match no connected node, or several: {listed(sorted(unmatched))}"]
     if unsized:
         who = _with_shares(unsized, {}, roster)
         parts.append(f"nodes without a size in the roster weigh as its smallest, {roster.smallest} examples: {who}")
@@ -290,13 +336,22 @@ def _label(node: int, roster: Roster | None) -> str:
     """Return a node's name or key in the roster, with its id."""
     if node == ROOT:
         return node_label(node, None)
-    name = printable(str(node if roster is None else roster[node].name or roster.key(node)))
-    return name if name == str(node) else f"{name} [{node}]"
+    if roster is None:
+        return str(node)
+    name = printable(str(roster[node].name or roster.key(node)))
+    if name == str(node):
+        return name
+    return f"{name} [{node}]"
 
 
 def _with_shares(nodes: Collection[int], shares: Mapping[int, float], roster: Roster | None) -> str:
-    ordered = sorted(nodes, key=lambda node: (-shares.get(node, 0), node))
-    return listed([_label(node, roster) + (f" ({shares[node]:.0%})" if node in shares else "") for node in ordered])
+    labels = []
+    for node in sorted(nodes, key=lambda node: (-shares.get(node, 0), node)):
+        label = _label(node, roster)
+        if node in shares:
+            label += f" ({shares[node]:.0%})"
+        labels.append(label)
+    return listed(labels)
 
 
 def standing_out(rounds: Collection[Drops]) -> set[int]:
@@ -311,24 +366,26 @@ def standing_out(rounds: Collection[Drops]) -> set[int]:
     >>> standing_out([(nodes - {3, t}, frozenset({3, t})) for t in range(10)])
     {3}
     """
-    return _tested(rounds)[0]
+    return _test_drops(rounds)[0]
 
 
-def _tested(rounds: Collection[Drops]) -> tuple[set[int], bool]:
+def _test_drops(rounds: Collection[Drops]) -> tuple[set[int], bool]:
     """Return (the nodes that filters dropped significantly more often than by chance, whether that test was conclusive).
 
     Conclusive means that at least half of all drops hit nodes that took part in enough rounds to reach significance.
     """
-    took = Counter(node for kept, out in rounds for node in kept | out)
-    dropped = Counter(node for _, out in rounds for node in out)
-    if not dropped:
+    replies = Counter(node for kept, out in rounds for node in kept | out)
+    drops = Counter(node for _, out in rounds for node in out)
+    if not drops:
         return set(), False
-    share, level = dropped.total() / took.total(), _LEVEL / len(took)
-    tested = sum(count for node, count in dropped.items() if share ** took[node] < level)
-    return {node for node in dropped if _at_least(dropped[node], took[node], share) < level}, 2 * tested >= dropped.total()
+    drop_rate = drops.total() / replies.total()
+    level = _SIGNIFICANCE / len(replies)
+    outliers = {node for node in drops if _binomial_tail(drops[node], replies[node], drop_rate) < level}
+    testable_drops = sum(count for node, count in drops.items() if drop_rate ** replies[node] < level)
+    return outliers, 2 * testable_drops >= drops.total()
 
 
-def _at_least(successes: int, trials: int, chance: float) -> float:
+def _binomial_tail(successes: int, trials: int, chance: float) -> float:
     """Return P(Binomial(trials, chance) >= successes)."""
     return sum(math.comb(trials, k) * chance**k * (1 - chance) ** (trials - k) for k in range(successes, trials + 1))
 
@@ -387,5 +444,7 @@ _ADVICE = {
 
 def _advice(rejection: Rejection) -> str:
     if rejection.reason is Reason.WIRE:
-        return _LIST_THE_MOD if "got 'numpy.ndarray'" in rejection.detail else _SAME_COMPRESSOR
+        if "got 'numpy.ndarray'" in rejection.detail:
+            return _LIST_THE_MOD
+        return _SAME_COMPRESSOR
     return _ADVICE[rejection.reason]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -88,6 +87,10 @@ class RunHistory:
 
         return NodeWatch()
 
+    @property
+    def _has_node_watch(self) -> bool:
+        return "node_watch" in vars(self)
+
     @functools.cached_property
     def progress(self) -> Progress:
         """The course of the evaluation, and the best model."""
@@ -119,12 +122,14 @@ class RunHistory:
         if self.progress.stopped:
             return []
         self._check_patience()
-        self._connected, self.resting = len(list(grid.get_node_ids())), 0
+        self._connected = len(list(grid.get_node_ids()))
+        self.resting = 0
         view = SamplingView(grid, functools.partial(self._available, server_round, sampling, need))
         draw = functools.partial(self._draw, server_round, sample, view)
         if self._proven or self.reports or server_round != 1:
             return draw()
-        return ask_enough(draw, (need, Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum)), view, sampling)
+        quorum = Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum)
+        return ask_enough(draw, (need, quorum), view, sampling)
 
     def _available(self, server_round: int, sampling: FedAvg, need: Need, nodes: Iterable[int]) -> list[int]:
         """Return the nodes that may be sampled: normally those outside quarantine.
@@ -132,7 +137,8 @@ class RunHistory:
         All ``nodes`` are returned if too few would remain, or if the smaller sample would let the defence trim fewer updates.
         """
         connected = list(nodes)
-        self._connected, self.resting = len(connected), 0  # nodes register while sampling waits
+        self._connected = len(connected)  # nodes register while sampling waits
+        self.resting = 0
         admitted = self.ledger.available(server_round, connected, max(sampling.min_available_nodes, sampling.min_train_nodes))
         if not 0 < len(admitted) < len(connected):
             return connected
@@ -145,15 +151,21 @@ class RunHistory:
         return admitted
 
     def _draw(self, server_round: int, sample: Callable[[Grid], Iterable[Message]], view: Grid) -> list[Message]:
-        seed = self.sampling_seed
-        with nullcontext() if seed is None else seeded_python(seed, "sample", round_=server_round):
+        if self.sampling_seed is None:
             messages = list(sample(view))
+        else:
+            with seeded_python(self.sampling_seed, "sample", round_=server_round):
+                messages = list(sample(view))
         self.sampled = len(messages) + self.resting < self._connected
         return messages
 
     def _check_quorum(self, nodes: int) -> None:
-        quorum, first = self.policy.quorum, self._arrivals.enough(nodes)
-        waited = f"the {nodes} nodes of a round" if first == nodes else f"the {first} of {nodes} nodes that a round waits for"
+        quorum = self.policy.quorum
+        first = self._arrivals.enough(nodes)
+        if first == nodes:
+            waited = f"the {nodes} nodes of a round"
+        else:
+            waited = f"the {first} of {nodes} nodes that a round waits for"
         require(self.policy.needed(nodes) <= first, "policy.quorum", quorum, f"at most {waited}")
 
     def _check_patience(self) -> None:
@@ -180,6 +192,30 @@ class RunHistory:
 
     def publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
         """Add the screening results to a report; log it, store it, pass it to ``on_round``, and return it as metrics."""
+        report = self._add_screening(report, screened)
+        report = self._add_findings(report, screened)
+        if report.quorum or screened.asked or screened.late or not self._connected:
+            report.log(self.reports[-1] if self.reports else None)
+            self._without_quorum += 1
+            if report.quorum:
+                self._without_quorum = 0
+        else:  # the strategy only evaluates in this round, which says nothing about the nodes' training
+            report = replace(report, skipped="no node was asked to train", quorum=True)
+        self.releases.judge(report.round_, screened, self.ledger.names)
+        self._count_rejections(report, screened)
+
+        self.reports.append(report)
+        if isinstance(self.on_round, Observer):
+            with harmless(self.on_round):
+                self.on_round(report)
+        elif self.on_round is not None:
+            self.on_round(report)
+        self._ended_at = time.monotonic()
+        metrics = report.metrics()
+        metrics.update(self.ledger.metrics())
+        return metrics
+
+    def _add_screening(self, report: RoundReport, screened: Screened) -> RoundReport:
         report = replace(
             report,
             rejected=tuple(screened.rejected),
@@ -196,53 +232,50 @@ class RunHistory:
             examples={update.node_id: update.weight for update in screened.accepted if update.weight},
         )
         self.rolled_back = None
-        if (timing := screened.timing) is not None:
+        timing = screened.timing
+        if timing is not None:
             seconds = {"replies": timing.read_at - timing.asked_at, "aggregation": time.monotonic() - timing.read_at}
             report = replace(report, seconds=seconds, arrived={node: at - timing.asked_at for node, at in timing.came.items()})
         if self.roster is not None:
             names = self.ledger.names = self.roster.names
             nodes = sorted({*screened.asked, *report.late, *report.overdue})
             report = replace(report, names={node: names[node] for node in nodes if node in names})
-        report = self._diagnosed(report, screened)
-        if report.quorum or screened.asked or screened.late or not self._connected:
-            report.log(self.reports[-1] if self.reports else None)
-            self._without_quorum = 0 if report.quorum else self._without_quorum + 1
-        else:  # the strategy only evaluates in this round, which says nothing about the nodes' training
-            report = replace(report, skipped="no node was asked to train", quorum=True)
-        self.releases.judge(report.round_, screened, self.ledger.names)
+        return report
+
+    def _count_rejections(self, report: RoundReport, screened: Screened) -> None:
+        """Enter the round in the ledger. Until a first reply is accepted, also look for a fault that all nodes share."""
         accepted = [update.node_id for update in screened.accepted] + list(screened.abstained)
         self.ledger.enter(report.round_, screened.asked, accepted, screened.rejected)
         if report.rejected:
             LOG.warning("\t> rejected so far: %s", self.ledger.total())
-        self._proven = self._proven or bool(accepted)
-        if not self._proven:
-            from flwr_robustcomp.strategies.nodes.diagnostics import common_fault  # noqa: PLC0415 - not for a quiet run
+        if accepted:
+            self._proven = True
+        if self._proven:
+            return
+        from flwr_robustcomp.strategies.nodes.diagnostics import common_fault  # noqa: PLC0415 - not for a quiet run
 
-            if (fault := common_fault(report.rejected, screened.asked, self._connected)) is not None:
-                LOG.error("\t> round %d: %s", report.round_, fault)
-                self._fault = None if self.policy.patience is None else fault  # without patience, a run never gives up
-        self.reports.append(report)
-        if self.on_round is not None:
-            with harmless(self.on_round) if isinstance(self.on_round, Observer) else nullcontext():
-                self.on_round(report)
-        self._ended_at = time.monotonic()
-        metrics = report.metrics()
-        metrics.update(self.ledger.metrics())
-        return metrics
+        fault = common_fault(report.rejected, screened.asked, self._connected)
+        if fault is not None:
+            LOG.error("\t> round %d: %s", report.round_, fault)
+            if self.policy.patience is not None:  # otherwise a run never gives up
+                self._fault = fault
 
-    def _diagnosed(self, report: RoundReport, screened: Screened) -> RoundReport:
+    def _add_findings(self, report: RoundReport, screened: Screened) -> RoundReport:
         """Return the report with its findings, warnings and alarm, and begin the next round's evidence."""
-        (evidence := self.evidence).examine(report, screened, learns=self.learns)
-        self.evidence, sizes = Evidence(evidence.peak), report.examples.values() or [0]
-        notable = evidence.symptoms or evidence.collapse or report.alarm or report.trimmed or max(sizes) > 1.1 * min(sizes)
-        if not notable and "node_watch" not in vars(self):
+        evidence = self.evidence
+        evidence.examine(report, screened, learns=self.learns)
+        self.evidence = Evidence(evidence.peak)
+        sizes = report.examples.values()
+        sizes_differ = max(sizes, default=0) > 1.1 * min(sizes, default=0)
+        notable = evidence.symptoms or evidence.collapse or report.alarm or report.trimmed or sizes_differ
+        if not notable and not self._has_node_watch:
             return report
         setup = {"believed": self.believed, "learns": self.learns, "takes_root": self.takes_root}
         return self.node_watch.judge(report, self.roster, evidence, steps=self._watch.norms, way_back=self.way_back, **setup)
 
     def log_findings(self) -> None:
         """Log the table of findings, as ``start`` does when it ends. Nothing is logged twice for one round."""
-        if "node_watch" in vars(self) and self._summarised != len(self.reports):
+        if self._has_node_watch and self._summarised != len(self.reports):
             self._summarised = len(self.reports)
             for line in self.node_watch.summary(self.roster):
                 LOG.info("%s", line)
@@ -257,7 +290,7 @@ class RunHistory:
         rounds = [curve.good_round for curve in self.progress.curves.values()]
         if self.reports:
             rounds.append(self.reports[-1].round_ - growing(self._watch.norms))
-        if "node_watch" not in vars(self):
+        if not self._has_node_watch:
             return rounds
         if self.node_watch.collapse is not None:
             rounds.insert(0, self.node_watch.collapse[0])
@@ -288,7 +321,10 @@ class RunHistory:
         if metrics is None or not isinstance(self.on_round, Observer):
             return
         app_metrics = {name: value for name, value in metrics.items() if not name.startswith("robustcomp.")}
-        seconds = None if self._ended_at is None or server_round == 0 else time.monotonic() - self._ended_at
+        if self._ended_at is None or server_round == 0:
+            seconds = None
+        else:
+            seconds = time.monotonic() - self._ended_at
         labelled = self.metric_names.label(app_metrics, source)
         labelled.alarm = next((report.alarm for report in self.reports[-1:] if report.round_ == server_round), None)
         best = self.progress.best
@@ -306,7 +342,7 @@ class RunHistory:
         state = self.ledger.state()
         state["steps"] = list(self._watch.norms)
         state["peak"] = self.evidence.peak
-        if "node_watch" in vars(self):
+        if self._has_node_watch:
             state["held-back"] = self.node_watch.model_dump_json()
         state["judged"] = self._proven or bool(self.reports)
         return state

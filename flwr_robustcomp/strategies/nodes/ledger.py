@@ -18,6 +18,7 @@ from flwr_robustcomp.strategies.report import NO_GARBAGE, STRANGERS, Reason, Rej
 __all__ = ["Ledger", "Standing"]
 
 _MOST_DOUBLINGS = 4
+_MOST_LISTED = 16
 
 
 @dataclass
@@ -58,28 +59,37 @@ class Ledger:
     def enter(self, server_round: int, asked: Collection[int], accepted: Iterable[int], rejected: Sequence[Rejection]) -> None:
         """Count a round's rejections. Consecutive malformed replies quarantine a node; an accepted reply ends its streak."""
         for node in accepted:
-            if (standing := self.standings.get(node)) is not None:
+            standing = self.standings.get(node)
+            if standing is not None:
                 standing.in_a_row = standing.quarantines = standing.out_until = 0
         for rejection in rejected:
-            node = rejection.node_id if rejection.node_id in asked else STRANGERS
+            if rejection.node_id in asked:
+                node = rejection.node_id
+            else:
+                node = STRANGERS
             self.standings.setdefault(node, Standing()).rejections[rejection.reason] += 1
         after = self.policy.quarantine_after
-        for node in {rejection.node_id for rejection in rejected if rejection.reason not in NO_GARBAGE}.intersection(asked):
+        malformed = {rejection.node_id for rejection in rejected if rejection.reason not in NO_GARBAGE}
+        for node in malformed.intersection(asked):
             standing = self.standings[node]
             standing.in_a_row += 1
             if after is not None and standing.in_a_row >= after:
                 rounds = self.policy.quarantine_rounds << min(standing.quarantines, _MOST_DOUBLINGS)
-                standing.in_a_row, standing.out_until = 0, server_round + rounds
+                standing.in_a_row = 0
+                standing.out_until = server_round + rounds
                 standing.quarantines += 1
                 name = node_label(node, self.names)
                 LOG.warning("\t> node %s is left out of the next %d rounds: %d rejections in a row", name, rounds, after)
 
     def available(self, server_round: int, nodes: Iterable[int], needed: int) -> list[int]:
         """Return the nodes outside quarantine, in order; all nodes if fewer than ``needed`` would remain."""
-        connected, out = list(nodes), {node for node, standing in self.standings.items() if standing.out_until >= server_round}
+        connected = list(nodes)
+        out = {node for node, standing in self.standings.items() if standing.out_until >= server_round}
         admitted = [node for node in connected if node not in out]
         # A checkpoint may be of a policy with quarantine.
-        return connected if len(admitted) < needed or self.policy.quarantine_after is None else admitted
+        if len(admitted) < needed or self.policy.quarantine_after is None:
+            return connected
+        return admitted
 
     def garbage_senders(self, nodes: Iterable[int]) -> int:
         """Count the given nodes whose rejections are mostly for malformed replies, rather than for errors."""
@@ -101,11 +111,17 @@ class Ledger:
     def total(self) -> str:
         """Return the run's rejection counts by node and reason as one line of text, the most often rejected nodes first."""
         ranked = sorted(self.standings.items(), key=lambda item: (-item[1].rejections.total(), item[0]))
-        return "; ".join(
-            ("strangers: " if node == STRANGERS else f"node {node_label(node, self.names)}: ")
-            + ", ".join(f"{count} {reason}" for reason, count in sorted(standing.rejections.items()))
-            for node, standing in ranked[:16]
-        ) + (f"; and {len(ranked) - 16} more" if len(ranked) > 16 else "")
+        entries = []
+        for node, standing in ranked[:_MOST_LISTED]:
+            if node == STRANGERS:
+                who = "strangers"
+            else:
+                who = f"node {node_label(node, self.names)}"
+            counts = ", ".join(f"{count} {reason}" for reason, count in sorted(standing.rejections.items()))
+            entries.append(f"{who}: {counts}")
+        if len(ranked) > _MOST_LISTED:
+            entries.append(f"and {len(ranked) - _MOST_LISTED} more")
+        return "; ".join(entries)
 
     def state(self) -> ConfigRecord:
         """Serialise the nodes' rejection counts and quarantine state for a checkpoint."""

@@ -44,10 +44,13 @@ class Releases:
         nodes = {message.metadata.dst_node_id for message in messages} - self._known
         wanted = any(self._tries[node] < _TRIES for node in nodes)
         for message in messages:
-            config, offer = message.content.get(config_key), message.content.get(wire.ROUND_RECORD)
+            config = message.content.get(config_key)
             if isinstance(config, ConfigRecord):
                 config.pop(wire.release.KEY, None)  # Flower sends the same record in every round
-            if wanted and isinstance(record := config if offer is None and not first else offer, ConfigRecord):
+            record = message.content.get(wire.ROUND_RECORD)
+            if record is None and not first:
+                record = config
+            if wanted and isinstance(record, ConfigRecord):
                 record[wire.release.KEY] = True
         self.sent(messages)
 
@@ -57,7 +60,8 @@ class Releases:
 
     def judge(self, server_round: int, screened: Screened, names: Mapping[int, str]) -> None:
         """Warn of nodes that run an older release of this package. After a warning in round t, stay silent until round 2 t."""
-        asked, self._asked = self._asked - self._known, set()
+        asked = self._asked - self._known
+        self._asked = set()
         self._tries.update(asked)
         replied = {update.node_id for update in (*screened.accepted, *screened.abstentions) if update.payloads}
         answered = asked & replied - screened.staleness.keys()
@@ -65,4 +69,5 @@ class Releases:
         self._unnamed |= answered & screened.older
         if self._unnamed and not self._named_in <= server_round < 2 * self._named_in:
             LOG.warning(_OLDER, __version__, listed([node_label(node, names) for node in sorted(self._unnamed)], most=100))
-            self._unnamed, self._named_in = set(), server_round
+            self._unnamed = set()
+            self._named_in = server_round

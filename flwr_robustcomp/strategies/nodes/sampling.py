@@ -24,7 +24,8 @@ _RARE = 0.25
 def mark_rare_sampling(messages: Sequence[Message], nodes: int, config_key: str) -> None:
     """Tell clients to compress without bias if at most a quarter of all ``nodes`` is sampled; edits each message's config."""
     for message in messages:
-        if isinstance(config := message.content.get(config_key), ConfigRecord):
+        config = message.content.get(config_key)
+        if isinstance(config, ConfigRecord):
             config.pop(RARELY_SAMPLED, None)
             if len(messages) <= _RARE * nodes:
                 config[RARELY_SAMPLED] = True
@@ -53,11 +54,11 @@ class Need:
 
 
 _PAUSE = 0.5  # seconds
-_LOOKS, _BRIEF_LOOKS = 20, 4
-"""How many times to poll for another node to connect: when too few are connected, and when more would merely help.
+_LOOKS = 20
+"""How many times to poll for another node while too few are connected. Simulations register their nodes gradually."""
 
-Simulations register their nodes gradually.
-"""
+_BRIEF_LOOKS = 4
+"""The same where more nodes would merely help."""
 
 _FEW = "the filters work better with more"
 
@@ -100,13 +101,19 @@ def gather_nodes(need: Need, grid: Grid, sampling: FedAvg) -> None:
         LOG.info("Waiting for %d nodes to connect", least)
     while sampling.fraction_train:
         connected = len(list(grid.get_node_ids()))
-        sampled = sample_size(sampling, connected)
-        unmet = _unmet([need], sampled)
-        why, looks = (unmet[1], _LOOKS) if unmet else (_FEW, _BRIEF_LOOKS)
         if connected < least:
             time.sleep(_PAUSE)
-        elif not ((unmet or sampled < need.wanted) and _somebody_joins(grid, connected, why, looks)):
+        elif not _wait_for_more(need, grid, connected, sample_size(sampling, connected)):
             return
+
+
+def _wait_for_more(need: Need, grid: Grid, connected: int, sampled: int) -> bool:
+    """Wait for another node if the sample is smaller than needed or wanted; return whether one has joined."""
+    unmet = _unmet([need], sampled)
+    if unmet is not None:
+        _, why = unmet
+        return _somebody_joins(grid, connected, why, _LOOKS)
+    return sampled < need.wanted and _somebody_joins(grid, connected, _FEW, _BRIEF_LOOKS)
 
 
 def _unmet(needs: Sequence[Need], nodes: int) -> tuple[Need, str] | None:
@@ -133,8 +140,11 @@ def _somebody_joins(grid: Grid, connected: int, why: str, looks: int) -> bool:
 def _refusal(need: Need, why: str, needs: Sequence[Need], asked: int, connected: int, sampling: FedAvg) -> str:
     needed = next((n for n in range(asked + 1, asked + 1 + _SEARCHED) if _unmet(needs, n) is None), None)
     advice = []
-    if asked and (smaller := need.trim(asked)) is not None:
-        advice.append(f"set trim = {smaller}" if smaller == 0 else f"set trim to at most {smaller}")
+    smaller = need.trim(asked) if asked else None
+    if smaller == 0:
+        advice.append("set trim = 0")
+    elif smaller is not None:
+        advice.append(f"set trim to at most {smaller}")
     options = f"fraction_train = {sampling.fraction_train:g}, min_train_nodes = {sampling.min_train_nodes}"
     if needed is None:  # the node count may not be the cause: a custom filter can be at fault
         head = f"{need.subject} does not work with the {asked} of {connected} nodes that were sampled ({options})"
@@ -143,5 +153,8 @@ def _refusal(need: Need, why: str, needs: Sequence[Need], asked: int, connected:
         advice.append(f"set min_train_nodes = {needed} to sample more of the {connected}")
     else:
         advice.append(f"start {needed} nodes or more and set min_train_nodes = {needed}, so that the run waits for them")
-    least = f"at least {needed} nodes" if needed > 1 else "a node"
+    if needed > 1:
+        least = f"at least {needed} nodes"
+    else:
+        least = "a node"
     return f"{need.subject} needs {least} per round, {asked} of {connected} were sampled ({options}): {', or '.join(advice)}"

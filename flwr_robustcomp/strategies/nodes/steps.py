@@ -4,7 +4,7 @@ import math
 import statistics
 from collections import deque
 from collections.abc import Iterable
-from itertools import pairwise, takewhile
+from itertools import pairwise
 
 __all__ = ["StepWatch", "growing"]
 
@@ -34,12 +34,21 @@ class StepWatch:
         """Record a step's norm; return a warning if it is abnormal, else None."""
         if norm == 0:
             return "the step is zero: the model stays as it is"
-        usual = statistics.median(self.norms) if self.norms else math.inf
+        if self.norms:
+            usual = statistics.median(self.norms)
+        else:
+            usual = math.inf
         self.norms.append(norm)
-        return f"the step is {norm:.3g} long, the last ones {usual:.3g} (median)" if norm >= _TIMES * usual else None
+        if norm >= _TIMES * usual:
+            return f"the step is {norm:.3g} long, the last ones {usual:.3g} (median)"
+        return None
 
 
 def growing(norms: Iterable[float]) -> int:
     """Count the last steps that were each much longer than the one before."""
-    backwards = pairwise(reversed([*norms]))
-    return sum(1 for _ in takewhile(lambda pair: pair[0] > _GROWTH * pair[1], backwards))
+    count = 0
+    for later, earlier in pairwise(reversed(list(norms))):
+        if not later > _GROWTH * earlier:
+            break
+        count += 1
+    return count

@@ -1,4 +1,4 @@
-"""The symptoms that one round shows of its nodes. `Findings` follows them over the rounds.
+"""The symptoms that one round shows of its nodes. `SymptomTracker` follows them over the rounds.
 
 The thresholds are tuned on benchmarks/accuracy/findings.py.
 """
@@ -28,8 +28,45 @@ __all__ = ["FAR_OUT", "Evidence", "Symptom"]
 FAR_OUT = ("huge", "statistics")
 """The symptoms of which one reply can ruin the model."""
 
-_FAR = 30.0
-"""A running variance is far from another by this factor. Non-IID labels give about 2, and inputs of k times the scale k^2."""
+# Running variances.
+_FAR_VARIANCE = 30.0  # a ratio; non-IID labels give about 2, and inputs of k times the scale k^2
+_SETTLED_VARIANCE = 0.95  # of the last model's; until then, a node that takes more steps has a lower variance
+
+# The peak, which is the largest median norm so far.
+_PEAK_DECAY = 0.99  # in each round
+_PEAK_GROWTH = 2  # the most in one round
+_NEAR_PEAK = 5  # a norm within this multiple of it is not huge: a node that converges last is not broken
+_BROKEN_MEDIAN = 100  # a median norm beyond this multiple of it is a broken node's, if another norm is near the peak
+
+# An update's norm, as a multiple of the usual one.
+_SHORT_NORM = 0.02
+_ORDINARY_NORM = 1.2
+_LARGE_NODES_NORM = 2  # the least that fits a reported size of `_HUGE_SIZE`
+_MOST_ALIGNED_NORM = 5
+_HUGE_NORM = 20
+
+# Its length, which is that multiple after allowing for the node's size.
+_TELLING_LENGTH = 0.7  # a shorter update's direction is too noisy to judge alone
+_RAISED_LENGTH = 1.5
+_LONG_LENGTH = 2
+
+# A node's reported examples, as a multiple of the usual number.
+_SMALL_SIZE = 0.5
+_LARGE_SIZE = 2
+_HUGE_SIZE = 100
+
+# Its agreement, which is its mean cosine with the majority.
+_LEAST_CONSENSUS = 0.05  # below this usual agreement, there is no direction to oppose
+_OPPOSED_SHARE = 0.5  # of the usual agreement
+_ALIGNED_SHARE = 0.8
+_ALIGNED_COSINE = 0.5
+_FAR_COSINE = 0.25  # the least distance from the usual agreement that is far
+_FAR_DEVIATIONS = 8  # the same, in median absolute deviations
+_FEWEST_FOR_SPREAD = 5  # replies
+
+# The share of its update that the defence keeps, as a multiple of the usual share.
+_HELD_SHARE = 0.5
+_HELD_ORDINARY_SHARE = 0.25  # by chance, the reputation halves an ordinary update's weight for a few rounds
 
 
 class Symptom(NamedTuple):
@@ -59,23 +96,30 @@ class Evidence:
     def compare_variances(self, updates: Sequence[Update], model: Mapping[str, Tensor], new: ArrayRecord | None) -> None:
         """Compare the nodes' running variances with each other, and the ``new`` model's with theirs and the last model's."""
         sent = [update.buffers | update.exact for update in updates]
-        for name in filter(set().union(*sent).__contains__, model):
-            if not _may_be_variance(name, before := model[name]):
+        sent_names = {name for arrays in sent for name in arrays}
+        for name, before in model.items():
+            if name not in sent_names or not _may_be_variance(name, before):
                 continue
-            rows = [row if (row := arrays.get(name, before)).shape == before.shape else before for arrays in sent]
-            entries = torch.stack([before, *rows]).double().numpy().reshape(len(rows) + 1, -1)
-            last, *means = entries.mean(axis=1).tolist()
-            if not entries[0].min() > 0 or max(last, *means) <= _FAR * min(last, *means):
+            last, *means = _mean_entries(before, [arrays.get(name, before) for arrays in sent])
+            if max(last, *means) <= _FAR_VARIANCE * min(last, *means):
                 continue
             median = statistics.median_low(means)
-            usual = last if self.peak and median > _FAR * last else median  # broken nodes can fill a small sample
-            ratios, settled = np.array(means) / usual, median > 0.95 * last  # until then, more steps give a lower variance
-            far = (ratios > _FAR) | (settled & (ratios < 1 / _FAR))
-            for i in () if far.all() else far.nonzero()[0]:
-                self.symptoms.setdefault(updates[i].node_id, Symptom("statistics", float(ratios[i]), name))
-            now = float(wire.view_dense(new[name]).double().mean()) if new and name in new else last
-            if self.collapse is None and now > _FAR * max(usual, last):
-                self.collapse = Symptom("statistics", now / last, name)
+            usual = median
+            if self.peak and median > _FAR_VARIANCE * last:  # broken nodes can fill a small sample
+                usual = last
+
+            ratios = np.array(means) / usual
+            far = ratios > _FAR_VARIANCE
+            if median > _SETTLED_VARIANCE * last:
+                far |= ratios < 1 / _FAR_VARIANCE
+            if not far.all():
+                for i in np.flatnonzero(far).tolist():
+                    self.symptoms.setdefault(updates[i].node_id, Symptom("statistics", float(ratios[i]), name))
+
+            if self.collapse is None and new and name in new:
+                now = float(wire.view_dense(new[name]).double().mean())
+                if now > _FAR_VARIANCE * max(usual, last):
+                    self.collapse = Symptom("statistics", now / last, name)
 
     def hear_root(self, cosines: Mapping[int, float], failure: str | None, *, opposed: bool) -> None:
         """Note the root's symptom, if any. The nodes that it has excluded are judged by their ``cosines`` with it."""
@@ -91,7 +135,8 @@ class Evidence:
         """Complete the ``symptoms``, in O(m log m) for m replies. ``learns`` says that clean examples set the weights."""
         nodes = report.norms or report.kept
         self.fresh = [node for node in nodes if node not in report.staleness or node in report.overdue]
-        self.fresh += [ROOT] if self.heard_root else []
+        if self.heard_root:
+            self.fresh.append(ROOT)
         of_updates = self._compare_updates(report, {**report.norms, **screened.norms, **screened.full_norms}, learns)
         lone = {node: Symptom("lone array", array=name) for name, trainers in self.silenced.items() for node in trainers}
         huge = {node: symptom for node, symptom in of_updates.items() if symptom.kind == "huge"}
@@ -99,58 +144,128 @@ class Evidence:
         if len(nodes) == 2:  # neither has a majority
             gravest |= {node: symptom._replace(kind="pair") for node, symptom in gravest.items() if symptom.kind in FAR_OUT}
         self.symptoms = {node: gravest[node] for node in self.fresh if node in gravest}
-        for rejection in report.rejected if screened.accepted else ():  # if all diverge, the app is at fault
+        if not screened.accepted:  # if all diverge, the app is at fault
+            return
+        for rejection in report.rejected:
             if "NaN" in rejection.detail and rejection.node_id in screened.asked:
                 self.symptoms[rejection.node_id] = Symptom("diverged")
 
     def _compare_updates(self, report: RoundReport, norm_of: Mapping[int, float], learns: bool) -> dict[int, Symptom]:
         """Return the symptoms in the updates' norms, directions and surviving shares, and move the ``peak``."""
-        if not (moving := {node: norm for node in report.norms if (norm := norm_of[node]) > 0}):
+        norms = {node: norm_of[node] for node in report.norms if norm_of[node] > 0}
+        if not norms:
             return {}
-        m, usual, peak = len(report.norms), _median(moving.values()), self.peak
-        self.peak = max(0.99 * peak, min(usual, 2 * peak or usual))
-        outvoted = usual > 100 * peak > 20 * min(moving.values())  # broken nodes can fill a small sample
-        usual_size = _median(filter(None, map(report.examples.get, report.norms)))
-        sizes = {node: report.examples.get(node, 0) / usual_size if usual_size else 1.0 for node in moving}
+        peers = _Peers(report, norms, self, learns=learns)
+        median = _median(norms.values())
+        if self.peak > 0:
+            self.peak = max(_PEAK_DECAY * self.peak, min(median, _PEAK_GROWTH * self.peak))
+        else:
+            self.peak = median
+        symptoms = {node: peers.gravest_symptom(node) for node in report.norms}
+        return {node: symptom for node, symptom in symptoms.items() if symptom is not None}
+
+
+class _Peers:
+    """Compares each update of a round with the usual one. ``norms`` are those of the updates that are not zero."""
+
+    def __init__(self, report: RoundReport, norms: Mapping[int, float], evidence: Evidence, *, learns: bool) -> None:
+        self.report = report
+        self.norms = norms
+        self.peak = evidence.peak
+        self.agreement = evidence.agreement
+        self.clips_large_nodes = evidence.heard_root or not learns
+
+        self.sizes = dict.fromkeys(norms, 1.0)
+        usual_size = _median(report.examples[node] for node in report.norms if report.examples.get(node))
+        if usual_size:
+            self.sizes = {node: report.examples.get(node, 0) / usual_size for node in norms}
+
+        self.usual_norm = _median(norms.values())
+        self.lengths: dict[int, float] = {}
+        if self.usual_norm > _BROKEN_MEDIAN * self.peak and min(norms.values()) < _NEAR_PEAK * self.peak:
+            self.usual_norm = self.peak  # broken nodes can fill a small sample
+        elif len(report.norms) > 2:
+            self.lengths = self._relative_lengths()
+
+        self.usual_share = _median(report.survived.get(node, 1) for node in report.norms)
+        if learns and self.usual_share == 0:  # a root may exclude most nodes
+            self.usual_share = 1.0
+        self.usual_agreement = statistics.median(self.agreement.values() or [0])
+        deviation = _median(abs(cosine - self.usual_agreement) for cosine in self.agreement.values())
+        self.far_cosine = max(_FAR_COSINE, _FAR_DEVIATIONS * deviation)
+
+    def _relative_lengths(self) -> dict[int, float]:
+        """Return the lengths of the fresh updates. A stale one is longer for no fault of its own."""
         # An honest norm grows about as the root of the node's size, and at most in proportion.
-        lengths = {node: norm / math.sqrt(max(sizes[node], 1)) for node, norm in moving.items()}
-        usual_length = _median(lengths.values()) if m > 2 and not outvoted else 0
-        usual_share = _median(report.survived.get(node, 1) for node in report.norms) or learns  # a root may exclude most
-        typical = statistics.median(self.agreement.values() or [0])
-        far = max(0.25, 8 * _median(abs(cosine - typical) for cosine in self.agreement.values()))
+        lengths = {node: norm / math.sqrt(max(self.sizes[node], 1)) for node, norm in self.norms.items()}
+        usual = _median(lengths.values())
+        if usual == 0:
+            return {}
+        return {node: length / usual for node, length in lengths.items() if not self.report.staleness.get(node)}
 
-        def gravest(node: int, norm: float) -> Symptom | None:
-            ratio, size, share = norm / (peak if outvoted else usual), sizes[node], report.survived.get(node, 1)
-            length = lengths[node] / usual_length if usual_length and not report.staleness.get(node) else 0  # older is longer
-            long, agreement = length > 2 and ratio > 1.2 * max(size, 1), self.agreement.get(node, math.nan)
-            # Wrong labels show in the direction before they show in the norm. Small nodes are noisy, and few give no spread.
-            apart = (agreement < -typical or typical - agreement > far) and length > 0.7 and size > 0.5 and m > 4
-            # Large nodes are clipped for no fault of their own.
-            held = 2 * share < usual_share and (share == 0 or size < 2 or (learns and not self.heard_root))
-            if held and ratio <= 1.2 and node in report.filtered:  # that filter drops the longest updates, however ordinary
-                held = report.filtered[node].filter != "norm"
-            if held and ratio <= 1.2:  # by chance, the reputation halves an ordinary update's weight for a few rounds
-                held = 4 * share < usual_share
-            tests = {  # the gravest first
-                "huge": ratio > 20 * max(size, 1) and norm > 5 * peak,  # a node that converges last is not broken
-                "opposed": (length > 1.5 or apart) and agreement < typical / 2 and typical > 0.05,
-                "aligned": long and held and ratio < 5 and agreement > max(0.5, 0.8 * typical),
-                "long": long,
-                "held back": held,
-                "size": size > 100 and ratio < 2,
-                "short": ratio < 0.02 * min(size, 1),
-            }
-            kind = next(filter(tests.get, tests), None)
-            return None if kind is None else Symptom(kind, size if kind == "size" else ratio)
+    def gravest_symptom(self, node: int) -> Symptom | None:
+        """Return the first symptom that a node's update shows, if any."""
+        if node not in self.norms:
+            return Symptom("unchanged")
+        ratio = self.norms[node] / self.usual_norm
+        size = self.sizes[node]
+        is_long = self.lengths.get(node, 0) > _LONG_LENGTH and ratio > _ORDINARY_NORM * max(size, 1)
+        is_held_back = self._is_held_back(node, ratio)
+        is_aligned = self.agreement.get(node, 0) > max(_ALIGNED_COSINE, _ALIGNED_SHARE * self.usual_agreement)
 
-        found = {node: gravest(node, moving[node]) if node in moving else Symptom("unchanged") for node in report.norms}
-        return {node: symptom for node, symptom in found.items() if symptom}
+        if ratio > _HUGE_NORM * max(size, 1) and self.norms[node] > _NEAR_PEAK * self.peak:
+            return Symptom("huge", ratio)
+        if self._is_opposed(node):
+            return Symptom("opposed", ratio)
+        if is_long and is_held_back and is_aligned and ratio < _MOST_ALIGNED_NORM:
+            return Symptom("aligned", ratio)
+        if is_long:
+            return Symptom("long", ratio)
+        if is_held_back:
+            return Symptom("held back", ratio)
+        if size > _HUGE_SIZE and ratio < _LARGE_NODES_NORM:
+            return Symptom("size", size)
+        if ratio < _SHORT_NORM * min(size, 1):
+            return Symptom("short", ratio)
+        return None
+
+    def _is_opposed(self, node: int) -> bool:
+        usual = self.usual_agreement
+        agreement = self.agreement.get(node, usual)
+        disagrees = usual > _LEAST_CONSENSUS and agreement < _OPPOSED_SHARE * usual
+        if not disagrees:
+            return False
+        length = self.lengths.get(node, 0)
+        if length > _RAISED_LENGTH:
+            return True
+        # Wrong labels show in the direction before they show in the norm. Small nodes are noisy, and few give no spread.
+        stands_apart = agreement < -usual or usual - agreement > self.far_cosine
+        is_telling = length > _TELLING_LENGTH and self.sizes[node] > _SMALL_SIZE
+        return stands_apart and is_telling and len(self.report.norms) >= _FEWEST_FOR_SPREAD
+
+    def _is_held_back(self, node: int, ratio: float) -> bool:
+        share = self.report.survived.get(node, 1)
+        if share != 0 and self.sizes[node] >= _LARGE_SIZE and self.clips_large_nodes:
+            return False  # large nodes are clipped for no fault of their own
+        if ratio > _ORDINARY_NORM:
+            return share < _HELD_SHARE * self.usual_share
+        verdict = self.report.filtered.get(node)
+        if verdict is not None and verdict.filter == "norm":
+            return False  # that filter drops the longest updates, however ordinary
+        return share < _HELD_ORDINARY_SHARE * self.usual_share
 
 
 def _may_be_variance(name: str, array: Tensor) -> bool:
     """Whether an uncompressed array may be a running variance. In Flower's old API, arrays only have numbers."""
     named = "var" in name or (name.isdecimal() and array.ndim == 1)
-    return named and array.is_floating_point() and array.numel() > 0
+    return named and array.is_floating_point() and array.numel() > 0 and bool(array.double().min() > 0)
+
+
+def _mean_entries(before: Tensor, sent: Sequence[Tensor]) -> list[float]:
+    """Return the mean entry of the model's array, and then of each node's. An array of another shape counts as unchanged."""
+    rows = [row if row.shape == before.shape else before for row in sent]
+    entries = torch.stack([before, *rows]).double().numpy().reshape(len(rows) + 1, -1)
+    return list(entries.mean(axis=1).tolist())
 
 
 def _median(values: Iterable[float]) -> float:

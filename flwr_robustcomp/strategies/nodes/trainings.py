@@ -24,7 +24,8 @@ class Training:
 
     def enter_round(self, server_round: int, model: ArrayRecord) -> int:
         """Record a round; return its training run's number. Round 1 starts a new run if ``model`` is not the last round's."""
-        self.resumed |= server_round > 1 and self.model is None
+        if server_round > 1 and self.model is None:
+            self.resumed = True
         if server_round == 1 and self.model is not None and not same_model(model, self.model):
             self.number += 1
         self.model = model
@@ -33,5 +34,6 @@ class Training:
 
 def training_on(grid: Grid) -> Training:
     """Return the tracker of a Grid's training runs. It is stored on the unwrapped Grid, so successive strategies share it."""
-    training: Training = getattr(grids_in(grid)[-1], "__dict__", {}).setdefault("_robustcomp_training", Training())
+    attributes = getattr(grids_in(grid)[-1], "__dict__", {})
+    training: Training = attributes.setdefault("_robustcomp_training", Training())
     return training

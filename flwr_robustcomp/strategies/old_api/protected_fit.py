@@ -16,7 +16,7 @@ from flwr_robustcomp.flower import ClientManager, FitRes, OldApiStrategy, Parame
 from flwr_robustcomp.flower.old_strategies import OldFedAvg
 from flwr_robustcomp.protocol.old_api_records import WEIGHT_KEY, numbers_of
 from flwr_robustcomp.strategies.base import CompressedStrategy
-from flwr_robustcomp.strategies.defended import Decoded, Defended
+from flwr_robustcomp.strategies.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.flower.builtin import SAMPLING
 from flwr_robustcomp.strategies.flower.dense_replies import readable
 from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
@@ -116,11 +116,11 @@ class OldHost(Host):
             messages[-1].content["config"] = ConfigRecord({**ins.config, **config})
         return messages
 
-    def combine_packed(self, defended: Defended) -> Combined:
+    def combine_packed(self, kept: KeptUpdates) -> Combined:
         """Do what a stock mean or optimiser does, which may accept no failures."""
-        if self._failures(defended) and not self.core.accept_failures:
+        if self._failures(kept) and not self.core.accept_failures:
             return Combined(None, {}, NO_RESULT, quorum=False, counted=False)
-        combined = super().combine_packed(defended)
+        combined = super().combine_packed(kept)
         self.call["metrics"] = combined.metrics
         return replace(combined, metrics={})
 
@@ -147,14 +147,14 @@ class OldHost(Host):
             )
         return None if parameters is None else _named(parameters, handed.decoded), {}
 
-    def optimise(self, optimiser: Any, defended: Defended) -> ArrayRecord:
+    def optimise(self, optimiser: Any, kept: KeptUpdates) -> ArrayRecord:
         """Let a stock optimiser take its step, on a single result that holds the defence's mean."""
-        result = FitRes(self._status, parameters_in(defended.unfinished_mean()), 1, {})
+        result = FitRes(self._status, parameters_in(kept.unfinished_mean()), 1, {})
         with Hooks(optimiser, {_FIT_METRICS: lambda pairs: {}}):
-            return _named(optimiser.aggregate_fit(defended.finish.round_.number, [(None, result)], [])[0], defended)
+            return _named(optimiser.aggregate_fit(kept.finish.round_.number, [(None, result)], [])[0], kept)
 
     def _metrics(
-        self, decoded: Decoded, chosen: _Pairs | None = None, key: str | None = None, function: Any = None
+        self, decoded: AcceptedUpdates, chosen: _Pairs | None = None, key: str | None = None, function: Any = None
     ) -> Mapping[str, Any]:
         if not (function := function or getattr(self.core, _FIT_METRICS)):
             return {}
@@ -171,7 +171,7 @@ class OldHost(Host):
     def _status(self) -> Any:
         return self.call["results"][0][1].status
 
-    def _failures(self, decoded: Decoded) -> list[Any]:
+    def _failures(self, decoded: AcceptedUpdates) -> list[Any]:
         """Return Flower's failures and one for each rejected result; none under differential privacy, where all nodes count."""
         sent = self._sent()
         faults = [
@@ -195,7 +195,7 @@ class OldHost(Host):
         return numbers_of({**(summary or {}), "loss": None if loss is None else float(loss)})
 
 
-def _named(parameters: Parameters, decoded: Decoded) -> ArrayRecord:
+def _named(parameters: Parameters, decoded: AcceptedUpdates) -> ArrayRecord:
     """Convert a strategy's result to an ArrayRecord, with the names of the model if it has as many arrays."""
     model, names = model_of(parameters), decoded.expected.model
     return record_of(zip(names, model.values(), strict=True)) if len(model) == len(names) else model

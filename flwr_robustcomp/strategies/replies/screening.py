@@ -86,7 +86,8 @@ class RoundRequest:
     def are_equal(self, first: str, second: str) -> bool:
         """Whether two named arrays of the model are equal. The result is cached."""
         if (first, second) not in self._equal:
-            left, right = self.model[first], self.model[second]
+            left = self.model[first]
+            right = self.model[second]
             self._equal[first, second] = left.dtype == right.dtype and torch.equal(left, right)
         return self._equal[first, second]
 
@@ -165,30 +166,34 @@ def screen(
     Duplicate replies are rejected. An oversized reply is measured only up to its size limit, so ``bytes_received`` undercounts
     it.
     """
-    outcome, overflow = Screened(asked=expected.nodes), Overflow(in_memory)
+    screened = Screened(asked=expected.nodes)
+    overflow = Overflow(in_memory)
 
     def read(node_id: int, message: Message) -> Update:
         request = expected.of(node_id)
         size = size_of(message, request.limits)
-        outcome.bytes_received += size.arrays
-        update = _read(node_id, message, size, request)
+        screened.bytes_received += size.arrays
+        update = _read_update(node_id, message, size, request)
         if wire.release.is_older(message.content):
-            outcome.older.add(node_id)
+            screened.older.add(node_id)
         if expected.sort_order is not None:
-            outcome.norms[node_id] = request.norm(update, expected.sort_order)
+            screened.norms[node_id] = request.norm(update, expected.sort_order)
         return overflow.put(update)
 
     inbox = Inbox(expected.requests, read, counts=lambda update: not expected.abstains(update))
     inbox.take_all(replies, enough)
-    accepted, outcome.rejected = inbox.close()
+    accepted, screened.rejected = inbox.close()
     for update in accepted:
-        (outcome.abstentions if expected.abstains(update) else outcome.accepted).append(update)
-    outcome.late = tuple(sorted(expected.nodes - inbox.came.keys()))
-    outcome.came = {node_id: when for node_id, when in inbox.came.items() if node_id in expected.nodes}
-    return outcome
+        if expected.abstains(update):
+            screened.abstentions.append(update)
+        else:
+            screened.accepted.append(update)
+    screened.late = tuple(sorted(expected.nodes - inbox.came.keys()))
+    screened.came = {node_id: when for node_id, when in inbox.came.items() if node_id in expected.nodes}
+    return screened
 
 
-def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) -> Update:
+def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequest) -> Update:
     check_asked(message, node_id, expected.requests)
     check_size(size, expected.limits)  # before anything walks the content
     key, metrics = _model_and_metrics(size, expected.arrays_key)
@@ -196,7 +201,7 @@ def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) ->
     try:
         exact_names, tied = wire.exact.read(message.content, expected.layout)
         padding = wire.padding.read(message.content, expected.layout, offered=expected.reads_padding)
-        names = expected.names.union(exact_names.values()) if exact_names else expected.names
+        names = expected.names.union(exact_names.values())
         if arrays.keys() != names:
             got = heapq.nsmallest(8, (name[:64] for name in arrays))
             raise Rejected(Reason.ARRAYS, f"arrays must be {sorted(names)[:8]}, got {got} ({len(arrays)})")
@@ -205,15 +210,17 @@ def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) ->
             s.name: _read_buffer(s.name, arrays[s.name], s.shape, s.dtype, expected.model.get(s.name))
             for s in expected.layout.uncompressed
         }
-        exact = {name: _exact(arrays[sent_as], name, expected) for name, sent_as in exact_names.items()}
+        exact = {name: _read_exact(arrays[sent_as], name, expected) for name, sent_as in exact_names.items()}
     except WireError as error:
         raise Rejected(Reason.WIRE, str(error)) from error
-    norm = (
-        None if expected.norm_order is None else _reported_norm(message.content, payloads, expected.spans, expected.norm_order)
-    )
+    norm = None
+    if expected.norm_order is not None:
+        norm = _reported_norm(message.content, payloads, expected.spans, expected.norm_order)
     reported, dropped = read_metrics(metrics, expected.weight_key, expected.weight_required, ours=(DELTA_METRIC,))
-    delta = reported.pop(DELTA_METRIC, None)  # not for the strategies' metric aggregation, which takes means
-    delta = None if isinstance(delta, list | None) else float(delta)
+    reported_delta = reported.pop(DELTA_METRIC, None)  # not for the strategies' metric aggregation, which takes means
+    delta = None
+    if not isinstance(reported_delta, list | None):
+        delta = float(reported_delta)
     weight = float(str(reported.get(expected.weight_key, 0)))
     tied = {name: source for name, source in tied.items() if expected.are_equal(name, source)}
     rest = _without_model(message, arrays)
@@ -222,7 +229,8 @@ def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) ->
 
 def _without_model(message: Message, arrays: ArrayRecord) -> Message:
     """Return a copy of a reply without the model and the plugin's records, so that their bytes can be freed."""
-    rest, content = object.__new__(type(message)), message.content.copy()
+    rest = object.__new__(type(message))
+    content = message.content.copy()
     vars(rest).update(vars(message))  # `copy.copy` would go through the slower pickle protocol
     ours = (wire.NORM_RECORD, wire.exact.RECORD, wire.release.RECORD)
     for name in [name for name, record in content.items() if record is arrays or name in ours]:
@@ -233,17 +241,22 @@ def _without_model(message: Message, arrays: ArrayRecord) -> Message:
 
 def _model_and_metrics(size: Size, key: str) -> tuple[str, Mapping[str, Any]]:
     """Return the name of the model's ArrayRecord (the only one, or else ``key``) and the metrics; `Rejected` if ambiguous."""
-    arrays, metrics = size.array_records, size.metric_records
+    arrays = size.array_records
+    metrics = size.metric_records
     if len(metrics) > 1 or not arrays or (len(arrays) > 1 and key not in arrays):
         raise Rejected(
             Reason.RECORDS,
             f"a reply holds one ArrayRecord, or the model under {key!r} and further ones, and at most one MetricRecord, "
             f"got {len(arrays)} ArrayRecords and {len(metrics)} MetricRecords",
         )
-    return key if len(arrays) > 1 else next(iter(arrays)), metrics[0] if metrics else {}
+    if len(arrays) == 1:
+        (key,) = arrays
+    if not metrics:
+        return key, {}
+    return key, metrics[0]
 
 
-def _exact(array: Array, name: str, expected: RoundRequest) -> Tensor:
+def _read_exact(array: Array, name: str, expected: RoundRequest) -> Tensor:
     before = expected.model[name]
     if name not in expected.statistics and (before.ndim > 1 or bool(before.isfinite().all())):
         raise WireError(f"array {name!r} must be compressed, got its exact values: it holds no running statistics")
@@ -263,7 +276,9 @@ def _read_buffer(name: str, array: Array, shape: torch.Size, dtype: torch.dtype,
 def _reported_norm(content: RecordDict, payloads: Sequence[Payload], spans: Sequence[Span], order: float) -> float:
     """Return the client's reported norm; raise `Rejected` if it is missing or inconsistent with the payloads."""
     record = content.get(wire.NORM_RECORD)
-    value = record.get(wire.norm_key(order)) if isinstance(record, ConfigRecord) else None
+    value = None
+    if isinstance(record, ConfigRecord):
+        value = record.get(wire.norm_key(order))
     if not isinstance(value, int | float) or isinstance(value, bool) or not are_finite([value]) or value < 0:
         raise Rejected(Reason.NORM, f"{wire.norm_key(order)} must be reported, finite and non-negative, got {shown(value)}")
     bounds = [span.compressor.norm_bounds(p, order) for span, p in zip(spans, payloads, strict=True)]

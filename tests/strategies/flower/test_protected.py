@@ -17,7 +17,7 @@ from flwr.serverapp import strategy as new
 from flwr_robustcomp import Checkpointed, ConfigurationError, RobustCompressed, configured_mod, configured_strategy
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.simulations import InProcessGrid, run_server_app
-from flwr_robustcomp.strategies import defended
+from flwr_robustcomp.strategies import decoding
 from tests.support.federation import noise, record, values
 
 START = {"w": noise(0), "bias": noise(0, shape=40), "bn.running_var": np.ones(8, np.float32)}
@@ -143,7 +143,7 @@ def test_a_subclass_that_calls_the_inherited_mean_gets_the_defended_mean(api, ta
 @pytest.mark.slow
 @pytest.mark.parametrize("base", [new.FedAvg, new.FedProx, new.FedAdam, new.FedAvgM])
 def test_a_subclass_that_leaves_the_aggregation_alone_stays_packed(base, monkeypatch):
-    monkeypatch.setattr(defended.Defended, "_decode", None)
+    monkeypatch.setattr(decoding.KeptUpdates, "_decode", None)
     _, strategy = run(type("Mine", (base,), {})(), {})
     assert [len(report.kept) for report in strategy.reports] == [5, 5]
 

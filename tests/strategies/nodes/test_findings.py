@@ -13,8 +13,8 @@ from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, 
 
 from flwr_robustcomp import ConfigurationError, Identity, configured_mod, configured_strategy
 from flwr_robustcomp.checkpoints import Checkpointed
-from flwr_robustcomp.strategies.nodes.findings import KINDS
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
+from flwr_robustcomp.strategies.nodes.symptom_tracker import KINDS
 from tests.docs.blocks import ROOT
 from tests.strategies.core.test_weighting import similar, strategy_of
 from tests.strategies.defence.rooted import play, steady

@@ -22,10 +22,10 @@ from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.next_model import stepped
 from flwr_robustcomp.strategies.defence.earlier.agreement import RECORD, Agreement
 from flwr_robustcomp.strategies.defence.earlier.root_reputation import Evidence, Reputation, Standing, middle_third
+from flwr_robustcomp.strategies.defence.filter_chain import FilterChain
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
 from flwr_robustcomp.strategies.defence.root_measures import full_norms
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.stages import FilterChain
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Survivors
 from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffers

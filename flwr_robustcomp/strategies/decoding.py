@@ -1,4 +1,4 @@
-"""Lazy decompression of a round's updates: as sent (`Decoded`), or after Byzantine filtering and clipping (`Defended`)."""
+"""Lazy decompression of a round's updates: as sent (`AcceptedUpdates`), or after the defence (`KeptUpdates`)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
 from flwr_robustcomp.wire.dense import record_of
 
-__all__ = ["Decoded", "Defended", "Model", "sizes_of"]
+__all__ = ["AcceptedUpdates", "KeptUpdates", "Model", "sizes_of"]
 
 Model = Callable[[str], Tensor]
 """Returns the array of a name."""
@@ -38,7 +38,7 @@ def sizes_of(updates: Sequence[Update], counted: Mapping[int, float]) -> dict[in
 
 
 @dataclass
-class Decoded:
+class AcceptedUpdates:
     """A round's accepted updates, without Byzantine filtering. An array is decoded each time that it is read.
 
     ``sizes`` are the example counts by node id. With ``differences``, a reply holds the node's update instead of its model.
@@ -59,7 +59,7 @@ class Decoded:
         return self.screened.accepted
 
     def mean(self) -> NextModel:
-        """Return the next model, computed from the compressed updates. Only the subclass `Defended` implements this."""
+        """Return the next model, computed from the compressed updates. Only the subclass `KeptUpdates` implements this."""
         raise NotImplementedError("without a defence the app's strategy combines the updates")
 
     def as_sent(self, *, bare: bool) -> list[RecordDict]:
@@ -111,7 +111,7 @@ class Decoded:
 
 
 @dataclass
-class Defended(Decoded):
+class KeptUpdates(AcceptedUpdates):
     """The updates that the Byzantine defence kept, clipped and decoded on demand. `mean` weights them by example count.
 
     All decoded replies share the aggregated ``buffers`` (uncompressed arrays, such as BatchNorm statistics), and tie the arrays

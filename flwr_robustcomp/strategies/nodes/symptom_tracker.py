@@ -1,4 +1,4 @@
-"""`Findings` follows each node's symptoms over the rounds, and raises and clears its `Finding`."""
+"""`SymptomTracker` follows each node's symptoms over the rounds, and raises and clears its `Finding`."""
 
 from __future__ import annotations
 
@@ -12,10 +12,13 @@ from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.finding import Finding, Level, ranked
 from flwr_robustcomp.strategies.nodes.symptoms import FAR_OUT, Evidence, Symptom
 
-__all__ = ["KINDS", "Findings", "times"]
+__all__ = ["KINDS", "SymptomTracker", "times"]
 
-_REPLIES, _CLEARING = 3, 5
-"""A finding arises after so many replies in a row with a symptom, and clears after so many without."""
+_REPLIES = 3
+"""A finding arises after so many replies in a row with a symptom."""
+
+_CLEARING = 5
+"""It clears after so many without."""
 
 _BLATANT = 1000.0
 """From this ratio on one reply is enough. If it ruins the model, the next ones no longer stand out."""
@@ -28,7 +31,10 @@ class _Kind(NamedTuple):
     replies: int = _REPLIES
 
 
-_SCALE, _LABELS, _RATE, _STALE = "input scale", "labels", "learning rate", "model not loaded"
+_SCALE = "input scale"
+_LABELS = "labels"
+_RATE = "learning rate"
+_STALE = "model not loaded"
 _LENGTH = "its update is {ratio} times as long as the others'"
 KINDS = {
     "diverged": _Kind("broken", "its training gives NaN or infinity", (_RATE, _SCALE)),
@@ -53,7 +59,7 @@ KINDS = {
 """The meaning of each kind of symptom. A node is only unusual if honest data can have the same effect."""
 
 
-class Findings(BaseModel):
+class SymptomTracker(BaseModel):
     """Each node's latest finding, and the counts that raise and clear it. A node that never had a symptom takes no memory."""
 
     latest: dict[int, Finding] = {}
@@ -64,7 +70,8 @@ class Findings(BaseModel):
 
     def model_post_init(self, context: object, /) -> None:
         """Refuse a damaged checkpoint."""
-        if self.calm.keys() - self.latest.keys() or any(kind not in KINDS for run in self.streaks.values() for _, kind in run):
+        kinds = {kind for streak in self.streaks.values() for _, kind in streak}
+        if self.calm.keys() - self.latest.keys() or kinds - KINDS.keys():
             raise ValueError("a count belongs to no finding or symptom")
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
@@ -86,33 +93,55 @@ class Findings(BaseModel):
         """Count a round's symptoms, and return the findings that arise or clear."""
         self.trustable -= {node for node, symptom in evidence.symptoms.items() if symptom.kind != "aligned"}
         nodes = evidence.symptoms.keys() | filter(self.doubts, evidence.fresh)
-        changes = ranked(filter(None, (self._follow(n, round_, evidence.symptoms.get(n), trusted(n)) for n in nodes)))
-        changes = [finding if finding.cleared else replace(finding, advice=advice(finding)) for finding in changes]
+        followed = [self._follow(node, round_, evidence.symptoms.get(node), trusted(node)) for node in nodes]
+        changes = ranked(finding for finding in followed if finding is not None)
+        for i, finding in enumerate(changes):  # only now, because the advice names all trustable nodes
+            if not finding.cleared:
+                changes[i] = replace(finding, advice=advice(finding))
         self.latest |= {finding.node: finding for finding in changes}
         return changes
 
     def _follow(self, node: int, round_: int, symptom: Symptom | None, trusted: bool) -> Finding | None:
         """Count one reply, and return the finding that it raises or clears, if any."""
-        streak, current = self.streaks.pop(node, []), self.latest[node] if node in self.calm else None
+        earlier = self.streaks.pop(node, [])
+        candidate = None
         if symptom is not None:
-            streak = self.streaks[node] = [*streak, (round_, symptom.kind)][-_REPLIES:]
-        if current is not None:
-            self.calm[node] = 0 if symptom and _confirms(symptom, current) else self.calm[node] + 1
-        lapsed = current is None or self.calm[node] >= _CLEARING
-        if symptom is not None and (since := _since(symptom, streak, trusted=trusted)) is not None:
-            kind = KINDS[symptom.kind]
-            # A new symptom replaces an open finding at once, unless it is the milder one.
-            if lapsed or (current and self.calm[node] and current.level in ("unusual", kind.level)):
-                if node not in self.latest and all(name == "aligned" for _, name in streak):
-                    self.trustable.add(node)
-                self.onsets[node] = since if current is None else self.onset(node)
-                self.calm[node] = 0
-                seen = kind.seen.format(ratio=times(symptom.ratio), array=repr(printable(symptom.array)), detail=symptom.detail)
-                return Finding(node, kind.level, symptom.kind, seen, since, kind.causes, round_)
-        if current is not None and lapsed:
+            self.streaks[node] = [*earlier, (round_, symptom.kind)][-_REPLIES:]
+            since = _since(symptom, self.streaks[node], trusted=trusted)
+            if since is not None:
+                candidate = _finding(node, symptom, since, round_)
+        if node in self.calm:
+            return self._follow_open(self.latest[node], round_, symptom, candidate)
+        if candidate is None:
+            return None
+        if node not in self.latest and all(kind == "aligned" for _, kind in self.streaks[node]):
+            self.trustable.add(node)
+        self.onsets[node] = candidate.since
+        self.calm[node] = 0
+        return candidate
+
+    def _follow_open(self, current: Finding, round_: int, symptom: Symptom | None, candidate: Finding | None) -> Finding | None:
+        """Count a reply of a node with an open finding. A ``candidate`` replaces that at once, unless it is the milder one."""
+        node = current.node
+        if symptom is not None and _confirms(symptom, current):
+            self.calm[node] = 0
+            return None
+        self.calm[node] += 1
+        has_lapsed = self.calm[node] >= _CLEARING
+        if candidate is not None and (has_lapsed or current.level in ("unusual", candidate.level)):
+            self.onsets[node] = self.onset(node)
+            self.calm[node] = 0
+            return candidate
+        if has_lapsed:
             del self.calm[node]
             return replace(current, round_=round_, cleared=True)
         return None
+
+
+def _finding(node: int, symptom: Symptom, since: int, round_: int) -> Finding:
+    kind = KINDS[symptom.kind]
+    seen = kind.seen.format(ratio=times(symptom.ratio), array=repr(printable(symptom.array)), detail=symptom.detail)
+    return Finding(node, kind.level, symptom.kind, seen, since, kind.causes, round_)
 
 
 def _confirms(symptom: Symptom, finding: Finding) -> bool:
@@ -126,9 +155,13 @@ def _confirms(symptom: Symptom, finding: Finding) -> bool:
 def _since(symptom: Symptom, streak: list[tuple[int, str]], *, trusted: bool) -> int | None:
     """Return the first round of the replies that make a symptom a finding; None if they are too few."""
     kind = KINDS[symptom.kind]
-    needed = 1 if symptom.kind in FAR_OUT and (trusted or symptom.ratio >= _BLATANT) else kind.replies
+    needed = kind.replies
+    if symptom.kind in FAR_OUT and (trusted or symptom.ratio >= _BLATANT):
+        needed = 1
     rounds = [round_ for round_, name in streak[-needed:] if KINDS[name].level in ("broken", kind.level)]
-    return rounds[0] if len(rounds) == needed else None
+    if len(rounds) != needed:
+        return None
+    return rounds[0]
 
 
 def times(ratio: float) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -27,8 +27,11 @@ if TYPE_CHECKING:
 
 __all__ = ["FilterChain", "HonestMajority", "Sketch"]
 
-_FEW, _FEW_DECODED = 128, 512
-"""Up to so many replies, a Gram matrix costs less than a round's products with it; the second is for other compressors."""
+_FEW = 128
+"""Up to so many replies of `Arraywise`, a Gram matrix costs less than a round's products with it."""
+
+_FEW_DECODED = 512
+"""The same for other compressors."""
 
 
 @dataclass(frozen=True)
@@ -45,13 +48,18 @@ class Sketch(Stage):
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Sample coordinates for estimating inner products, and drop updates whose norm the sample badly misestimates."""
-        round_, weights = survivors.round_, survivors.updates.weights
-        compressors, sizes = [s.compressor for s in round_.spans], [s.stop - s.start for s in round_.spans]
+        round_ = survivors.round_
+        weights = survivors.updates.weights
+        compressors = [s.compressor for s in round_.spans]
+        sizes = [s.stop - s.start for s in round_.spans]
         runs = choose_runs(sizes, self.size, self.seed, round_.number)
         if runs is None or all(compressor.flat for compressor in compressors) or not round_.updates:
             return replace(survivors, runs=runs), state
-        hidden = misleading(survivors.updates.norms, shown(compressors, [update.payloads for update in round_.updates], runs))
-        if hidden is None or (hidden.any() and not self.trim) or (weights is not None and weights.trusted[hidden].any()):
+        payloads = [update.payloads for update in round_.updates]
+        hidden = misleading(survivors.updates.norms, shown(compressors, payloads, runs))
+        if hidden is None or (hidden.any() and not self.trim):
+            return survivors, state
+        if weights is not None and weights.trusted[hidden].any():
             return survivors, state
         misled = [node for node, out in zip(round_.nodes, hidden, strict=True) if out]
         return replace(survivors, runs=runs).without(misled, self.name), state
@@ -89,12 +97,19 @@ class FilterChain(Stage):
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Run the filters, and record the resulting weights and which filter dropped or clipped each update."""
-        round_, updates, runs = survivors.round_, survivors.updates, survivors.runs
+        round_ = survivors.round_
+        updates = survivors.updates
+        runs = survivors.runs
         require(len(round_) > 0, "updates left by the length screen", 0, "at least 1")
-        root = None if self.root is None else self.root.asked(round_, self.filters, LONGEST)
-        nodes, implicit = round_.nodes, _implicit(round_, updates.norms, survivors.context.seed) if runs is None else None
+        root = None
+        if self.root is not None:
+            root = self.root.asked(round_, self.filters, LONGEST)
+        implicit = None
+        if runs is None:
+            implicit = _implicit(round_, updates.norms, survivors.context.seed)
         plain = Vectors(updates.norms, lambda: round_.gram(runs), implicit=implicit)
-        if trims := [stage.trim for stage in self.filters if stage.trim and "agreement" in stage.looks_at]:
+        trims = [stage.trim for stage in self.filters if stage.trim and "agreement" in stage.looks_at]
+        if trims:
             state = state.after(round_.number, round_.nodes, plain, survivors.attackers(trims[0]), round_.layout.dim)
         beside = Beside(
             signs=round_.signs,
@@ -104,17 +119,13 @@ class FilterChain(Stage):
             array_norms=round_.array_norms,
             agreement=lambda: state.of(round_.nodes),
         )
-        beside = beside if root is None else root.beside(beside)
+        if root is not None:
+            beside = root.beside(beside)
         vectors = updates.rescaled(Vectors(updates.norms, lambda: plain.gram, beside, implicit))
         if plain.has_gram:  # already computed for the agreement; the report's spread and distances reuse it
             _ = vectors.gram
         result, weakened = run_filters(self.filters, vectors, survivors.budget, survivors.asked)
-        causes = {nodes[i]: Cause(name) for i, name in result.reduced_by.items()}
-        if profiled := [i for i, name in result.reduced_by.items() if name == "profile"]:
-            from flwr_robustcomp.filters.profile import excess  # noqa: PLC0415 - the default lacks that filter
-
-            worst = np.argmax(excess(vectors.array_norms, len(profiled)), axis=1)
-            causes |= {nodes[i]: Cause("profile", round_.layout.compressed[worst[i]].name) for i in profiled}
+        causes = _causes(round_, vectors, result.reduced_by)
         survivors = replace(survivors, root=root, vectors=vectors, rows=result.rows, weakened=weakened)
         shares = survivors.by_node(survivors.shares)  # a filter may restore an update that it hid from later filters
         causes = {node: cause for node, cause in causes.items() if shares[node] < 1 - 1e-9}
@@ -122,19 +133,40 @@ class FilterChain(Stage):
 
     def save(self, state: Any) -> RecordDict:
         """Serialise the nodes' average cosines with the majority for a checkpoint, if a filter uses them."""
-        return RecordDict({} if self.history is None else {self.history.record_name: state.record()})
+        if self.history is None:
+            return RecordDict()
+        return RecordDict({self.history.record_name: state.record()})
 
     def load(self, records: RecordDict) -> Agreement | None:
         """Load the nodes' average cosines with the majority from a checkpoint; they start empty if it has none."""
-        return None if self.history is None else self.history.restored(records)
+        if self.history is None:
+            return None
+        return self.history.restored(records)
+
+
+def _causes(round_: Round, vectors: Vectors, reduced_by: Mapping[int, str]) -> dict[int, Cause]:
+    """Return the causes by node id, from the filters' names by row. The filter "profile" also names an array."""
+    nodes = round_.nodes
+    causes = {nodes[i]: Cause(name) for i, name in reduced_by.items()}
+    profiled = [i for i, name in reduced_by.items() if name == "profile"]
+    if profiled:
+        from flwr_robustcomp.filters.profile import excess  # noqa: PLC0415 - the default lacks that filter
+
+        worst = np.argmax(excess(vectors.array_norms, len(profiled)), axis=1)
+        causes |= {nodes[i]: Cause("profile", round_.layout.compressed[worst[i]].name) for i in profiled}
+    return causes
 
 
 def _implicit(round_: Round, norms: Matrix, seed: int) -> Implicit | None:
     """Return the means to do without the Gram matrix, if the round is large and ``norms`` are those of its payloads."""
-    few = _FEW if all(isinstance(span.compressor, Arraywise) for span in round_.spans) else _FEW_DECODED
+    if all(isinstance(span.compressor, Arraywise) for span in round_.spans):
+        few = _FEW
+    else:
+        few = _FEW_DECODED
     if len(round_) <= few or any(update.reported_norm is not None for update in round_.updates):
         return None
     from flwr_robustcomp.compressors.implicit_gram import ImplicitGram  # noqa: PLC0415 - most federations are smaller
 
     gram = ImplicitGram([(span.compressor, payloads) for span, payloads in round_.by_span()], norms)
-    return Implicit(gram.cross, gram.block, generator(seed, "sample of pairs", round_=round_.number).random(len(round_)))
+    rng = generator(seed, "sample of pairs", round_=round_.number)
+    return Implicit(gram.cross, gram.block, rng.random(len(round_)))

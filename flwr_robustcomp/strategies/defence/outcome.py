@@ -1,0 +1,169 @@
+"""The way from the last stage's `Survivors` to an `Outcome`: the server's step, and who was dropped or clipped, and why."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple, cast
+
+import numpy as np
+from torch import Tensor
+
+from flwr_robustcomp.filters import Filter, Matrix, Vectors, spread_seen
+from flwr_robustcomp.rules import Mean, Rule
+from flwr_robustcomp.rules.base import surviving_shares
+from flwr_robustcomp.strategies.core.filtering import distances, longest_left, verdicts
+from flwr_robustcomp.strategies.core.next_model import PackedSum
+from flwr_robustcomp.strategies.core.round import Outcome, SkippedRound
+from flwr_robustcomp.strategies.defence.default import LEARNT
+from flwr_robustcomp.strategies.defence.summation import clipped_sum, clipped_terms
+from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Survivors
+from flwr_robustcomp.strategies.nodes.symptoms import Evidence
+from flwr_robustcomp.strategies.report import Verdict
+from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
+
+__all__ = ["Step", "compute_step", "note_evidence", "outcome_of", "skipped_round", "with_sizes"]
+
+
+class Step(NamedTuple):
+    """The vector that the server subtracts from the model, and what else its computation gives."""
+
+    vector: Tensor | PackedSum
+    state: StepState  # of the server optimiser
+    rule_shares: Matrix  # (k,): the fraction of each of `Survivors.combinations` that the rule kept
+    terms: Callable[[], Mapping[int, Tensor]] | None = None
+
+
+def compute_step(survivors: Survivors, rule: Rule, trim: int | float, optimiser: ServerStep, state: StepState) -> Step:
+    """Combine the survivors by ``rule``, and apply the server optimiser. This may scale their cached sum in place."""
+    round_ = survivors.round_
+    is_mean = type(rule) is Mean
+    is_plain = type(optimiser) is Plain and survivors.root is None
+    rule_shares = np.ones(len(survivors.combinations))
+    if survivors.is_clipped:
+        total = clipped_sum(survivors).total
+    elif is_mean and is_plain:  # a weighted sum, which can be computed array by array
+        return Step(round_.packed_sum(survivors.weights.tolist(), optimiser.step_size), state, rule_shares)
+    else:
+        total, rule_shares = round_.combine(rule, np.asarray(survivors.combinations), survivors.budget.left(trim))
+
+    if is_plain:
+        terms = None
+        if is_mean:
+            terms = functools.partial(clipped_terms, survivors, optimiser.step_size)
+        return Step(total.mul_(optimiser.step_size), state, rule_shares, terms)
+    if survivors.root is not None:
+        total = survivors.root.joined(total)
+    vector, state = optimiser.apply(total, state, round_.number)
+    return Step(vector, state, rule_shares)
+
+
+def outcome_of(survivors: Survivors, step: Step, norms: dict[int, float], filters: Sequence[Filter]) -> Outcome:
+    """Return a step with its account. ``norms`` are those of all the round's updates, also of the dropped ones."""
+    vectors = cast("Vectors", survivors.vectors)
+    if survivors.directions is not None and not vectors.has_products:
+        _ = vectors.gram  # for the report's spread and distances
+
+    causes = _causes(survivors)
+    filter_shares = _filter_shares(survivors, step)
+    survived = survivors.by_node(filter_shares * _unclipped_shares(survivors))
+    filtered: dict[int, Verdict] = {}
+    if causes:
+        stage_names = {node: cause.stage for node, cause in causes.items()}
+        distance_of = survivors.by_node(distances(vectors, filter_shares * survivors.stage_shares))
+        for node, verdict in verdicts(stage_names, norms, survived, distance_of).items():
+            filtered[node] = replace(verdict, array=causes[node].array)
+
+    zeros = dict.fromkeys(norms, 0.0)
+    coefficients = (survivors.combinations * step.rule_shares[:, None]).mean(axis=0)
+    weights = zeros | survivors.by_node(coefficients)
+    dropped_as_wholes = [node for node in norms.keys() - survivors.round_.nodes if causes[node].array is None]
+    attackers_left = max(0, survivors.context.trim - survivors.budget.spent)
+    return Outcome(
+        step.vector,
+        list(weights.values()),
+        norms=norms,
+        threshold=longest_left(norms, dropped_as_wholes),
+        state=step.state,
+        weakened=survivors.weakened,
+        survived=zeros | survived,
+        spread=spread_seen(filters, vectors, attackers_left),
+        buffers=None if survivors.root is None else survivors.root.aside,
+        filtered=filtered,
+        terms=step.terms,
+    )
+
+
+def _causes(survivors: Survivors) -> dict[int, Cause]:
+    """Return, by node id, the stage to name for each update that was dropped or clipped hard."""
+    nodes = survivors.round_.nodes
+    shortened = [nodes[i] for i in np.flatnonzero(survivors.length_shares < REPORTED)]
+    if survivors.learnt is None:
+        causes = {**survivors.causes, **dict.fromkeys(shortened, Cause("length-clipping"))}
+    else:
+        if survivors.learnt.brake < 1:
+            stage = LEARNT
+        else:
+            stage = "length-clipping"
+        causes = {**dict.fromkeys(shortened, Cause(stage)), **survivors.causes}
+    if survivors.is_clipped:
+        return clipped_sum(survivors).causes | causes
+    return causes
+
+
+def _filter_shares(survivors: Survivors, step: Step) -> Matrix:
+    """Return the fraction of each update that the filters and the rule have kept, shape (m,)."""
+    is_weighted_mean = survivors.updates.weights or survivors.lengths or survivors.credits or survivors.norm_factors
+    if is_weighted_mean:
+        return survivors.shares
+    return surviving_shares(survivors.combinations, step.rule_shares)
+
+
+def _unclipped_shares(survivors: Survivors) -> Matrix:
+    """Return the fraction of each update that the stages behind the filters have kept, shape (m,)."""
+    shares = survivors.length_shares * survivors.stage_shares
+    if survivors.is_clipped:
+        return shares * clipped_sum(survivors).shares
+    return shares
+
+
+def with_sizes(outcome: Outcome, survivors: Survivors, sizes: Mapping[int, float]) -> Outcome:
+    """Add the ``sizes`` by which the nodes count, and what the stages have left of them. A root also sets the buffers."""
+    zeros = dict.fromkeys(sizes, 0.0)
+    if survivors.learnt is not None:
+        learnt_sizes = zeros | survivors.by_node(survivors.learnt.sizes(survivors))
+        return replace(outcome, sizes=learnt_sizes, buffers=survivors.learnt.buffers, threshold=None)
+    if survivors.verdict is not None:
+        credited = zeros | survivors.by_node(survivors.credited_sizes)
+        return replace(outcome, sizes=sizes, credited_sizes=credited, buffers=survivors.verdict.buffers, threshold=None)
+    if survivors.credits:
+        return replace(outcome, sizes=sizes, credited_sizes=survivors.by_node(survivors.credited_sizes))
+    return replace(outcome, sizes=sizes)
+
+
+def note_evidence(evidence: Evidence, survivors: Survivors, outcome: Outcome, filters: Sequence[Filter]) -> None:
+    """Write what the stages have seen of the nodes into the evidence for findings."""
+    if survivors.is_clipped:
+        evidence.silenced = survivors.silenced
+
+    if any(filter_.trim and "agreement" in filter_.looks_at for filter_ in filters):
+        evidence.agreement = survivors.by_node(cast("Vectors", survivors.vectors).agreement)
+    elif survivors.learnt is not None:
+        evidence.agreement = survivors.learnt.agreement
+    elif survivors.directions is not None:
+        support = np.tanh(survivors.directions.cosines.support).tolist()
+        evidence.agreement = dict(zip(survivors.directions.nodes, support, strict=True))
+
+    verdict = survivors.verdict
+    if verdict is not None:
+        evidence.hear_root(verdict.cosines, verdict.failure, opposed=verdict.opposed)
+    elif outcome.credited_sizes:
+        evidence.sizes = outcome.sizes
+
+
+def skipped_round(why: str, survivors: Survivors, norms: dict[int, float]) -> SkippedRound:
+    """Return the exception that skips a round, with the updates that were dropped until then."""
+    dropped = {node: norm for node, norm in norms.items() if node not in survivors.round_.nodes}
+    stage_names = {node: survivors.causes[node].stage for node in dropped}
+    return SkippedRound(why, norms=norms, trimmed=dropped, filtered=verdicts(stage_names, norms, {}, {}))
