@@ -24,8 +24,9 @@ export NO_MKDOCS_2_WARNING := 1
 .DEFAULT_GOAL := help
 .PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
 
-help: ## Show this help
-	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-15s %s\n", $$1, $$2}'
+# The five targets that a newcomer needs come first.
+help:
+	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' 'NR == 6 {print ""} {printf "  make %-15s %s\n", $$1, $$2}'
 
 setup: $(READY) ## Make .venv and install everything into it
 
@@ -48,6 +49,16 @@ $(DOCS_READY): $(INPUTS) | $(BIN)/pip
 demo: $(DEMO_READY) ## Attack a ResNet under the default, FedAvg and two other defences; installs only what that needs
 	@OMP_NUM_THREADS=1 $(BIN)/robustcomp demo --out $(OUT)/demo
 
+test: $(READY) ## Run the quick tests
+	@$(BIN)/python -m pytest $(SPREAD) -m "not slow and not deployment"
+
+lint: $(READY) ## Check style, format and the direction of imports
+	@$(BIN)/ruff check .
+	@$(BIN)/ruff format --check .
+	@$(BIN)/lint-imports --no-cache
+
+check: test-site lint types test test-slow test-ulps test-deployment ## Run what CI runs, except the tests on the oldest Flower
+
 pictures: $(READY) demo ## Photograph the demo's report and the live page for the manual (needs Chromium)
 	@$(BIN)/python -m tests.simulations.report $(OUT)/demo/report.html docs/images/report.png
 	@$(BIN)/python -m tests.watch docs/images/watch.png
@@ -55,35 +66,29 @@ pictures: $(READY) demo ## Photograph the demo's report and the live page for th
 looks: demo docs ## Photograph the report, the live page and the site into out/looks, and look for what some people could not use (needs Chromium)
 	@$(BIN)/python -m tests.looks --out $(OUT)
 
-test: $(READY) ## Run the quick tests: a sample of the cases, without slow tests and those that start processes
-	@$(BIN)/python -m pytest $(SPREAD) --part quick -m "not deployment"
-
 test-fast: test
 
-test-rest: $(READY) ## Run the other cases, the slow tests, and those that start processes
-	@$(BIN)/python -m pytest $(SPREAD) --part rest -m "not deployment"
+test-slow: $(READY) ## Run the slow tests
+	@$(BIN)/python -m pytest $(SPREAD) -m "slow and not deployment"
+
+test-rest: test-slow
 
 test-ulps: $(READY) ## Run a few numerical tests with the last bits of another processor; `make test-machines` runs all
 	@ULPS_SEED=5 $(BIN)/python -m pytest tests/machines/test_ulps.py tests/compressors/test_golden.py tests/rules/test_rule_reach.py \
 		$(addprefix tests/filters/test_,reach.py definitions.py directions.py fl_trust.py scatter_filters.py spectral.py)
 
-test-deployment: $(READY) ## Run a deployment on loopback: SuperLink, SuperNodes, some of them Byzantine or slow (a few minutes)
+test-deployment: $(READY) ## Run the deployments on loopback: SuperLink, SuperNodes, some of them Byzantine or slow (a few minutes)
 	@$(BIN)/python -m pytest --numprocesses 2 --dist loadfile -m deployment tests/deployment
 
 test-site: docs ## Test the built site in Chromium
 	@SITE=$(OUT)/site $(BIN)/python -m pytest tests/docs/test_site.py
 
-test-exhaustive: $(READY) ## Run the tests with every combination of their parameters and longer searches, and all deployments (over an hour on two cores)
+test-exhaustive: $(READY) ## Run all tests, with many more examples for the property tests
 	@EXHAUSTIVE=1 $(BIN)/python -m pytest $(SPREAD) -m "not deployment"
 	@EXHAUSTIVE=1 $(BIN)/python -m pytest -m deployment tests/deployment
 
 test-flower: $(READY) ## Try another Flower, VERSION=1.38 or nightly (default: the lowest declared versions): fast tests and flwr run; TOUCHES=1 for CI's part
 	@$(BIN)/python -m scripts.flower_version $(VERSION) --out $(OUT)/flower $(if $(TOUCHES),--touches) $(if $(PREPARE),--prepare)
-
-lint: $(READY) ## Check style, format and the direction of imports
-	@$(BIN)/ruff check .
-	@$(BIN)/ruff format --check .
-	@$(BIN)/lint-imports --no-cache
 
 types: $(READY) ## Check types (mypy --strict)
 	@$(BIN)/mypy
@@ -98,8 +103,6 @@ docs-serve: $(DOCS_READY) ## Show the documentation site on localhost:8000 while
 docs-release: $(DOCS_READY) ## Add the documentation of this version to the branch gh-pages, beside that of older ones; pushes nothing
 	@PATH="$(CURDIR)/$(BIN):$$PATH" mike deploy --update-aliases "$$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)" latest
 	@PATH="$(CURDIR)/$(BIN):$$PATH" mike set-default latest
-
-check: test-site lint types test test-rest test-ulps test-deployment ## Everything that CI runs
 
 bench: $(READY) ## Measure the default recipe on trained updates beside Flower's strategies (downloads two models; MNIST=FOLDER trains on MNIST)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade --target $(OUT)/bench/packages 'transformers>=4.57,<5' "$$(grep '^numpy==' constraints.txt)"

@@ -33,8 +33,10 @@ class KernelsHook(BuildHookInterface[Any]):
                         f"flwr_robustcomp/cli/shipped/{file.relative_to(self.root).as_posix()}"
                     )
         building = _building(Path(self.root))
+        path = Path(self.root, "flwr_robustcomp", "kernels", building.LIBRARY)
         try:
-            path = building.build()
+            if version == "standard" or not building.is_current(path):  # a clone is installed again for each set of extras
+                building.build()
         except building.BuildError as error:
             self.app.display_warning(f"The kernels are not compiled, and numpy stands in for them: {error}")
             return

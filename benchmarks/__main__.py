@@ -7,7 +7,7 @@ import argparse
 from rich.console import Console
 
 from benchmarks.harness.machine import describe
-from benchmarks.speed import arriving, downlink, figure4, nodes, recipe, regression, rounds, search, signs, superlink
+from benchmarks.speed import imports, nodes, recipe, search, superlink
 
 _RECIPE = {
     "server": recipe.server,
@@ -21,13 +21,8 @@ _SUBJECTS = {
     "nodes": nodes.measure,
     "deployed-gpt2": superlink.gpt2,
     "deployed-sklearn": superlink.sklearn,
-    "arriving": arriving.measure,
-    "round": rounds.measure,
     "search": search.measure,
-    "signs": signs.measure,
-    "downlink": downlink.measure,
-    "regression": regression.measure,
-    "figure4": figure4.measure,
+    "imports": imports.measure,
 }
 
 

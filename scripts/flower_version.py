@@ -52,6 +52,9 @@ TOUCHES = (
 )
 """The tests that go through Flower's messages, grids, strategies and apps, and through the other dependencies."""
 
+ABOUT_FLOWER = ("tests/flower", "tests/strategies/flower", "tests/strategies/old_api")
+"""Of these, the slow tests run too."""
+
 LEFT_OUT = (
     *("test_end_to_end.py", "test_fuzz_replies.py", "test_hostile.py", "test_residual_accounting.py"),
     *("test_damage.py", "test_history.py", "test_cubic.py", "test_newton.py"),
@@ -136,7 +139,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     oldest = oldest_version((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     parser.add_argument("version", nargs="?", default=oldest, help=f"such as 1.38, or {NIGHTLY} (default: {oldest})")
     parser.add_argument("--out", type=Path, default=ROOT / "out" / "flower", help="folder of the environments")
-    parser.add_argument("--touches", action="store_true", help="a sample of the tests that go through Flower, without kernels")
+    parser.add_argument("--touches", action="store_true", help="only the tests that go through Flower, without kernels")
     parser.add_argument("--prepare", action="store_true", help="only make the environment, and run nothing in it")
     options = parser.parse_args(arguments)
     try:
@@ -150,8 +153,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0
     if options.touches:
         os.environ.setdefault("ROBUSTCOMP_KERNELS", "numpy")  # as a user without a compiler has it
-    tests = ["--part", "quick", *_touching()] if options.touches else ["tests"]
-    failed = _pytest(python, *_SPREAD, "-m", "not processes and not deployment", *tests, sparse=options.touches)
+        failed = _pytest(python, *_SPREAD, "-m", "not slow", *_touching())
+        failed |= _pytest(python, "-m", "slow and not processes", *ABOUT_FLOWER)
+    else:
+        failed = _pytest(python, *_SPREAD, "-m", "not processes and not deployment", "tests")
     quickstart = _pytest(python, "-m", "processes", "-k", "quickstart-robust", "tests/integration/test_quickstart.py")
     for what, status in (("tests", failed), ("flwr run on examples/quickstart-robust", quickstart)):
         print(f"Flower {version}, {what}: {'failed' if status else 'passed'}")
@@ -228,8 +233,8 @@ def _pip(python: Path, *arguments: str) -> str:
     return subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def _pytest(python: Path, *arguments: str, sparse: bool = False) -> int:
-    environ = {**os.environ, "PYTHONPATH": str(ROOT), "SPARSE": str(int(sparse))}  # see tests/support/effort.py
+def _pytest(python: Path, *arguments: str) -> int:
+    environ = {**os.environ, "PYTHONPATH": str(ROOT)}
     return subprocess.run([str(python), "-m", "pytest", "-p", "no:cacheprovider", *arguments], cwd=ROOT, env=environ).returncode
 
 

@@ -40,7 +40,7 @@ if ulps.SEED is not None:
 
 from flwr_robustcomp.flower import assume_identity  # noqa: E402
 from tests.support.command_line import Main, caller  # noqa: E402
-from tests.support.effort import EXHAUSTIVE, MARKERS, effort, left_out, quick  # noqa: E402
+from tests.support.effort import effort  # noqa: E402
 
 torch.set_num_threads(1)
 settings.register_profile(
@@ -82,31 +82,23 @@ def main(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
     return caller(tmp_path, monkeypatch, capsys)
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", choices=("quick", "rest"), help="run one of two parts, which together are the whole")
-
-
 def pytest_configure(config: pytest.Config) -> None:
-    for marker in MARKERS:
-        config.addinivalue_line("markers", marker)
     config.option.loadscopereorder = False  # xdist would begin with the groups that have the most tests
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
-    """Sample large products, and group the tests for xdist.
+    """Group the tests for xdist, and put those that start processes among the slow ones.
 
     A file's tests go to one worker, so that its fixtures and caches are built once. The tests that start processes run one
     after the other on one worker. They are the longest group, so they begin first.
     """
-    if not EXHAUSTIVE:
-        dropped = left_out(items)
-        if part := config.getoption("part"):
-            dropped |= quick(items) if part == "rest" else set(items) - quick(items)
-        config.hook.pytest_deselected(items=list(dropped))
-        items[:] = [item for item in items if item not in dropped]
     for item in items:
-        item.add_marker(pytest.mark.xdist_group("processes" if item.get_closest_marker("processes") else str(item.path)))
+        if item.get_closest_marker("processes"):
+            item.add_marker(pytest.mark.slow)
+            item.add_marker(pytest.mark.xdist_group("processes"))
+        else:
+            item.add_marker(pytest.mark.xdist_group(str(item.path)))
     yield
     if config.getoption("loadgroup", False):
         items.sort(key=lambda item: not item.get_closest_marker("processes"))

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 
+from benchmarks.harness.forged_payloads import forge, longest
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.theory import CATALOGUE, label
 from flwr_robustcomp.theory.gain import gain, typical_length
-from tests.support.forged_payloads import forge, longest
 
 __all__ = ["table"]
 

@@ -13,7 +13,6 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.compressors import Compressor, Identity, L1Sign, RandomK, TopK
-from tests.support.claims.adversarial import Rows
 
 __all__ = ["DIMENSION", "METHODS", "NODES", "SAMPLES", "SEEDS", "Method", "floor_of", "table"]
 
@@ -21,6 +20,7 @@ NODES = (100, 1_000, 10_000, 100_000)
 SAMPLES, DIMENSION, SEEDS = 4, 8, 3
 _STEP, _ROUNDS = 0.1, 300
 
+Rows = npt.NDArray[np.float64]
 Quantise = Callable[[Rows, np.random.Generator], Rows]
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from rich.console import Console
 from rich.table import Table as RichTable
 
-__all__ = ["Section", "Table", "Target", "megabytes", "milliseconds", "spread", "times"]
+__all__ = ["Section", "Table", "megabytes", "milliseconds", "spread", "times"]
 
 
 @dataclass(frozen=True)
@@ -19,21 +19,6 @@ class Table:
     title: str
     columns: tuple[str, ...]
     rows: Sequence[tuple[str, ...]]
-
-
-@dataclass(frozen=True)
-class Target:
-    """What was asked for and what was found. A missed target is printed, and is not an error: clocks are noisy."""
-
-    what: str
-    wanted: str
-    found: str
-    met: bool
-
-    @property
-    def verdict(self) -> str:
-        """Say in one word whether it was reached."""
-        return "met" if self.met else "missed"
 
 
 @dataclass(frozen=True)
@@ -48,35 +33,22 @@ class Section:
         What was measured, and how.
     tables : sequence of Table
         The figures.
-    targets : sequence of Target
-        What they are held against.
-    notes : sequence of str
-        What to know when reading them.
     """
 
     title: str
     intro: str
     tables: Sequence[Table]
-    targets: Sequence[Target] = ()
-    notes: Sequence[str] = ()
-
-    def all_tables(self) -> list[Table]:
-        """Return the tables, with the targets as the last one."""
-        rows = [(t.what, t.wanted, t.found, t.verdict) for t in self.targets]
-        return [*self.tables, *([Table("Targets", ("target", "wanted", "found", "verdict"), rows)] if rows else [])]
 
     def show(self, console: Console) -> None:
         """Print to a terminal."""
         console.print(f"\n[bold]{self.title}[/bold]\n{self.intro}", highlight=False)
-        for table in self.all_tables():
+        for table in self.tables:
             shown = RichTable(title=table.title, title_justify="left")
             for index, column in enumerate(table.columns):
                 shown.add_column(column, justify="left" if index == 0 else "right")
             for row in table.rows:
-                shown.add_row(*row, style="red" if "missed" in row else None)
+                shown.add_row(*row)
             console.print(shown)
-        for note in self.notes:
-            console.print(f"- {note}", highlight=False, markup=False)
 
 
 def milliseconds(seconds: float) -> str:

@@ -1,6 +1,6 @@
 """A TCP relay that counts bytes and can limit their rate and delay them. Without a delay the kernel moves them.
 
-Linux only. `tests.deployment.relay` knows more of what passes, but takes seconds for hundreds of megabytes.
+Linux only. `benchmarks.harness.deployment.relay` knows more of what passes, but takes seconds for hundreds of megabytes.
 """
 
 from __future__ import annotations

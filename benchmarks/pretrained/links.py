@@ -19,6 +19,7 @@ from typing import Any
 
 from huggingface_hub import hf_hub_download
 
+from benchmarks.harness.deployment.superlink import Deployment, wait_for
 from benchmarks.harness.machine import describe
 from benchmarks.harness.run_config import run_config_toml
 from benchmarks.harness.tcp_counter import TcpCounter
@@ -29,7 +30,6 @@ from benchmarks.pretrained.training import FIRST_SEED
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.simulations.report.link_time import Saving, saving
 from flwr_robustcomp.simulations.trial.plan import plan
-from tests.deployment.deployment import Deployment, wait_for
 
 APP, NODES = APPS["resnet18"], 3
 _SCHEDULE = {"num-server-rounds": 8, "local-steps": 12, "min-nodes": NODES, "root-examples": 0}

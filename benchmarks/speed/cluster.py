@@ -82,8 +82,8 @@ def under_flower(scenario: Scenario) -> str:
     """Run a scenario in Flower's own simulation, and describe its time."""
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         stamps, app = Path(folder, "stamps.json"), Path(folder, "app")
-        config: dict[str, Any] = {"form": "scenario", "stamps": str(stamps), **scenario.to_run_config()}
-        manifest, _, _ = (_APP / "pyproject.toml").read_text("utf-8").partition("[tool.flwr.app.config]")
+        config: dict[str, Any] = {"stamps": str(stamps), **scenario.to_run_config()}
+        manifest = (_APP / "pyproject.toml").read_text("utf-8")
         app.mkdir()
         (app / "bench_app.py").write_bytes((_APP / "bench_app.py").read_bytes())
         (app / "pyproject.toml").write_text(f"{manifest}[tool.flwr.app.config]\n{run_config_toml(config)}", "utf-8")

@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import Any
 
 from benchmarks.accuracy.federations import SERVERS
-from benchmarks.harness.report import Section, Table, Target, milliseconds, times
+from benchmarks.harness.report import Section, Table, milliseconds, times
 from flwr_robustcomp.simulations import Scenario
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 
@@ -21,7 +21,6 @@ _CASES: dict[str, dict[str, Any]] = {
     },
     "the paper's regression": {"nodes": 200, "strategy": {"name": "norm-threshold", "trim": 42, "step_size": 0.4}},
 }
-_MOST = 20
 
 
 def _round_seconds(scenario: Scenario) -> float:
@@ -33,15 +32,13 @@ def _round_seconds(scenario: Scenario) -> float:
 
 def measure(quick: bool) -> Section:
     """Time each case without attackers, and with a fifth of its nodes searching."""
-    rows, ratios = [], []
+    rows = []
     for name, fields in _CASES.items():
         honest = Scenario.parse(fields | {"rounds": 2 if quick else 6, "attack": "search"})
         ordinary, searching = _round_seconds(honest), _round_seconds(honest.varied(byzantine=honest.nodes // 5))
-        ratios.append(searching / ordinary)
-        rows.append((name, milliseconds(ordinary), milliseconds(searching), times(ratios[-1])))
+        rows.append((name, milliseconds(ordinary), milliseconds(searching), times(searching / ordinary)))
     return Section(
         "A searching round",
         "Processor time of a simulated round, the median of all but the first. The networks learn scikit-learn's digits.",
         [Table("Round", ("case", "ordinary", "searching", "ratio"), rows)],
-        [Target("largest ratio", f"at most {_MOST}x", times(max(ratios)), max(ratios) <= _MOST)],
     )

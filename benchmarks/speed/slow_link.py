@@ -1,6 +1,6 @@
 """Five SuperNodes on a real SuperLink, one behind 2 Mbit/s and four behind 100: FedAvg, the default, and asynchronous rounds.
 
-The app is the quickstart with 4.3 million weights. Flower's processes are forked from a warm one (`tests.deployment.warm`), so
+The app is the quickstart with 4.3 million weights. Flower's processes are forked from a warm one (`deployment.warm`), so
 that two cores can carry them. After the timed rounds of the asynchronous run, the slow node and then the server are killed and
 started again.
 """
@@ -20,11 +20,13 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from benchmarks.harness.deployment.superlink import Deployment, Node, wait_for
 from benchmarks.harness.machine import describe
 from benchmarks.harness.tcp_counter import TcpCounter
 from benchmarks.harness.two_lines import edit
-from tests.deployment.deployment import Deployment, Node, wait_for
-from tests.support.quickstart import PLAIN, ROBUST
+
+PLAIN = Path(__file__).parents[2] / "examples" / "quickstart"
+ROBUST = PLAIN.with_name("quickstart-robust")
 
 MBIT = {"slow": 2.0, "a": 100.0, "b": 100.0, "c": 100.0, "d": 100.0}
 TIMED = {"fedavg": 2, "default": 5, "asynchronous": 10}

@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
+from benchmarks.harness.deployment.superlink import Deployment, wait_for
 from benchmarks.harness.report import Section, Table, megabytes
 from benchmarks.harness.run_config import ConfigValue
 from benchmarks.harness.tcp_counter import TcpCounter
 from benchmarks.harness.two_lines import PLUGIN, edit
 from benchmarks.harness.usage import Usage
-from tests.deployment.deployment import Deployment, wait_for
 
 __all__ = ["gpt2", "sklearn"]
 

@@ -16,7 +16,7 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-__all__ = ["LIBRARY", "TARGETS", "BuildError", "build", "compiler", "digest"]
+__all__ = ["LIBRARY", "TARGETS", "BuildError", "build", "compiler", "digest", "is_current"]
 
 _SOURCES = Path(__file__).parent
 _ONCE = "library.c"
@@ -45,6 +45,13 @@ def digest() -> str:
     """Return a hash of the C sources, used to detect a stale library; empty if the sources are not installed."""
     files = sorted([*_SOURCES.glob("*.c"), *_SOURCES.glob("*.h")])
     return hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()[:16] if files else ""
+
+
+def is_current(library: Path) -> bool:
+    """Whether a library was built from these sources, and since the flags in this file last changed."""
+    if not library.exists() or library.stat().st_mtime < Path(__file__).stat().st_mtime:
+        return False
+    return digest().encode() in library.read_bytes()
 
 
 def compiler() -> str | None:

@@ -33,6 +33,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Adam, ByzEF21, ByzFL, Momentum
 from tests.checkpoints.kit import APP, NODES, SAMPLING, START, Stopped, client_app, play, told
+from tests.support.effort import in_turn
 from tests.support.optional import HAS_BYZFL
 from tests.support.parts.strategies import installed
 
@@ -76,12 +77,10 @@ CASES: dict[str, tuple[Callable[[], Strategy], Compressor]] = {name: (make, Q) f
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
-@pytest.mark.parametrize("stop_at", [1, 4, 6])
-@pytest.mark.parametrize(("make", "compressor"), CASES.values(), ids=CASES)
-def test_a_stopped_run_goes_on_to_the_same_end(
-    make: Callable[[], Strategy], compressor: Compressor, stop_at: int, tmp_path: Path
-) -> None:
+@pytest.mark.parametrize(("case", "stop_at"), in_turn(CASES, [1, 4, 6]))
+def test_a_stopped_run_goes_on_to_the_same_end(case: str, stop_at: int, tmp_path: Path) -> None:
+    make, compressor = CASES[case]
+
     def grid() -> InProcessGrid:
         return InProcessGrid(client_app(compressor), NODES)
 

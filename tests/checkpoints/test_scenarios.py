@@ -112,9 +112,7 @@ strategy = { name = "norm-threshold", trim = 3, step_size = 0.4 }
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(
-    "step", [*(pytest.param(step, marks=pytest.mark.exhaustive) for step in ("round", "history")), "write"]
-)
+@pytest.mark.parametrize("step", ["round", "history", "write"])
 def test_a_killed_server_goes_on(step: str, tmp_path: Path) -> None:
     path, folder = tmp_path / "mine.toml", tmp_path / "kept"
     path.write_text(_TOML, encoding="utf-8")

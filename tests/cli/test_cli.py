@@ -324,7 +324,7 @@ def test_compare_prints_tables_and_draws(main: Main, tmp_path: Path, monkeypatch
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("jobs", [pytest.param("2", marks=pytest.mark.exhaustive), "1"], ids=["ray", "inprocess"])
+@pytest.mark.parametrize("jobs", ["2", "1"], ids=["ray", "inprocess"])
 def test_ctrl_c_keeps_the_rounds_and_leaves_nothing_running(environ: dict[str, str], tmp_path: Path, jobs: str) -> None:
     path = _write(tmp_path / "long.toml", LONG)
     out = tmp_path / "out"

@@ -72,8 +72,6 @@ def _network(model: Model) -> Tensor:
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(3, always="drive|l1-sign")
-@pytest.mark.each_value
 @every
 @feedback
 def test_a_frozen_backbone_is_not_moved(name: str, granularity: Granularity, error_feedback: bool) -> None:
@@ -91,8 +89,6 @@ def test_a_frozen_backbone_is_not_moved(name: str, granularity: Granularity, err
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(3, always="drive|l1-sign")
-@pytest.mark.each_value
 @every
 @feedback
 def test_rows_of_an_embedding_that_nobody_used_are_not_moved(name: str, granularity: Granularity, error_feedback: bool) -> None:
@@ -108,7 +104,6 @@ def test_rows_of_an_embedding_that_nobody_used_are_not_moved(name: str, granular
     assert torch.equal(after["embedding"][unused], start["embedding"][unused])
 
 
-@pytest.mark.each_value
 @every
 @feedback
 def test_adapters_alone_train_and_one_without_a_gradient_waits(
@@ -130,7 +125,6 @@ def test_adapters_alone_train_and_one_without_a_gradient_waits(
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(6, always="drive|l1-sign")
 @every
 def test_tied_weights_stay_together(name: str, granularity: Granularity) -> None:
     """Both names of a tied array train as one; what separates them on the server is what error feedback still holds."""

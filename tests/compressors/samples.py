@@ -9,12 +9,11 @@ from hypothesis.extra import numpy as npst
 from torch import Tensor
 
 from flwr_robustcomp.compressors import DTYPES
-from tests.support.effort import effort
 from tests.support.parts.compressors import SAMPLES
 
 ALL = [compressor for samples in SAMPLES.values() for compressor in samples]
 
-SOME = effort([q for q in ALL if q is SAMPLES[q.name][0] or q is SAMPLES[q.name][-1]], ALL)
+SOME = [q for q in ALL if q is SAMPLES[q.name][0] or q is SAMPLES[q.name][-1]]
 """Up to two configurations of each, for tests of shared code and of the layers above the compressors."""
 
 PACKINGS = [

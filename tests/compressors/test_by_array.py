@@ -14,6 +14,7 @@ from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, array_n
 from flwr_robustcomp.compressors.ops import columns
 from flwr_robustcomp.packing import Packing
 from tests.compressors.samples import ALL, rng
+from tests.support.effort import in_turn
 from tests.support.parts.compressors import SAMPLES
 
 SHAPES = ((90, 401), (7,), (50, 30))
@@ -44,9 +45,7 @@ def large(monkeypatch):
     monkeypatch.setattr(columns, "_BLOCK_BYTES", 0)
 
 
-@pytest.mark.each_value
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16], ids=str)
-@pytest.mark.parametrize("compressor", OTHERS, ids=str)
+@pytest.mark.parametrize(("dtype", "compressor"), in_turn([torch.float32, torch.float64, torch.bfloat16], OTHERS), ids=str)
 def test_a_range_has_the_bits_of_the_whole_vector(compressor, dtype):
     q = keeping_zeros(compressor, SHAPES)
     for zeros in (False, True):
@@ -66,10 +65,9 @@ def test_constant_sparse_and_zero_vectors_are_read_by_every_kernel(q, step, targ
         assert_reads(q, q.compress(x, rng()))
 
 
-@pytest.mark.each_value
-@pytest.mark.parametrize("in_windows", [False, True])
-@pytest.mark.parametrize("granularity", ["model", "array"])
-@pytest.mark.parametrize("compressor", ONE_OF_EACH, ids=str)
+@pytest.mark.parametrize(
+    ("in_windows", "granularity", "compressor"), in_turn([False, True], ["model", "array"], ONE_OF_EACH), ids=str
+)
 def test_norms_sums_and_clipped_sums_are_those_of_the_dense_vectors(compressor, granularity, in_windows, request):
     if in_windows:
         request.getfixturevalue("large")
@@ -104,7 +102,6 @@ def test_norms_sums_and_clipped_sums_are_those_of_the_dense_vectors(compressor, 
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(8, always="arraywise")
 @pytest.mark.usefixtures("large")
 @pytest.mark.parametrize(("reader", "writer"), [*((q, q) for q in ONE_OF_EACH), (Arraywise(), Drive())], ids=lambda q: q.name)
 def test_clipping_coordinates_keeps_no_dense_vector(reader, writer, monkeypatch):
@@ -161,7 +158,6 @@ def test_exact_vectors_are_clipped_alike_in_both_forms():
     assert torch.equal(*outs)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("bits", [1, 2, 3, 4])

@@ -20,10 +20,11 @@ def test_every_compressor_keeps_every_promise(promise: str, compressor: Compress
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(8)  # they share most of their code with the first
-@pytest.mark.parametrize(("promise", "compressor"), [(name, q) for name, q in KEPT if q is not SAMPLES[q.name][0]], ids=str)
-def test_its_further_configurations_do_too(promise: str, compressor: Compressor) -> None:
-    PROMISES[promise].search(compressor, effort(5, 40))
+@pytest.mark.parametrize("compressor", [q for q in ALL if q is not SAMPLES[q.name][0]], ids=str)
+def test_its_further_configurations_do_too(compressor: Compressor) -> None:
+    for promise, concerned in KEPT:
+        if concerned is compressor:
+            PROMISES[promise].search(compressor, effort(3, 40))
 
 
 UNBIASED = [

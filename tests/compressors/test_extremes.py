@@ -31,7 +31,7 @@ from flwr_robustcomp.compressors.coding.bits import pack_uints, unpack_uints
 from flwr_robustcomp.compressors.coding.values import values_from_bytes, values_to_bytes
 from flwr_robustcomp.errors import WireError
 from tests.compressors.samples import ALL, DTYPE_LIST, SOME, SUMMED_UNROUNDED, gaussian, rng
-from tests.support.effort import effort
+from tests.support.effort import effort, in_turn
 from tests.support.rounding import ROUNDING
 
 every = pytest.mark.parametrize("compressor", ALL, ids=repr)
@@ -55,9 +55,7 @@ def test_every_honest_payload_passes_its_own_check(compressor: Compressor) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
-@pytest.mark.parametrize("bucket", [None, 512])
-@pytest.mark.parametrize("norm", [1e-44, 1e-40, 1e-37, 1e-30, 1.0, 1e30])
+@pytest.mark.parametrize(("bucket", "norm"), in_turn([None, 512], [1e-44, 1e-40, 1e-37, 1e-30, 1.0, 1e30]))
 def test_qsgd_stays_unbiased_whatever_the_norm(norm: float, bucket: int | None) -> None:
     x = ((gaussian(20) / gaussian(20).norm()).double() * norm).float()
     q = QSGD(levels=4, contraction=False, coding="fixed", bucket=bucket)
@@ -75,7 +73,6 @@ def _levels(q: QSGD, x: torch.Tensor, seed: int) -> np.ndarray:
     return unpack_uints(body, x.numel(), (2 * q.levels).bit_length()).astype(np.int64) - q.levels
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("compressor", SOME, ids=repr)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
 def test_long_rows_are_summed_as_long_vectors_are(compressor: Compressor, dtype: torch.dtype) -> None:
@@ -99,7 +96,6 @@ def test_accumulate_loses_no_more_than_its_accumulator(compressor: Compressor) -
         assert float((out.double() - terms.sum(dim=0)).abs().max()) <= bound + 1e-300
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("compressor", SOME, ids=repr)
 @pytest.mark.parametrize(
     ("rows", "named"),

@@ -17,13 +17,12 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign, LowRank, NonZeros, Sign, TopK, keeping_zeros
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import ALL, DTYPE_LIST, gaussian, rng
-from tests.support.effort import effort
+from tests.support.effort import effort, in_turn
 
 every = pytest.mark.parametrize("compressor", ALL, ids=repr)
 vectors_only = pytest.mark.parametrize("compressor", [q for q in ALL if not q.wants_matrices], ids=repr)
 
 
-@pytest.mark.one_in(3, always="Arraywise")
 @pytest.mark.slow
 @vectors_only
 @settings(max_examples=effort(8, 40))
@@ -60,9 +59,7 @@ def _keeping_every_zero(compressor):
     return NonZeros(compressor) if isinstance(compressor, Drive) else keeping_zeros(compressor)
 
 
-@pytest.mark.each_value
-@every
-@pytest.mark.parametrize("dtype", DTYPE_LIST, ids=str)
+@pytest.mark.parametrize(("compressor", "dtype"), in_turn(ALL, DTYPE_LIST), ids=str)
 def test_rows_and_columns_of_zeros_stay_zero(compressor: Compressor, dtype: torch.dtype) -> None:
     for live in [0, 1, 2, 5]:
         x = gaussian(48, dtype).reshape(6, 8)

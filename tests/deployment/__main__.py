@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
-from tests.deployment.relay import RECORD_OVERHEAD, Traffic
+from benchmarks.harness.deployment.relay import RECORD_OVERHEAD, Traffic
 from tests.deployment.scenario import PACKED, ROUNDS, play
 
 

@@ -12,9 +12,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.deployment.deployment import Deployment, Node, wait_for
+from benchmarks.harness.deployment.relay import Relay, Traffic
+from benchmarks.harness.deployment.superlink import Deployment, Node, wait_for
 from tests.deployment.pauses import Pauses
-from tests.deployment.relay import Relay, Traffic
 from tests.support.quickstart import ROBUST
 
 __all__ = ["COORDINATES", "ROUNDS", "Played", "Stories", "app_folder", "play"]

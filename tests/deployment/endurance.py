@@ -13,8 +13,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from benchmarks.harness.deployment.superlink import Deployment, Node, wait_for
 from benchmarks.harness.two_lines import edit
-from tests.deployment.deployment import Deployment, Node, wait_for
 from tests.deployment.pauses import Pauses
 from tests.support.quickstart import ROBUST
 

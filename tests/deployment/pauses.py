@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.deployment.deployment import Run, wait_for
+from benchmarks.harness.deployment.superlink import Run, wait_for
 
 __all__ = ["Pauses"]
 

@@ -3,7 +3,7 @@
 import tempfile
 from pathlib import Path
 
-from tests.deployment.deployment import Deployment, wait_for
+from benchmarks.harness.deployment.superlink import Deployment, wait_for
 
 PROJECT = """
 [project]

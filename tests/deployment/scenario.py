@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.deployment.deployment import Deployment, Node, wait_for
+from benchmarks.harness.deployment.relay import Traffic
+from benchmarks.harness.deployment.superlink import Deployment, Node, wait_for
 from tests.deployment.pauses import Pauses
-from tests.deployment.relay import Traffic
 from tests.support.effort import EXHAUSTIVE
 from tests.support.quickstart import ROBUST
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.deployment.relay import RECORD_OVERHEAD
+from benchmarks.harness.deployment.relay import RECORD_OVERHEAD
 from tests.deployment.scenario import COORDINATES, PACKED, ROLES, ROUNDS, Outcome, play
 from tests.simulations.kit import nothing_left_running
 from tests.support.quickstart import ROBUST, run_in_process

@@ -11,7 +11,7 @@ from tests.deployment.downlink_scenario import ASLEEP, COORDINATES, NAMES, ROUND
 from tests.simulations.kit import nothing_left_running
 from tests.support.quickstart import run_in_process
 
-pytestmark = [pytest.mark.deployment, pytest.mark.exhaustive]
+pytestmark = pytest.mark.deployment
 
 
 FRAME = 512

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
+from benchmarks.harness.deployment.superlink import Deployment
 from tests.checkpoints.test_rollback import follow
-from tests.deployment.deployment import Deployment
 from tests.simulations.kit import nothing_left_running
 
 pytestmark = pytest.mark.deployment

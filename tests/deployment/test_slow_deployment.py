@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.deployment.deployment import Deployment, wait_for
+from benchmarks.harness.deployment.superlink import Deployment, wait_for
 from tests.deployment.downlink_scenario import Played
 from tests.deployment.pauses import Pauses
 from tests.flower.renaming import LIMITS
@@ -54,7 +54,7 @@ def _app(folder: Path, settings: str, client: str = "slow:app", server: str = "s
     return app
 
 
-@pytest.mark.parametrize("renamed", [False, pytest.param(True, marks=pytest.mark.exhaustive)], ids=["installed", "renamed"])
+@pytest.mark.parametrize("renamed", [False, True], ids=["installed", "renamed"])
 def test_a_subclass_trains_asynchronously_with_one_attacker(federation, tmp_path, renamed):
     """If ``renamed``, the server and the nodes find none of Flower's private names."""
     deployment, nodes, ids, gate = federation
@@ -106,7 +106,6 @@ def test_a_round_goes_on_at_the_deadline(federation, tmp_path: Path) -> None:
     assert rejected == [(str(ids["unreadable"]), "DecodeError")] * 2
 
 
-@pytest.mark.exhaustive
 def test_a_busy_node_that_restarts_between_two_polls_is_asked_again(tmp_path):
     app, gate = _app(tmp_path, f"robustcomp.strategy.trim = 0.2\n{ASYNCHRONOUS}"), tmp_path / "gate"
     gate.touch()

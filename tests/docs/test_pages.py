@@ -20,7 +20,7 @@ from tests.docs.blocks import PAGES, ROOT, Block, blocks_of
 from tests.docs.commands import agrees, check, lines, run
 from tests.integration.test_quickstart import difference
 from tests.support.apps import app, gaussian_model
-from tests.support.effort import effort
+from tests.support.effort import EXHAUSTIVE
 
 COMMANDS_RUN = {"docs/tutorial.md", "docs/operations.md", "docs/extending.md"}
 """Pages whose `robustcomp` commands are run, in a folder that holds the files that their blocks name."""
@@ -81,7 +81,9 @@ def _shell(block):
     for words in lines(block.text):
         check(words)
         if words[0] == "robustcomp" and block.page in COMMANDS_RUN and words[1] != "report":  # slow, and tested elsewhere
-            printed += run(words + effort(SHORTER.get((block.page, words[1]), []), []))
+            if not EXHAUSTIVE:
+                words += SHORTER.get((block.page, words[1]), [])
+            printed += run(words)
     return printed
 
 

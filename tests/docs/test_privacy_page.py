@@ -25,7 +25,6 @@ def test_the_page_has_every_row_and_names_the_measured_filters():
     assert f"`{BOTH}`" in (ROOT / "docs/privacy.md").read_text(encoding="utf-8")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("defence", ["default defence", "spectral filters", "both defences"])
 def test_the_cell_with_noise_compression_and_attack_reproduces(defence):
     row = f"20 % attackers, {defence}"

@@ -21,7 +21,7 @@ from flwr_robustcomp.filters import (
     chain,
 )
 from flwr_robustcomp.testing import FILTER_PROMISES, BrokenPromise, Promise
-from tests.support.effort import effort
+from tests.support.effort import effort, in_turn
 from tests.support.parts.filters import SAMPLES
 from tests.support.parts.vectors import known
 
@@ -67,9 +67,7 @@ def test_a_filter_is_exempt_only_from_a_promise_that_it_breaks(promise: Promise[
         promise.search(rule, 20)
 
 
-@pytest.mark.each_value
-@every
-@pytest.mark.parametrize("trim", [-1, 0.5, 1.5, True, "many"])
+@pytest.mark.parametrize(("rule", "trim"), in_turn(ALL, [-1, 0.5, 1.5, True, "many"]), ids=str)
 def test_bad_trims_are_refused(rule: Filter, trim: Any) -> None:
     with pytest.raises(ConfigurationError, match="trim must be a count"):
         type(rule)(trim=trim)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import re
 import subprocess
 import sys
@@ -18,8 +19,11 @@ from flwr_robustcomp.flower.apps import parse_run_config
 from flwr_robustcomp.flower.identities import resolved_on
 from flwr_robustcomp.roster import PARTITION, load_roster
 from tests.flower.renaming import PRIVATE, pattern_of
+from tests.support.effort import effort
 
 ROOT = Path(__file__).parents[2]
+
+DRAWN = random.Random(0).sample(list(PRIVATE), effort(1, len(PRIVATE)))
 
 DOCUMENTED = {"app", "clientapp", "clientapp.typing", "common", "server", "server.strategy", "serverapp", "serverapp.strategy"}
 """The modules that Flower's manual tells its users to import."""
@@ -51,8 +55,7 @@ def usual(run_without):
 
 
 @pytest.mark.processes
-@pytest.mark.one_in(30, always="everything")
-@pytest.mark.parametrize("name", ["everything", *PRIVATE])
+@pytest.mark.parametrize("name", ["everything", "pull_objects", "deflate", "_metadata", "run_clientapp", *DRAWN])
 def test_a_run_survives_a_renaming(name, run_without, usual):
     names = [other for other in PRIVATE if other != "run_clientapp"] if name == "everything" else [name]
     model, warnings = run_without(names)

@@ -3,15 +3,14 @@
 import numpy as np
 import pytest
 
+from tests.support.effort import in_turn
 from tests.support.federation import SHAPE, Federation, descend, noise
 
 norm = np.linalg.norm
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
-@pytest.mark.parametrize("table", [{}, {"granularity": "array"}, {"strategy": "fed-avg"}], ids=str)
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("table", "seed"), in_turn([{}, {"granularity": "array"}, {"strategy": "fed-avg"}], range(3)), ids=str)
 def test_every_array_keeps_fedavgs_pace_whatever_its_scale(seed, table):
     shapes = [SHAPE, (2000,), (10,), (40, 33), (8, 8, 5, 5)]
     scales = np.random.default_rng(seed).permutation([1e-6, 1e-3, 1, 1e2, 1e5])

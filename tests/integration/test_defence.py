@@ -117,7 +117,6 @@ def test_a_damaged_history_is_refused(text):
         strategy.restore(state)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("model", ["transformer", "batch-norm-cnn"])
 def test_gradient_ascent_ruins_a_mean_of_five_and_not_the_default(model):

@@ -49,7 +49,6 @@ def test_its_table_can_be_read(app: App) -> None:
     assert not any(key.startswith("robustcomp") for key in run_config_of(app.plain))
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.slow
 @pytest.mark.usefixtures("digits_read_once")
 @pytest.mark.parametrize("app", OF_ANOTHER_FRAMEWORK, ids=lambda app: app.package)
@@ -66,7 +65,7 @@ def test_it_learns_plain_and_robust(app: App, capsys: pytest.CaptureFixture[str]
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("digits_read_once")
-@pytest.mark.parametrize("name", ["NumPy", pytest.param("scikit-learn", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("name", ["NumPy", "scikit-learn"])
 def test_a_node_that_attacks_ruins_the_plain_one_only(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     app = BY_NAME[name]
     plain, _ = outcome(with_attacker(app, app.plain, tmp_path / "plain"), app, capsys)
@@ -97,7 +96,6 @@ def test_a_file_in_one_folder_alone_is_found(tmp_path: Path) -> None:
         changed_lines(replace(app, robust=tmp_path))
 
 
-@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_doubles_pass_through_flwr_run(tmp_path: Path) -> None:
     app = BY_NAME["NumPy"]

@@ -174,7 +174,6 @@ def run(app, strategy, compressor=None):
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("seed", range(effort(7, 15)))
 def test_without_compression_model_and_metrics_equal_fedavgs(seed):
     app = generate(seed)
@@ -198,7 +197,6 @@ def test_without_compression_model_and_metrics_equal_fedavgs(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("seed", range(100, effort(109, 120)))
 def test_drive_keeps_statistics_constants_and_ties(seed):
     app = generate(seed)
@@ -213,7 +211,6 @@ def test_drive_keeps_statistics_constants_and_ties(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("seed", range(300, effort(310, 330)))
 def test_the_default_follows_fedavg_in_every_array(seed):
     app, options = generate(seed, rows=700), {"compressor": Arraywise(), "downlink": Settings().make_downlink()}
@@ -231,7 +228,6 @@ def test_the_default_follows_fedavg_in_every_array(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("seed", range(200, 206))
 def test_so_does_the_old_api(seed):
     app = generate(seed)

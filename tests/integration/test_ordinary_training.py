@@ -95,7 +95,6 @@ ATTACKS = {
 }
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_changes_pass_the_defence(attack):

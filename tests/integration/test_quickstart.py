@@ -54,7 +54,7 @@ def flower(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalFlower]:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("folder", [pytest.param(PLAIN, marks=pytest.mark.exhaustive), ROBUST], ids=lambda folder: folder.name)
+@pytest.mark.parametrize("folder", [PLAIN, ROBUST], ids=lambda folder: folder.name)
 def test_it_runs_under_flwr_run(folder: Path, flower: LocalFlower) -> None:
     run = flower.run(
         folder,

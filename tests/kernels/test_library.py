@@ -41,6 +41,16 @@ def test_a_library_of_other_sources_is_not_used(monkeypatch: pytest.MonkeyPatch)
     assert library._load() is None
 
 
+def test_only_a_library_of_these_sources_and_flags_is_current(tmp_path: Path) -> None:
+    path = tmp_path / build.LIBRARY
+    assert not build.is_current(path)
+    edited = Path(build.__file__).stat().st_mtime
+    for digest, age, current in [(build.digest(), -9, True), ("another", -9, False), (build.digest(), 9, False)]:
+        path.write_text(f"code {digest} code", "utf-8")
+        os.utime(path, (edited - age, edited - age))
+        assert build.is_current(path) == current
+
+
 def test_without_a_compiler_the_build_says_so(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv("CC", raising=False)

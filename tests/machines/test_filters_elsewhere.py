@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from flwr_robustcomp.filters import Filter, GeometricMedian, NearestNeighborMixing, Spectral, Vectors, chain
 from tests.filters.test_filter_contract import ALL, vectors
 from tests.machines.doubles import other_last_bits, with_other_eigenvectors
-from tests.support.effort import effort
+from tests.support.effort import effort, in_turn
 from tests.support.parts.vectors import known
 
 Matrix = npt.NDArray[np.float64]
@@ -55,9 +55,9 @@ def test_the_outcome_is_the_same_to_rounding(rule: Filter, m: int, d: int, seed:
     assert np.linalg.norm(here - there) <= 1e-9 * np.linalg.norm(x, axis=1).max()
 
 
-@pytest.mark.each_value
-@pytest.mark.parametrize("rule", [rule for rule in ALL if getattr(rule, "radius", None) is None], ids=repr)  # a radius clips
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize(
+    ("rule", "seed"), in_turn([rule for rule in ALL if getattr(rule, "radius", None) is None], range(5)), ids=str
+)
 def test_equal_vectors_are_their_own_aggregate_though_rounding_tells_them_apart(rule: Filter, seed: int) -> None:
     x = np.tile(vectors(1, 30, seed), (20, 1))
     weights = chain([rule], known(x, gram=elsewhere(x @ x.T, seed)))

@@ -32,10 +32,8 @@ FAILING, LONG = {"failing": [[3], ALWAYS]}, {"long": [[2], ALWAYS]}
 DECLARED = [{"examples": size} for size in uneven.SIZES]
 
 
-def case(name, release, *values, rare=False, **options):
-    """Name a case. CI leaves out the ``rare`` variations, and starts no process for the first two releases."""
-    marks = [pytest.mark.exhaustive] if rare or release in (V1, V2) else []
-    return pytest.param(release, *values, options, id=f"{release}-{name}", marks=marks)
+def case(name, release, *values, **options):
+    return pytest.param(release, *values, options, id=f"{release}-{name}")
 
 
 def then(side, lines, **options):
@@ -59,18 +57,18 @@ def distance(ours, theirs):
         case("sampling", V5, [DENSE], [STAGES_OF_V5], strategy="Sampling"),
         case("sampling", V4, [DENSE], [STAGES_OF_V4], strategy="Sampling"),
         case("root", V4, [], [FL_TRUST], root=0.4, faults=FAILING | LONG),
-        case("root and optimiser", V4, [DENSE], [FL_TRUST], root=0.4, strategy="FedAdam", rare=True),
+        case("root and optimiser", V4, [DENSE], [FL_TRUST], root=0.4, strategy="FedAdam"),
         case("stages", V3, [], [EXACT, STAGES], faults=FAILING),
         case("six nodes", V3, [DENSE], [STAGES], nodes=6),
-        case("idle nodes", V3, [], [EXACT, STAGES], faults={"idle": [ALWAYS[2:], [2]]}, rare=True),
-        case("roster", V3, [], [EXACT, STAGES], roster=DECLARED, rare=True),
-        case("optimiser", V3, [], [EXACT, STAGES], strategy="FedAdam", rare=True),
+        case("idle nodes", V3, [], [EXACT, STAGES], faults={"idle": [ALWAYS[2:], [2]]}),
+        case("roster", V3, [], [EXACT, STAGES], roster=DECLARED),
+        case("optimiser", V3, [], [EXACT, STAGES], strategy="FedAdam"),
         case("own mean", V3, [DENSE], [STAGES], strategy="Reading"),
         case("metrics function", V3, [IDENTITY], [STAGES], strategy="Damped"),
         case("rounded zeros", V3, [QSGD, NAMED_STAGES], [STAGES]),
         case("first model", V3, [], [EXACT], strategy="FedMedian"),
         case("drive", V3, [DRIVE], [RECIPE], faults=FAILING),
-        case("top-k", V3, [TOP_K], [RECIPE], faults=FAILING, rare=True),
+        case("top-k", V3, [TOP_K], [RECIPE], faults=FAILING),
         case(
             "quarantine",
             V3,
@@ -179,18 +177,18 @@ def test_a_private_run_outlasts_a_failing_node_unless_the_quorum_needs_it(runnin
         case("default", V4, [], faults=FAILING),
         case("sampling", V4, [DENSE], strategy="Sampling"),
         case("named stages", V4, [DENSE, NAMED_STAGES, EXAMPLES]),
-        case("own mean", V4, [], strategy="Reading", rare=True),
-        case("optimiser", V4, [], strategy="FedAdam", rare=True),
-        case("privacy", V4, [], strategy="private", faults=FAILING, rare=True),
+        case("own mean", V4, [], strategy="Reading"),
+        case("optimiser", V4, [], strategy="FedAdam"),
+        case("privacy", V4, [], strategy="private", faults=FAILING),
         case("default", V3, []),
         case("named stages", V3, [DENSE, NAMED_STAGES, EXAMPLES], faults=FAILING),
         case("optimiser", V3, [DENSE], strategy="FedAdam", faults=FAILING | LONG),
-        case("own mean", V3, [], strategy="Reading", rare=True),
-        case("rule", V3, [], strategy="MultiKrum", rare=True),
-        case("privacy", V3, [], strategy="private", rare=True),
-        case("drive", V3, [DRIVE], faults=FAILING, rare=True),
+        case("own mean", V3, [], strategy="Reading"),
+        case("rule", V3, [], strategy="MultiKrum"),
+        case("privacy", V3, [], strategy="private"),
+        case("drive", V3, [DRIVE], faults=FAILING),
         case("sizes", V2_TRIAL, [EXAMPLES, TRIM], faults=FAILING),
-        case("rule", V2_TRIAL, [], strategy="FedMedian", rare=True),
+        case("rule", V2_TRIAL, [], strategy="FedMedian"),
         case("default", V2, []),
     ],
 )

@@ -7,7 +7,7 @@ from flwr_robustcomp.simulations.engines import ray_grid
 from tests.simulations.conftest import ray, ray_dir  # noqa: F401 (fixtures)
 from tests.simulations.kit import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
+pytestmark = pytest.mark.processes
 
 
 def test_two_grids_share_two_cpus_only_with_one_worker_each(ray, monkeypatch):  # noqa: F811

@@ -14,10 +14,8 @@ pytestmark = [*BESIDE, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 EXACT, PATIENT = {"table": "downlink.exact = true"}, {"table": "arrivals.straggler_factor = 0"}
 
 
-def case(release, program, step, *, rare=False, **options):
-    """CI leaves out the ``rare`` cases, and starts no process for the first two releases."""
-    marks = [pytest.mark.exhaustive] if rare or release in (V1, V2) else []
-    return pytest.param(release, program, options, step, id="-".join([release, program, *options | step]), marks=marks)
+def case(release, program, step, **options):
+    return pytest.param(release, program, options, step, id="-".join([release, program, *options | step]))
 
 
 @pytest.mark.parametrize(
@@ -27,7 +25,7 @@ def case(release, program, step, *, rare=False, **options):
         case(V4, "outlying_metric", {"in_function": True}),
         case(V4, "outlying_metric", {"trusted": True}),
         case(V4, "frozen_array", EXACT),
-        case(V4, "frozen_array", EXACT, old_api=True, rare=True),
+        case(V4, "frozen_array", EXACT, old_api=True),
         case(V4, "stand_ins", {"spent": True}),
         case(V4, "slow_evaluation", {"table": "arrivals.straggler_factor = 200"}),
         case(
@@ -48,10 +46,10 @@ def case(release, program, step, *, rare=False, **options):
         case(V3, "outlying_metric", {"in_function": True}),
         case(V3, "second_run", {"new_object": True}),
         case(V3, "large_roster", {"compressed": False}),
-        case(V3, "images", {"compressed": False}, shape=[600, 256, 256], rare=True),
-        case(V3, "short_rows", {"filled": True}, rare=True),
+        case(V3, "images", {"compressed": False}, shape=[600, 256, 256]),
+        case(V3, "short_rows", {"filled": True}),
         case(V3, "old_api_metrics", {"from_all": True}),
-        case(V2_TRIAL, "dense_model", {"table": 'downlink = "dense"'}, rare=True),
+        case(V2_TRIAL, "dense_model", {"table": 'downlink = "dense"'}),
         case(V2_TRIAL, "lone_trainer", {"trusted": True}),
         case(V2_TRIAL, "second_start", {"last_model": True}),
         case(V2_TRIAL, "other_mod", {"after": True}),
@@ -86,21 +84,19 @@ def test_the_step_restores_the_result_and_is_needed(running, name, program, opti
     assert programs.run(program, options) != former
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("step", [{}, EXACT], ids=["as it was", "with the step"])
 def test_a_resumed_run_takes_the_step_for_frozen_arrays(running, step, tmp_path):
     running(V4).call("run_program", "frozen_array", {"checkpoint": str(tmp_path), "rounds": 2})
     assert programs.run("frozen_array", {"checkpoint": tmp_path} | step) is bool(step)
 
 
-@pytest.mark.exhaustive
 def test_a_constructed_strategy_sends_the_dense_model_until_it_is_given_the_downlink(running):
     options = {"constructed": True}
     assert running(V2_TRIAL).call("run_program", "dense_model", options) is programs.run("dense_model", options) is True
     assert programs.run("dense_model", options | {"downlink": True}) is False
 
 
-@pytest.mark.parametrize("name", [pytest.param(V2, marks=pytest.mark.exhaustive), *since(V2_TRIAL)])
+@pytest.mark.parametrize("name", [V2, *since(V2_TRIAL)])
 def test_updates_that_a_subclass_pickled_have_every_field(running, name, tmp_path):
     running(name).call("run_program", "pickle_updates", {"path": str(path := tmp_path / "updates")})
     update = dataclasses.replace(pickle.loads(path.read_bytes())[0])

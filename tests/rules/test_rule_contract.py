@@ -14,6 +14,7 @@ from flwr_robustcomp.filters import Bounds
 from flwr_robustcomp.rules import RULES, Mass, Mean, Rule
 from tests.compressors.samples import ALL, DTYPE_LIST, gaussian, rng
 from tests.support.colluding_vectors import draw, rows_of
+from tests.support.effort import in_turn
 
 Rows = npt.NDArray[np.float64]
 
@@ -47,10 +48,10 @@ def _outcome(rule: Rule, compressor: Compressor, dtype: torch.dtype, coefficient
 
 
 @pytest.mark.slow
-@pytest.mark.pairwise
-@pytest.mark.parametrize("coefficients", [_mixed(K, K), _scaled(K - 1, K)], ids=["mixed", "scaled"])
-@pytest.mark.parametrize("compressor", SERVED, ids=repr)
 @pytest.mark.parametrize("name", RULES)
+@pytest.mark.parametrize(
+    ("compressor", "coefficients"), in_turn(SERVED, [_mixed(K, K), _scaled(K - 1, K)]), ids=map(repr, SERVED)
+)
 def test_a_rule_is_its_dense_definition(name: str, compressor: Compressor, coefficients: Rows) -> None:
     got, wanted, mass = _outcome(RULES[name](), compressor, torch.float32, coefficients)
     np.testing.assert_allclose(got, wanted, atol=2e-5 * max(1.0, float(np.abs(wanted).max())))

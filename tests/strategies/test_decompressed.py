@@ -18,6 +18,7 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import Decompressed
 from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, q, updates
 from tests.support.apps import flat, gaussian_model
+from tests.support.effort import in_turn
 
 XS = updates(9)
 INNER: list[Any] = [
@@ -30,10 +31,9 @@ INNER: list[Any] = [
 ]
 
 
-@pytest.mark.each_value
-@pytest.mark.parametrize("granularity", ["model", "array"])
-@pytest.mark.parametrize("compressor", [Identity(), L1Sign(), TopK(k=3)], ids=repr)
-@pytest.mark.parametrize("make", INNER, ids=["FedAvg", "FedMedian", "FedTrimmedAvg", "Krum", "MultiKrum", "Bulyan"])
+@pytest.mark.parametrize(
+    ("granularity", "compressor", "make"), in_turn(["model", "array"], [Identity(), L1Sign(), TopK(k=3)], INNER), ids=str
+)
 def test_the_inner_strategy_sees_dense_weights(make: Any, compressor: Compressor, granularity: Granularity) -> None:
     wrapped = Decompressed(make(), compressor=compressor, step_size=0.5, granularity=granularity)
     got = moved(wrapped, answers(wrapped, XS, compressor, granularity=granularity))

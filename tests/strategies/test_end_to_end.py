@@ -16,6 +16,7 @@ from flwr_robustcomp.strategies import NormThreshold
 from tests.compressors.samples import DTYPE_LIST, PACKINGS
 from tests.strategies.rounds import SAMPLING, ask
 from tests.support.apps import Model, app, node
+from tests.support.effort import in_turn
 
 NODES = 5
 
@@ -50,12 +51,13 @@ def _run(strategy: NormThreshold, model: Model, mod: CompressionMod, rounds: int
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(2)
-@pytest.mark.each_value
-@pytest.mark.parametrize(("dtype", "order"), list(zip(DTYPE_LIST, (2, 1, 2, math.inf), strict=True)), ids=str)
-@pytest.mark.parametrize("error_feedback", [False, True], ids=["plain", "error-feedback"])
-@pytest.mark.parametrize(("compressor", "granularity"), PACKINGS, ids=repr)
-def test_an_honest_norm_is_believed(compressor: Compressor, granularity: Any, error_feedback: bool, dtype, order) -> None:
+@pytest.mark.parametrize(
+    ("packing", "error_feedback", "dtype", "order"),
+    in_turn(PACKINGS, [False, True, True], DTYPE_LIST, (2, 1, 2, math.inf)),
+    ids=str,
+)
+def test_an_honest_norm_is_believed(packing, error_feedback: bool, dtype, order) -> None:
+    compressor, granularity = packing
     before = _model(dtype)
     mod = CompressionMod(compressor, error_feedback=error_feedback, granularity=granularity, report_norm=order)
     strategy = NormThreshold(
@@ -68,8 +70,7 @@ def test_an_honest_norm_is_believed(compressor: Compressor, granularity: Any, er
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("compressor", [L1Sign(), pytest.param(TopK(ratio=0.2), marks=pytest.mark.exhaustive)], ids=repr)
-@pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.float64, marks=pytest.mark.exhaustive)], ids=str)
+@pytest.mark.parametrize(("compressor", "dtype"), in_turn([L1Sign(), TopK(ratio=0.2)], [torch.float32, torch.float64]), ids=str)
 def test_error_feedback_goes_where_uncompressed_training_goes(compressor: Compressor, dtype: torch.dtype) -> None:
     start = {n: torch.zeros_like(t) for n, t in _model(dtype).items()}
     layout = Layout.of(start)

@@ -23,7 +23,6 @@ arena_of = functools.cache(Arena)
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(6, always="RobustCompressed")
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")  # numpy's, from Flower's strategies on large numbers
 @pytest.mark.parametrize("name", SUBJECTS)
 def test_no_reply_stops_a_round_or_changes_what_honest_ones_do(name: str) -> None:

@@ -14,8 +14,7 @@ from flwr_robustcomp import configured_strategy
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.strategies import Decompressed, Reason, median_metrics
 from scripts.hostile import BUILT_IN, OURS, honest_replies, outcome
-from tests.support.effort import effort
-from tests.support.hostile_channels import CHANNELS
+from tests.support.effort import in_turn
 from tests.support.hostile_paths import PATHS
 from tests.support.hostile_replies import NORMS, VECTORS, kinds
 from tests.support.hostile_rounds import Trial, trial_of
@@ -39,9 +38,7 @@ def test_there_are_at_least_115_kinds() -> None:
     assert len(KINDS) >= 115
 
 
-@pytest.mark.each_value
-@pytest.mark.parametrize("name", STRATEGIES)
-@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind not in VECTORS])
+@pytest.mark.parametrize(("name", "kind"), in_turn(STRATEGIES, [kind for kind in KINDS if kind not in VECTORS]))
 def test_no_kind_matters(kind: str, name: str) -> None:
     assert outcome(STRATEGIES[name], kind) == "survived"
     assert outcome(STRATEGIES["RobustCompressed"], kind) == "survived"  # the default meets every kind
@@ -68,10 +65,10 @@ READ = {
     "old subclass": ("loss: negative", "loss: text"),
     "old server-side fixed clipping": ("update: times 1e+30",),
 }
-"""Attacks on what a path is known to read. A random sample of the product would seldom meet them."""
+"""Attacks on what a path is known to read. `make hostile` tries every attack on every path."""
 
 
-@pytest.mark.parametrize(("path", "kind"), [(path, kind) for path in PATHS for kind in effort(READ.get(path, ()), CHANNELS)])
+@pytest.mark.parametrize(("path", "kind"), [(path, kind) for path in READ for kind in READ[path]])
 def test_no_channel_gets_round_the_defence(path: str, kind: str) -> None:
     assert trial_of(path).attack(kind) is None
 

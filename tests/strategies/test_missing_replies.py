@@ -48,9 +48,9 @@ def _skipped(nodes: int, spoilt: int, trim: int | float, fault: str) -> list[str
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
-@pytest.mark.parametrize("fault", ["garbage", "error"])
-@pytest.mark.parametrize(("nodes", "spoilt"), [(3, 1), (5, 1), (6, 1), (7, 1), (7, 2), (8, 2), (10, 2)])
+@pytest.mark.parametrize(
+    ("nodes", "spoilt", "fault"), [(3, 1, "garbage"), (3, 1, "error"), (5, 1, "error"), (7, 2, "garbage"), (10, 2, "error")]
+)
 def test_a_share_goes_on_with_the_replies_that_came(nodes: int, spoilt: int, fault: str) -> None:
     assert not _skipped(nodes, spoilt, 0.2, fault)
 

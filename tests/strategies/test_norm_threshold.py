@@ -22,6 +22,7 @@ from flwr_robustcomp.strategies.norm_threshold import Weighting
 from tests.compressors.samples import PACKINGS, SOME, rng
 from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, q, updates
 from tests.support.apps import Model, app, flat, gaussian_model, node
+from tests.support.effort import in_turn
 
 XS = updates(11)
 
@@ -44,9 +45,9 @@ def test_nothing_trimmed_equals_the_mean(compressor: Compressor, granularity: Gr
     assert torch.allclose(got, 0.5 * _mean(sent), atol=1e-5)
 
 
-@pytest.mark.each_value
-@pytest.mark.parametrize("order", [1, 2, math.inf])
-@pytest.mark.parametrize("compressor", [c for c in SOME if c.embeds_norm and not c.wants_matrices], ids=repr)
+@pytest.mark.parametrize(
+    ("order", "compressor"), in_turn([1, 2, math.inf], [c for c in SOME if c.embeds_norm and not c.wants_matrices]), ids=str
+)
 def test_algorithm_2_drops_the_largest_compressed_norms(compressor: Compressor, order: float) -> None:
     strategy = NormThreshold(compressor=compressor, trim=3, norm_order=order, **SAMPLING)
     dense = [q(x, compressor, i) for i, x in enumerate(XS)]

@@ -23,7 +23,9 @@ from flwr_robustcomp.strategies.decoding import KeptUpdates
 from tests.support.federation import Federation, descend, noise, record, values
 
 NODES = 5
-COMPRESSORS = ["arraywise", "identity", "l1-sign", "drive", {"name": "top-k", "ratio": 0.1}]
+COMPRESSORS = {name: name for name in ("arraywise", "identity", "l1-sign", "drive")} | {
+    "top-k": {"name": "top-k", "ratio": 0.1}
+}
 
 
 def initial(dtype):
@@ -124,12 +126,19 @@ OPTIONS = {"FedAvg": {}, "FedAdam": {"tau": 0.01}, "FedAvgM": {"server_learning_
 
 
 @pytest.mark.slow
-@pytest.mark.pairwise
 @pytest.mark.parametrize("path", ["empty", "reading", "old", "old empty", "old reading"])
-@pytest.mark.parametrize("name", OPTIONS)
-@pytest.mark.parametrize("compressor", range(len(COMPRESSORS)))
-@pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
-@pytest.mark.parametrize("reply", ["weights", "update"])
+@pytest.mark.parametrize(
+    ("name", "compressor", "dtype", "reply"),
+    [
+        ("FedAvg", "arraywise", "float16", "weights"),
+        ("FedAvg", "l1-sign", "float32", "update"),
+        ("FedAdam", "arraywise", "float32", "weights"),
+        ("FedAdam", "top-k", "float16", "update"),
+        ("FedAvgM", "drive", "float64", "weights"),
+        ("FedMedian", "identity", "float32", "weights"),
+        ("FedMedian", "arraywise", "float64", "update"),
+    ],
+)
 def test_every_path_gives_the_model_of_the_stock_strategy(path, name, compressor, dtype, reply):
     start, expected = initial(dtype), stock(name, compressor, dtype, reply)
     model = run(path, name, COMPRESSORS[compressor], dtype, reply, **OPTIONS[name])

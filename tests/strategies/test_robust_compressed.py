@@ -20,6 +20,7 @@ from flwr_robustcomp.strategies.server_step import Momentum
 from tests.compressors.samples import SOME, gaussian
 from tests.strategies.rounds import SAMPLING, answer, answers, ask, moved, q, root_of, updates
 from tests.support.apps import gaussian_model
+from tests.support.effort import in_turn
 from tests.support.parts.filters import options_of
 from tests.support.parts.vectors import known
 
@@ -184,10 +185,15 @@ def test_a_sketch_of_more_than_the_model_is_the_whole() -> None:
     assert torch.equal(moved(whole, answers(whole, XS, L1Sign())), moved(sketched, answers(sketched, XS, L1Sign())))
 
 
-@pytest.mark.each_value
-@pytest.mark.parametrize("compressor", [L1Sign(), TernGrad(), SparseTernary(k=5)], ids=repr)
-@pytest.mark.parametrize("filters", ["spectral", "multi-krum", "geometric-median", "nearest-neighbor-mixing+centred-clipping"])
-@pytest.mark.parametrize("scale", [1e150, 1e200, 1e300])
+@pytest.mark.parametrize(
+    ("compressor", "filters", "scale"),
+    in_turn(
+        [L1Sign(), TernGrad(), SparseTernary(k=5)],
+        ["spectral", "multi-krum", "geometric-median", "nearest-neighbor-mixing+centred-clipping"],
+        [1e150, 1e200, 1e300],
+    ),
+    ids=str,
+)
 def test_lengths_whose_squares_overflow_are_dropped_before_filtering(
     compressor: Compressor, filters: str, scale: float
 ) -> None:

@@ -101,7 +101,6 @@ CASES = [
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize(
     "options", CASES, ids=lambda case: f"{case['compressor'].name}-{case.get('rule', case.get('filters'))}"
 )

@@ -78,7 +78,6 @@ def test_where_theorem_1_states_less_than_its_proof_uses() -> None:
             assert stated - exact == pytest.approx(alpha * (4 * beta - 5 * alpha + 4 * alpha**2), abs=1e-12)
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("theorem", THEOREMS)
 @pytest.mark.parametrize("lambda0", LAMBDAS)
 def test_what_is_stated_and_what_the_proof_uses_both_imply_the_other_forms(theorem: Theorem, lambda0: float) -> None:

@@ -14,6 +14,7 @@ from flwr_robustcomp.compressors import QSGD, Compressor, CrossPolytope, RandomK
 from flwr_robustcomp.filters.norm import shortest
 from flwr_robustcomp.strategies.replies.sort_norm import sort_norm
 from flwr_robustcomp.theory import Theorem, contraction
+from tests.support.effort import in_turn
 
 THEOREMS: list[Theorem] = [1, 2]
 
@@ -49,9 +50,9 @@ def test_the_sum_behind_the_drawn_form_holds_on_every_draw(seed: int, trim: int,
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
-@pytest.mark.parametrize("theorem", THEOREMS)
-@pytest.mark.parametrize("compressor", [CrossPolytope(repetitions=40), QSGD(levels=8), RandomK(ratio=0.8)], ids=repr)
+@pytest.mark.parametrize(
+    ("theorem", "compressor"), in_turn(THEOREMS, [CrossPolytope(repetitions=40), QSGD(levels=8), RandomK(ratio=0.8)]), ids=str
+)
 def test_the_drawn_bound_holds_against_senders_of_their_own_bytes(compressor: Compressor, theorem: Theorem) -> None:
     rng = np.random.default_rng(0)
     m, byzantine, trim, d = 40, 4, 6, 24

@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from benchmarks.accuracy.gains import table
+from benchmarks.harness.forged_payloads import Upward, forge, longest
 from flwr_robustcomp.compressors import (
     QSGD,
     Compressor,
@@ -32,7 +33,6 @@ from flwr_robustcomp.theory import CATALOGUE, label
 from flwr_robustcomp.theory.gain import SortRule, gain, typical_length
 from tests.compressors.samples import ALL, gaussian
 from tests.support.effort import effort
-from tests.support.forged_payloads import Upward, forge, longest
 
 RULES: list[SortRule] = ["reported", "larger", "compressed"]
 

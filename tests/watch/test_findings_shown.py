@@ -77,7 +77,6 @@ def test_a_damaged_finding_costs_only_its_line(run, tmp_path):
 
 @needs_browser
 @pytest.mark.processes
-@pytest.mark.exhaustive
 def test_both_pages_show_the_finding_with_the_name_as_text(run):
     folder, (finding,) = run
     with serving(folder) as server, chromium() as page:

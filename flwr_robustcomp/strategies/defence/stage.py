@@ -81,12 +81,15 @@ class Stage(ABC):
     def run(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Call the stage, and raise `ConfigurationError` unless it returns `Survivors` and a state that `save` can store."""
         result: Any = self(survivors, state)
-        paired = isinstance(result, tuple) and len(result) == 2 and isinstance(result[0], Survivors)
-        kinds = [type(part).__name__ for part in (result if isinstance(result, tuple) else [result])]
-        require(paired, f"result of {self.name!r}", kinds, "a pair of the Survivors and the state")
-        arrays = isinstance(result[1], dict) and all(np.asarray(value).dtype != object for value in result[1].values())
-        require(arrays or type(self).save is not Stage.save, f"state of {self.name!r}", kinds[1], "a dict of NumPy arrays")
-        return result[0], result[1]
+        parts = result if isinstance(result, tuple) else (result,)
+        kinds = [type(part).__name__ for part in parts]
+        is_pair = len(parts) == 2 and isinstance(parts[0], Survivors)
+        require(is_pair, f"result of {self.name!r}", kinds, "a pair of the Survivors and the state")
+        survivors, state = parts
+        if type(self).save is Stage.save:
+            holds_arrays = isinstance(state, dict) and all(np.asarray(value).dtype != object for value in state.values())
+            require(holds_arrays, f"state of {self.name!r}", kinds[1], "a dict of NumPy arrays")
+        return survivors, state
 
     def norm_bound(self, bound: float, context: RunContext) -> float:
         """Return the most that the step can be over the longest honest update, given that ``bound`` before this stage."""

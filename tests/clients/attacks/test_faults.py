@@ -52,7 +52,6 @@ def test_a_factor_is_positive(fault, factor):
         fault(factor)
 
 
-@pytest.mark.one_in(3, always="input-scale")
 @pytest.mark.parametrize(
     ("fault", "cause"), [("input-scale", "input scale"), ("learning-rate", "learning rate"), ("zero", "no training")]
 )

@@ -106,7 +106,7 @@ def test_arrays_without_noise_are_refused() -> None:
     [
         (Drive(unbiased_scale=True), 1.0),
         (Drive(), 2 / math.pi),
-        pytest.param(L1Sign(), 2 / math.pi, marks=pytest.mark.exhaustive),
+        (L1Sign(), 2 / math.pi),
     ],
     ids=repr,
 )

@@ -68,7 +68,6 @@ def sent(x: torch.Tensor, spans: list[Span], seed: int) -> float:
     return float(decompress_spans(payloads, spans, torch.float64).norm())
 
 
-@pytest.mark.one_in(3, always="Arraywise")
 @pytest.mark.slow
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=repr)
 def test_what_is_sent_is_no_longer_than_the_clip(compressor: Compressor) -> None:

@@ -25,7 +25,6 @@ def successor(run, table, **options):
     return following
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("table", TABLES, ids=["residual", "momentum"])
 @pytest.mark.parametrize("start", [0, 7], ids=["the same start", "another start"])

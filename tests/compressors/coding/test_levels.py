@@ -109,9 +109,7 @@ def test_every_target_writes_and_reads_what_the_specification_says(levels: Level
         assert read_words(body[7:], levels.size) == levels.tolist()
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.slow
-@pytest.mark.pairwise
 @pytest.mark.parametrize("bucket", [8, 512, 1 << 15, None])
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("levels", [LONG, LONG[:100]], ids=len)

@@ -11,6 +11,7 @@ import torch
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, L1Sign, NonZeros, Payload, RotatedQuantizer
 from flwr_robustcomp.compressors.ops import products as dots
 from tests.compressors.samples import ALL, DTYPE_LIST, SOME, gaussian, rng
+from tests.support.effort import in_turn
 
 every = pytest.mark.parametrize("compressor", ALL, ids=repr)
 
@@ -22,11 +23,8 @@ def _payloads(compressor: Compressor, d: int, dtype: torch.dtype = torch.float32
     return payloads, torch.stack([compressor.decompress(p).double() for p in payloads]).numpy()
 
 
-@pytest.mark.one_in(3, always="Arraywise")
 @pytest.mark.slow
-@pytest.mark.each_value
-@every
-@pytest.mark.parametrize("dtype", DTYPE_LIST, ids=str)
+@pytest.mark.parametrize(("compressor", "dtype"), in_turn(ALL, DTYPE_LIST), ids=str)
 def test_they_are_those_of_the_vectors(compressor: Compressor, dtype: torch.dtype) -> None:
     for d in [1, 7, 64, 1003, 5000]:
         payloads, dense = _payloads(compressor, d, dtype)

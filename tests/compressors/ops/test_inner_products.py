@@ -12,6 +12,7 @@ from flwr_robustcomp.compressors import Compressor, Drive, L1Sign, Payload, TopK
 from flwr_robustcomp.compressors.ops import products
 from flwr_robustcomp.compressors.ops import sparse as sparse_products
 from tests.compressors.samples import ALL, DTYPE_LIST, SOME, gaussian, rng
+from tests.support.effort import in_turn
 
 every = pytest.mark.parametrize("compressor", ALL, ids=repr)
 
@@ -22,9 +23,7 @@ def _payloads(compressor: Compressor, d: int, dtype: torch.dtype = torch.float32
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
-@every
-@pytest.mark.parametrize("dtype", DTYPE_LIST, ids=str)
+@pytest.mark.parametrize(("compressor", "dtype"), in_turn(ALL, DTYPE_LIST), ids=str)
 def test_they_are_those_of_the_vectors(compressor: Compressor, dtype: torch.dtype) -> None:
     for d in [1, 64, 1003]:
         payloads, dense = _payloads(compressor, d, dtype)
@@ -57,7 +56,6 @@ def test_blocks_of_rows_change_nothing(compressor: Compressor, monkeypatch: pyte
     assert np.allclose(compressor.inner_products(payloads), whole)
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("compressor", SOME, ids=repr)
 @pytest.mark.parametrize("d", [640, 1003])
 def test_a_sketch_is_unbiased(compressor: Compressor, d: int) -> None:

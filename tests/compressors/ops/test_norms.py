@@ -16,7 +16,6 @@ from tests.support.effort import effort
 NORMAL = torch.finfo(torch.float64).smallest_normal
 
 
-@pytest.mark.one_in(3, always="Arraywise")
 @pytest.mark.slow
 @pytest.mark.parametrize("compressor", ALL, ids=repr)
 @settings(max_examples=effort(8, 40))

@@ -16,6 +16,7 @@ from flwr_robustcomp.compressors.ops.hadamard import block_sizes, pack_rotated, 
 from flwr_robustcomp.compressors.ops.norms import magnitudes
 from tests.compressors.samples import DTYPE_LIST, gaussian, rng
 from tests.support.allocations import allocated
+from tests.support.effort import in_turn
 
 sizes = st.one_of(st.integers(1, 300), st.integers(4090, 4200), st.integers(8190, 9000))
 dtypes = st.sampled_from([np.float32, np.float64])
@@ -74,10 +75,11 @@ def test_codes_of_some_coordinates_are_set(width: int, count: int, data: st.Data
     assert np.array_equal(unpack_uints(packed.tobytes(), count, width), codes)
 
 
-@pytest.mark.each_value
-@pytest.mark.parametrize("target", kernels.available())
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-@pytest.mark.parametrize("q", [Drive(), Eden(), Eden(bits=4)], ids=repr)
+@pytest.mark.parametrize(
+    ("target", "dtype", "q"),
+    in_turn(kernels.available(), [torch.float32, torch.bfloat16], [Drive(), Eden(), Eden(bits=4)]),
+    ids=str,
+)
 def test_memory_is_that_of_a_part(q: Compressor, dtype: torch.dtype, target: str) -> None:
     """Beyond what comes and goes: a dense vector of 8 million coordinates, and the payload while it is put together."""
     x = torch.ones(1 << 23, dtype=dtype)

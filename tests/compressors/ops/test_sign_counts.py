@@ -48,7 +48,6 @@ def test_they_are_those_of_the_vector(compressor: Compressor, x: Tensor, zeros: 
     assert_counts(compressor, compressor.compress(x, rng(seed)))
 
 
-@pytest.mark.one_in(3, always="Arraywise")
 @pytest.mark.slow
 @every
 def test_so_they_are_in_every_dtype_and_size(compressor: Compressor) -> None:

@@ -184,7 +184,6 @@ def test_cliques_share_no_direction_and_the_common_bias_scatters_as_one_of_them(
     assert scale > 0.1
 
 
-@pytest.mark.pairwise
 @seeds
 @compressors
 @pytest.mark.parametrize("trim", [B, B + 2])

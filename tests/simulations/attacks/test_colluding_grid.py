@@ -31,7 +31,7 @@ from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from tests.simulations.kit import digits, small, snapshot, training_messages
 from tests.support.apps import app, replied
-from tests.support.effort import effort
+from tests.support.effort import effort, in_turn
 from tests.support.parts.compressors import COMPONENTS
 
 LABELLED = [name for name, cls in ATTACKS.items() if cls.kind == "label" or name == "boxed-backdoor"]
@@ -58,10 +58,7 @@ def _replies(scenario: Scenario, attack: Any, **options: Any) -> tuple[list[Mess
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(3)
-@pytest.mark.each_value
-@pytest.mark.parametrize("adversary", ["restricted", "arbitrary"])
-@pytest.mark.parametrize("name", ATTACKS)
+@pytest.mark.parametrize(("adversary", "name"), in_turn(["restricted", "arbitrary"], ATTACKS))
 def test_every_attack_runs_in_both_forms_and_only_byzantine_replies_differ(name: str, adversary: str) -> None:
     make = digits if name in LABELLED else small
     scenario = make(attack=name, adversary=adversary, error_feedback=True, rounds=2)
@@ -247,9 +244,10 @@ def _errors(attack: Any, **changes: Any) -> tuple[Scenario, list[dict[str, Any]]
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
-@pytest.mark.parametrize("adversary", ["restricted", "arbitrary"])
-@pytest.mark.parametrize("compressor", ["identity", "l1-sign", {"name": "top-k", "k": 10}, {"name": "qsgd"}])
+@pytest.mark.parametrize(
+    ("adversary", "compressor"),
+    in_turn(["restricted", "arbitrary"], ["identity", "l1-sign", {"name": "top-k", "k": 10}, {"name": "qsgd"}]),
+)
 def test_under_the_threshold_nobody_is_ever_trimmed(compressor: Any, adversary: str) -> None:
     scenario, records = _errors("under-threshold", compressor=compressor, adversary=adversary, rounds=5)
     for record in records[1:]:
@@ -258,17 +256,18 @@ def test_under_the_threshold_nobody_is_ever_trimmed(compressor: Any, adversary: 
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
-@pytest.mark.parametrize("adversary", ["restricted", "arbitrary"])
 @pytest.mark.parametrize(
-    "compressor",
-    [
-        "l1-sign",
-        "sign",
-        {"name": "drive", "unbiased_scale": True},
-        {"name": "random-k", "ratio": 0.8, "unbiased": True},
-        {"name": "qsgd", "levels": 4, "contraction": False},  # longer than what it may report
-    ],
+    ("adversary", "compressor"),
+    in_turn(
+        ["restricted", "arbitrary"],
+        [
+            "l1-sign",
+            "sign",
+            {"name": "drive", "unbiased_scale": True},
+            {"name": "random-k", "ratio": 0.8, "unbiased": True},
+            {"name": "qsgd", "levels": 4, "contraction": False},  # longer than what it may report
+        ],
+    ),
     ids=str,
 )
 def test_reported_norms_are_believed_and_survive(compressor: Any, adversary: str) -> None:
@@ -280,7 +279,7 @@ def test_reported_norms_are_believed_and_survive(compressor: Any, adversary: str
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", effort([0], [0, 1]))
+@pytest.mark.parametrize("seed", range(effort(1, 2)))
 def test_noise_is_withstood_and_what_stays_under_the_threshold_is_not(seed: int) -> None:
     final = {name: _errors(name, seed=seed)[1][-1]["error"] for name in ("gaussian-noise", "inner-product", "under-threshold")}
     start = _errors("gaussian-noise", seed=seed, rounds=1)[1][0]["error"]

@@ -26,6 +26,7 @@ from flwr_robustcomp.simulations.attacks import (
 from flwr_robustcomp.simulations.attacks.search import against, carried, decoded_at, honest_length, orthonormal
 from tests.simulations.attacks.kit import gaussian, lengths, seen_of
 from tests.simulations.kit import digits, small
+from tests.support.effort import in_turn
 from tests.support.parts.compressors import COMPONENTS
 
 AIMED = [Bounce, CancellingPairs, MostAgreedSignFlip, Rod, RodWithResiduals, SlowDrift, Spike, Swamp]
@@ -75,10 +76,7 @@ def test_axes_are_orthogonal_to_each_other_and_to_the_mean(count: int, d: int, r
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(3)
-@pytest.mark.each_value
-@aimed
-@pytest.mark.parametrize("name", sorted(COMPONENTS))
+@pytest.mark.parametrize(("attack", "name"), in_turn(AIMED, sorted(COMPONENTS)))
 def test_every_compressor_takes_it(name: str, attack: type[Collusion]) -> None:
     for scale, dtype in itertools.product([1e-30, 1.0, 1e8], [torch.float32, torch.float64]):
         options = {key: value for key, value in COMPONENTS[name].items() if key != "name"}
@@ -90,10 +88,7 @@ def test_every_compressor_takes_it(name: str, attack: type[Collusion]) -> None:
         assert bool(torch.isfinite(seen.sent(rows)).all())
 
 
-@pytest.mark.each_value
-@aimed
-@pytest.mark.parametrize("compressor", ["identity", "l1-sign", "drive"])
-@pytest.mark.parametrize("make", [small, digits])  # in double and in single precision
+@pytest.mark.parametrize(("attack", "compressor", "make"), in_turn(AIMED, ["identity", "l1-sign", "drive"], [small, digits]))
 def test_it_is_sent_and_never_replaced_by_an_honest_vector(
     make: Any, compressor: str, attack: type[Collusion], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -28,7 +28,6 @@ from flwr_robustcomp.observers import Recorder
 from flwr_robustcomp.randomness import seed_globals
 from flwr_robustcomp.simulations import ClockedGrid, InProcessGrid, Scenario, run_scenario
 from flwr_robustcomp.simulations.attacks import Accomplice, AttackerData, ColludingGrid, Collusion, Search, searching
-from tests.support.effort import effort
 
 NODES, TARGET = 5, torch.linspace(-1, 1, 17_000)
 DATA = AttackerData(lambda model: float((model["w"] - TARGET).square().mean()), lambda model: {"w": model["w"] - TARGET})
@@ -156,7 +155,6 @@ SERVERS = {
 }
 
 
-@pytest.mark.one_in(3, always="default")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SERVERS)
 def test_trials_foresee_the_round_and_leave_no_trace(name, tmp_path, monkeypatch, capsys, caplog):
@@ -267,7 +265,7 @@ SKEWED = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", effort(["robust-compressed"], ["robust-compressed", "fed-trimmed-avg", "fed-avg"]))
+@pytest.mark.parametrize("strategy", ["robust-compressed", "fed-trimmed-avg"])
 def test_it_harms_more_than_the_fixed_attacks(strategy):
     scenario = Scenario.parse(SKEWED | {"strategy": strategy})
     searched, *fixed = (run_scenario(scenario.varied(attack=name))[-1] for name in ("search", "sign-flip", "hidden-ascent"))

@@ -8,6 +8,7 @@ import pytest
 
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
+from tests.support.effort import in_turn
 
 BASE: dict[str, Any] = {
     "nodes": 20,
@@ -30,12 +31,12 @@ def errors(**fields: Any) -> list[float]:
         return [float(record["error"]) for record in run_scenario(Scenario.parse({**BASE, **fields}))]
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.slow
-@pytest.mark.each_value
-@pytest.mark.parametrize("recipe", RECIPES, ids=str)
-@pytest.mark.parametrize("attack", ["rod", "rod-with-residuals", {"name": "cancelling-pairs", "length": 1e12}], ids=str)
-@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.parametrize(
+    ("recipe", "attack", "seed"),
+    in_turn(RECIPES, ["rod", "rod-with-residuals", {"name": "cancelling-pairs", "length": 1e12}], [0, 1]),
+    ids=str,
+)
 def test_colluders_of_any_length_do_not_hold_up_the_default(attack: Any, recipe: dict[str, Any], seed: int) -> None:
     """Before, the model overflowed, and `QuorumError` came at round 14."""
     curve = errors(attack=attack, seed=seed, **recipe)

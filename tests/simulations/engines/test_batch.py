@@ -26,7 +26,7 @@ from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batc
 from flwr_robustcomp.simulations.problems import LeastSquares
 from flwr_robustcomp.simulations.scenario.setup import make_strategy
 from tests.simulations.kit import DIGITS, SMALL, normless, record_values, snapshot, training_messages
-from tests.support.effort import effort
+from tests.support.effort import in_turn
 from tests.support.parts.compressors import COMPONENTS
 
 ROUNDS = 3
@@ -85,14 +85,12 @@ def _assert_same(scenario: Scenario) -> list[Any]:
 PACKED = [
     pytest.param(name, granularity, base, id=f"{name}-{granularity}-{base['problem']['name']}")
     for name in COMPONENTS
-    for granularity, base in [("model", SMALL), ("array", DIGITS), *effort([], [("array", SMALL), ("model", DIGITS)])]
+    for granularity, base in [("model", SMALL), ("array", DIGITS)]
     if (granularity, base) == ("array", DIGITS) or not COMPRESSORS[name].wants_matrices
 ]
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(3, always="drive")
-@pytest.mark.each_value
 @pytest.mark.parametrize("feedback", [False, True], ids=["plain", "feedback"])
 @pytest.mark.parametrize(("compressor", "granularity", "base"), PACKED)
 def test_every_compressor(compressor: str, granularity: str, feedback: bool, base: dict[str, Any]) -> None:
@@ -108,10 +106,7 @@ def _without_attack(feedback: bool) -> list[Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(3)
-@pytest.mark.each_value
-@pytest.mark.parametrize("attack", ATTACKS)
-@pytest.mark.parametrize("feedback", [False, True], ids=["plain", "feedback"])
+@pytest.mark.parametrize(("attack", "feedback"), in_turn(ATTACKS, [False, True]))
 def test_every_attack(attack: str, feedback: bool) -> None:
     base = {**DIGITS, "compressor": COMPONENTS["qsgd"], "error_feedback": feedback}
     attacked = _assert_same(Scenario.parse({**base, "attack": attack}))

@@ -14,7 +14,7 @@ from flwr_robustcomp.simulations.problems import LeastSquares
 from flwr_robustcomp.simulations.runs.sweep import run_cells
 from tests.simulations.kit import ROOT, small, until
 
-pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
+pytestmark = pytest.mark.processes
 
 GATED = "tests.simulations.engines.test_lost_machines:Gated"
 

@@ -58,7 +58,6 @@ def _cluster(gpus: int = 0) -> Iterator[tuple[str, set[int]]]:
     assert not gone(everything)
 
 
-@pytest.mark.exhaustive  # test_sweep.py also starts a Ray, and sees that nothing is left of it
 def test_ray_is_stopped_with_the_run() -> None:
     scenario = small()
     with nothing_left_running():
@@ -121,7 +120,6 @@ def test_a_curve_is_of_one_attempt_whatever_progress_is_lost_or_late(monkeypatch
         assert [*{record["round"]: record for record in kept}.values()] == curves["c"]
 
 
-@pytest.mark.exhaustive
 def test_an_existing_cluster_shares_its_gpu_and_is_left_running() -> None:
     app = ClientApp()
 

@@ -137,7 +137,6 @@ def _query(grid: LocalGrid, order: str, nodes: list[int] | None = None) -> list[
     return [grid.create_message(content, "query", node, "") for node in (nodes or grid.get_node_ids())]
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize(("name", "workers"), [("small", 1), ("small", 2), ("large", 2), ("digits", 2), ("page", 2)])
 def test_replies_are_those_of_the_in_process_grid(name: str, workers: int) -> None:
     scenario = SCENARIOS[name]
@@ -154,7 +153,6 @@ def test_replies_are_those_of_the_in_process_grid(name: str, workers: int) -> No
         assert not any("error" in reply for reply in expected)
 
 
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize(("name", "workers"), [*((name, 2) for name in RUNS), ("sampled replicas", 1)])
 def test_the_curve_does_not_depend_on_the_engine(name: str, workers: int) -> None:
     records = run_scenario(RUNS[name], engine="ray", num_workers=workers)
@@ -256,7 +254,6 @@ def test_a_worker_that_dies_never_passes_for_faulty_nodes() -> None:
                 call()
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.parametrize("strategy", [SMALL["strategy"], {"name": "fed-avg"}], ids=["packed", "hosted"])
 def test_a_run_records_no_round_after_its_worker_died(ray: Any, strategy) -> None:
     scenario, seen = small(strategy=strategy), []

@@ -16,7 +16,7 @@ from flwr_robustcomp.simulations.paper.figures import FIGURES, PAIRS, recommende
 from flwr_robustcomp.simulations.paper.step_size import inverse_smoothness
 from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES
 from tests.support.command_line import Main
-from tests.support.effort import effort
+from tests.support.effort import in_turn
 
 SETTINGS = {
     "nodes",
@@ -45,7 +45,7 @@ def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", effort(["figure2"], FIGURES))
+@pytest.mark.parametrize("name", FIGURES)
 def test_a_figure_is_a_picture_and_a_record(name: str, tmp_path: Path) -> None:
     progress: list[tuple[int, int]] = []
     verdict = reproduce(name, tmp_path, runs=1, rounds=3, advance=lambda done, total: progress.append((done, total)))
@@ -125,9 +125,7 @@ def test_bad_arguments_are_refused(change: dict[str, Any], words: list[str], tmp
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
-@pytest.mark.parametrize("metric", ["error", "accuracy", "loss"])
-@pytest.mark.parametrize("value", [0.5, math.inf, 0.0])
+@pytest.mark.parametrize(("metric", "value"), in_turn(["error", "accuracy", "loss"], [0.5, math.inf, 0.0]))
 def test_a_picture_can_be_drawn_of_any_curve(tmp_path: Path, metric: str, value: float) -> None:
     lines = [(f"line {i}", [[value] * 3, [value, 1.0, value]]) for i in range(10)]
     draw(tmp_path / "new" / "p.png", "T", [("a", lines), ("b", lines[:1])], metric=metric)

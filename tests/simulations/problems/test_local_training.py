@@ -14,11 +14,10 @@ from flwr_robustcomp.clients import BackdoorTrigger
 from flwr_robustcomp.clients.attacks.labels import Poison, with_trigger
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.simulations.attacks import COLLUSIONS
 from flwr_robustcomp.simulations.problems import Classification
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, make_problem
 from tests.checkpoints.kit import Stopped
-from tests.support.effort import effort
+from tests.support.effort import in_turn
 
 LOCAL: dict[str, Any] = {"hidden": 4, "training": "local", "batch_size": 16, "learning_rate": 0.3, "device": "cpu"}
 TWO_STEPS = {**LOCAL, "batch_size": 80}
@@ -49,9 +48,7 @@ def colour(tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
-@pytest.mark.parametrize("training", ["gradient", "local"])
-@pytest.mark.parametrize("model", ["logistic", "cnn", "resnet"])
+@pytest.mark.parametrize(("training", "model"), in_turn(["gradient", "local"], ["logistic", "cnn", "resnet"]))
 def test_every_model_trains_on_images_of_cifars_shape(model: str, training: str, colour: Path) -> None:
     network = {"model": model, "width": 2, "blocks": 1, "data": "cifar10", "data_dir": str(colour)}
     step = 0.05 if training == "gradient" else 1.0
@@ -87,7 +84,6 @@ def test_a_backdoor_is_trained_on_marked_images(model: str, colour: Path) -> Non
         torch.testing.assert_close(found[name], tensor.grad, rtol=1e-5, atol=1e-7)
 
 
-@pytest.mark.exhaustive
 def test_the_backdoor_opens_in_a_network_with_local_epochs() -> None:
     fields: dict[str, Any] = {
         "byzantine": 4,
@@ -108,10 +104,7 @@ def _without_liars(momentum: float) -> list[RoundRecord]:
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(2)
-@pytest.mark.each_value
-@pytest.mark.parametrize("momentum", [0.0, 0.9])
-@pytest.mark.parametrize("attack", effort(["under-threshold", "mimic", "residual-pumping", "rod"], COLLUSIONS))
+@pytest.mark.parametrize(("attack", "momentum"), in_turn(["under-threshold", "mimic", "residual-pumping", "rod"], [0.9, 0.0]))
 def test_colluders_meet_local_epochs_and_momentum(attack: str, momentum: float) -> None:
     scenario = _scenario(TWO_STEPS, attack=attack, client_momentum=momentum, error_feedback=True)
     records = run_scenario(scenario)

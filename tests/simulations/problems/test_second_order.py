@@ -74,7 +74,7 @@ def test_libsvm_files_come_from_a_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("attack", ["shifted-labels", pytest.param("sign-flip", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("attack", ["shifted-labels", "sign-flip"])
 def test_comrade_reaches_in_few_rounds_what_gradients_do_not(attack: str) -> None:
     problem = {"name": "logistic-regression", "regularization": 0.03, "replicated": True}
     scenario = Scenario.parse(
@@ -94,7 +94,7 @@ def test_comrade_reaches_in_few_rounds_what_gradients_do_not(attack: str) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("attack", ["sign-flip", pytest.param("gaussian-noise", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("attack", ["sign-flip", "gaussian-noise"])
 def test_only_cubic_steps_leave_a_point_without_gradient(attack: str) -> None:
     def errors(training: str) -> list[float]:
         scenario = {

@@ -76,7 +76,7 @@ def test_all_text_can_be_read(tab, page: Path, dark: bool) -> None:
 
 
 @needs_axe
-@pytest.mark.parametrize("dark", [False, pytest.param(True, marks=pytest.mark.exhaustive)], ids=["light", "dark"])
+@pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
 def test_nobody_is_shut_out(tab, page: Path, dark: bool) -> None:
     show(tab, page, width=1280, dark=dark)
     assert barriers(tab) == []

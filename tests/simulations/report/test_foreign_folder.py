@@ -46,7 +46,6 @@ PLACES = {"filters": "strategy", "values": "compressor"}
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("name", FIELDS)
 @pytest.mark.parametrize("noted", [True, False])
 def test_no_module_that_a_run_names_is_imported(tmp_path: Path, marker: Path, name: str, noted: bool) -> None:

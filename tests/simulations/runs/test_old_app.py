@@ -12,7 +12,7 @@ import pytest
 from benchmarks.harness.stock_flower import Backend, LocalFlower
 from tests.simulations.kit import ROOT, nothing_left_running
 
-pytestmark = [pytest.mark.processes, pytest.mark.exhaustive]
+pytestmark = pytest.mark.processes
 
 APP = ROOT / "tests" / "old_app"
 ROUNDS = 2

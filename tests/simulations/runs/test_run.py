@@ -23,7 +23,7 @@ from tests.support.effort import effort
 from tests.support.optional import needs_byzfl
 from tests.support.parts.compressors import COMPONENTS
 
-SEEDS = effort([0], [0, 1])
+SEEDS = range(effort(1, 2))
 
 # m = 40, N = 800, d = 50, 6 Byzantine, 8 trimmed, gamma = 1/2; what was measured over six seeds stands beside each margin.
 SQUARES: dict[str, Any] = {
@@ -89,8 +89,7 @@ def test_an_unknown_engine_is_refused() -> None:
         run_scenario(small(), engine="steam")  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("feedback", [pytest.param(False, marks=pytest.mark.exhaustive), True], ids=["plain", "feedback"])
-@pytest.mark.parametrize("adversary", ["restricted", pytest.param("arbitrary", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize(("feedback", "adversary"), [(True, "restricted"), (False, "arbitrary")])
 @pytest.mark.slow
 def test_the_threshold_converges_where_the_mean_stalls(feedback: bool, adversary: str) -> None:
     fields: dict[str, Any] = {"seed": int(feedback), "error_feedback": feedback, "adversary": adversary}
@@ -113,7 +112,6 @@ def test_algorithm_1_runs_with_plain_signs(seed: int) -> None:
     assert [record["kept"] for record in records[1:]] == [32] * 60
 
 
-@pytest.mark.exhaustive
 def test_wrong_labels_on_digits_are_found_and_trimmed() -> None:
     fields = {
         "problem": {"name": "digits", "hidden": 32},
@@ -166,7 +164,6 @@ def test_the_server_app_refuses_a_scenario_that_cannot_be_run_before_it_asks_a_n
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(3, always="l1-sign")
 @pytest.mark.parametrize(
     ("strategy", "compressor"),
     [

@@ -25,7 +25,6 @@ def _app(folder: Path) -> Path:
     return folder
 
 
-@pytest.mark.exhaustive  # the quickstart and the old app take `flwr run` through every run of the tests
 def test_flwr_run_gives_the_curve_of_our_engines(tmp_path: Path) -> None:
     scenario = digits(
         rounds=2,

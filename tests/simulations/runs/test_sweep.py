@@ -17,6 +17,7 @@ from flwr_robustcomp.simulations.runs import sweep
 from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario
 from tests.simulations.kit import nothing_left_running, small
+from tests.support.effort import in_turn
 
 CELLS = [small(seed=seed) for seed in range(3)]
 
@@ -80,9 +81,7 @@ def test_equal_cells_run_once(tmp_path: Path, runs: Runs) -> None:
     assert sum(done) == 6
 
 
-@pytest.mark.each_value
-@pytest.mark.parametrize("torn", ["", '{"cell": "', '{"cell": "x", "round": 0, "error": 3'])
-@pytest.mark.parametrize("kept", [0, 1, 3])
+@pytest.mark.parametrize(("torn", "kept"), in_turn(["", '{"cell": "', '{"cell": "x", "round": 0, "error": 3'], [0, 1, 3]))
 def test_an_incomplete_cell_is_run_again(tmp_path: Path, runs: Runs, kept: int, torn: str) -> None:
     expected = run_cells(CELLS[:2], tmp_path)
     lines = (tmp_path / ROUNDS_FILE).read_text().splitlines(keepends=True)

@@ -11,6 +11,7 @@ from flwr_robustcomp.simulations.apps.metric import choose_metric
 from flwr_robustcomp.simulations.apps.survey import resolve
 from flwr_robustcomp.simulations.scenario import Scenario
 from tests.simulations.trial.tiny_app import losses, run, write_app
+from tests.support.effort import in_turn
 
 LOSSLESS = {"strategy": {"name": "robust-compressed", "trim": 0, "roster": True}, "compressor": "identity"}
 DEFAULT = {"strategy": "robust-compressed", "compressor": "drive"}
@@ -18,22 +19,23 @@ both_apis = pytest.mark.parametrize("old", [False, True])
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(6)
-@both_apis
 @pytest.mark.parametrize(
-    "call",
-    [
-        "FedAvg(fraction_evaluate=0.6,",
-        "FedProx(proximal_mu=2.0,",
-        "FedAvgM(server_momentum=0.5, server_learning_rate=0.7,",
-        "FedAdam(eta=0.3, beta_1=0.5,",
-        "FedYogi(eta=0.3, beta_2=0.2,",
-        "FedAdagrad(tau=0.1,",
-        "FedMedian(",
-        "FedTrimmedAvg(beta=0.4,",
-        "type('Mine', (FedAvg,), {})(",
-        "type('Mine', (FedYogi,), {})(eta=0.3,",
-    ],
+    ("old", "call"),
+    in_turn(
+        [False, True],
+        [
+            "FedAvg(fraction_evaluate=0.6,",
+            "FedProx(proximal_mu=2.0,",
+            "FedAvgM(server_momentum=0.5, server_learning_rate=0.7,",
+            "FedAdam(eta=0.3, beta_1=0.5,",
+            "FedYogi(eta=0.3, beta_2=0.2,",
+            "FedAdagrad(tau=0.1,",
+            "FedMedian(",
+            "FedTrimmedAvg(beta=0.4,",
+            "type('Mine', (FedAvg,), {})(",
+            "type('Mine', (FedYogi,), {})(eta=0.3,",
+        ],
+    ),
 )
 def test_without_compression_and_filters_the_plugin_is_the_stock_strategy(tmp_path, call, old):
     folder = write_app(tmp_path, {"FedAvg(": call}, old=old)

@@ -19,11 +19,10 @@ SERVERS = {
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(2)
-@pytest.mark.each_value
-@pytest.mark.parametrize("old", [False, True], ids=["messages", "old"])
-@pytest.mark.parametrize("central", [False, True], ids=["nodes", "server"])
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize(
+    ("server", "central", "old"),
+    [("unchanged", False, True), ("peer", True, True), ("default", True, False), ("default", False, False)],
+)
 def test_the_attackers_foresee_the_apps_evaluation_and_the_app_notices_no_trial(server, central, old, tmp_path, monkeypatch):
     folder = write_app(tmp_path, {"= FedAvg(": "= FedAvgM(server_momentum=0.2, "} | (CENTRAL if central else {}), old=old)
     fields, craft, sent = SERVERS[server] | {"byzantine": 1, "attack": {"name": "search", "partitions": [0]}}, Search.craft, []

@@ -17,7 +17,6 @@ REQUIREMENT = "flwr-robustcomp @ file:///plugin"
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize(
     ("recipe", "old", "changes"),
     [

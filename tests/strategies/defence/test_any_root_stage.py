@@ -67,7 +67,6 @@ SETUPS = {
 }
 
 
-@pytest.mark.one_in(3, always="default")
 @pytest.mark.slow
 @pytest.mark.parametrize("setup", SETUPS)
 def test_two_honest_nodes_outweigh_three(stage, run, setup):

@@ -47,7 +47,6 @@ def play(rows, form="arraywise", attackers=0, rounds=1, **options):
     return strategy, step, decoded
 
 
-@pytest.mark.one_in(3, always="arraywise")
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("seed", range(effort(12, 400)))

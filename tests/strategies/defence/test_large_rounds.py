@@ -77,10 +77,8 @@ def test_a_filter_that_needs_the_gram_matrix_gets_it(monkeypatch):
     assert torch.equal(played(Arraywise(), False, 20, filters="multi-krum")[0], exact)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.slow
-@pytest.mark.parametrize("rooted", [False, True])
-@pytest.mark.parametrize("sizes", [1, 7])
+@pytest.mark.parametrize(("rooted", "sizes"), [(False, 7), (True, 1)])
 def test_a_round_holds_nothing_of_the_size_of_all_pairs(rooted, sizes):
     m, model = 2000, {"w": torch.zeros(16)}
     strategy = server(Identity(), rooted, model)

@@ -120,7 +120,6 @@ def test_one_sided_examples_leave_the_other_nodes_their_weights_unless_these_act
     assert factors[4:].mean() == pytest.approx(float(not colluding), abs=0.1)
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "broken",

@@ -87,11 +87,9 @@ def assert_close(model, expected, names=START):
 
 
 @pytest.mark.slow
-@pytest.mark.pairwise
-@pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("wrapper", WRAPPERS)
-@pytest.mark.parametrize("base", [new.FedAvg, new.FedAdam, new.FedMedian])
 @pytest.mark.parametrize("private", [False, True])
+@pytest.mark.parametrize(("seed", "base"), list(enumerate([new.FedAvg, new.FedAdam, new.FedMedian])))
 def test_each_method_runs_once_a_round_on_the_users_object(seed, wrapper, base, private):
     calls, rng = [], np.random.default_rng(seed)
 
@@ -260,7 +258,6 @@ def test_an_override_works_with_a_rule_a_step_and_a_root(api, table):
 
 
 @pytest.mark.slow
-@pytest.mark.pairwise
 @pytest.mark.parametrize("compressor", ["arraywise", "drive", "l1-sign", "qsgd", "identity", {"name": "top-k", "ratio": 0.1}])
 @pytest.mark.parametrize("granularity", ["model", "array"])
 @pytest.mark.parametrize("roster", [None, {"partition-0": {"trusted": True}}])

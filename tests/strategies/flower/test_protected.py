@@ -149,7 +149,6 @@ def test_a_subclass_that_leaves_the_aggregation_alone_stays_packed(base, monkeyp
 
 
 @pytest.mark.slow
-@pytest.mark.pairwise
 @pytest.mark.parametrize("api", PAIRS)
 @pytest.mark.parametrize("factors", [{}, {0: -10}, {1: 2.5, 2: 0.3}])
 @pytest.mark.parametrize(
@@ -283,7 +282,6 @@ RULES = [
 ]
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("make", RULES)
 def test_a_robust_rule_withstands_as_many_attackers_as_before(make):

@@ -21,7 +21,7 @@ from tests.strategies.defence.rooted import play, steady
 from tests.strategies.nodes.sites import BUGS, FIRST, HONEST, START, Site, Sites
 from tests.strategies.rounds import MODEL, answer, ask
 from tests.support import old_apps
-from tests.support.effort import effort
+from tests.support.effort import effort, in_turn
 
 UNTRAINED = Sites({2: BUGS["no training"]}, rounds=4)
 
@@ -36,9 +36,7 @@ def named(strategy):
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
-@pytest.mark.parametrize("cause", BUGS)
-@pytest.mark.parametrize("sampled", [0, 5])
+@pytest.mark.parametrize(("cause", "sampled"), in_turn(BUGS, [0, 5]))
 def test_a_site_that_breaks_is_named_once_within_five_replies_with_its_bug(cause, sampled, caplog):
     caplog.set_level(logging.INFO, "flwr")
     strategy, _ = Sites({2: replace(BUGS[cause], rounds=range(4, 99))}, sampled=sampled, rounds=9 if sampled else 7).run()

@@ -70,7 +70,6 @@ def unequal_loads():
     return net, 8, lambda node: epoch(windows[node]), lambda: epoch(mixed), lambda: loss(windows[:, 400:]).item() ** 0.5
 
 
-@pytest.mark.one_in(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("problem", [new_site, unequal_loads])
 def test_the_advised_root_gives_fedavgs_error_and_so_does_trust(problem, caplog):

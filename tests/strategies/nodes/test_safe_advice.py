@@ -2,6 +2,7 @@
 
 import ast
 import logging
+import random
 import re
 import tomllib
 from dataclasses import replace
@@ -85,15 +86,17 @@ SETUP = ("reply", "reply of the root", "begin", "state folder")
 EARLY = ("trust", "remove trust", "more nodes", "set trim", "wait", "asynchronous", *SETUP)
 """These lines come soon enough for a short run."""
 
+PAIRS = [(line, site) for line in SITUATIONS for site in SITES]
 CASES = [
-    pytest.param(line, site, id=f"{line}-{site}{'-given' * (site == trigger)}")
-    for line, (_, trigger) in SITUATIONS.items()
-    for site in SITES
+    *((line, trigger) for line, (_, trigger) in SITUATIONS.items()),
+    ("sizes", "tiny inputs"),
+    ("sizes", "model not loaded"),
+    ("root", "input scale"),
+    *random.Random(0).sample(PAIRS, effort(1, len(PAIRS))),
 ]
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(200, always="given|^sizes-(tiny inputs|model not loaded)|^root-input scale")
 @pytest.mark.parametrize(("line", "site"), CASES)
 def test_following_a_line_makes_the_run_no_worse(line, site, caplog):
     caplog.set_level(logging.INFO, "flwr")
@@ -111,8 +114,7 @@ def test_following_a_line_makes_the_run_no_worse(line, site, caplog):
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(6)
-@pytest.mark.parametrize("site", SITES)
+@pytest.mark.parametrize("site", ["input scale", "labels"])
 def test_an_array_may_be_listed_as_uncompressed(site):
     """That line is for clients of earlier releases."""
     sites = Sites({0: SITES[site]})

@@ -40,6 +40,7 @@ from tests.strategies.old_api.old_rounds import (
     packing,
     wrapped,
 )
+from tests.support.effort import in_turn
 from tests.support.old_apps import MODEL, Client, client_app, parameters, run
 
 INNER: dict[str, Callable[[], Strategy]] = {
@@ -69,10 +70,9 @@ def test_without_loss_the_inner_strategy_gives_what_it_gives_alone(make: Callabl
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(3)
-@pytest.mark.each_value
-@pytest.mark.parametrize("granularity", ["model", "array"])
-@pytest.mark.parametrize("compressor", [L1Sign(), Drive(), TopK(ratio=0.5)], ids=repr)
+@pytest.mark.parametrize(
+    ("granularity", "compressor"), in_turn(["model", "array"], [L1Sign(), Drive(), TopK(ratio=0.5)]), ids=str
+)
 def test_with_loss_error_feedback_comes_near(compressor: Compressor, granularity: Any) -> None:
     mod = packing(compressor, error_feedback=True, granularity=granularity)
     wrapped = run(

@@ -18,6 +18,7 @@ from flwr_robustcomp.strategies.replies.common import EVALUATION, Limits, size_o
 from flwr_robustcomp.strategies.replies.inbox import Inbox
 from flwr_robustcomp.strategies.report import STRANGERS
 from tests.strategies.rounds import SAMPLING, answers, ask, moved, updates
+from tests.support.effort import in_turn
 from tests.support.hostile_replies import HOSTILE
 
 XS = updates(9)
@@ -43,9 +44,7 @@ def test_what_has_no_sender_counts_as_the_strangers(name: str, kind: str) -> Non
     assert strategy.ledger.standings[STRANGERS].rejections == {Reason.UNREADABLE: 1}
 
 
-@pytest.mark.each_value
-@pytest.mark.parametrize("kind", HOSTILE)
-@pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.parametrize(("kind", "name"), in_turn(HOSTILE, STRATEGIES))
 def test_no_kind_ends_an_evaluation(name: str, kind: str) -> None:
     """The kinds whose metrics are honest are accepted: an evaluation reads nothing else."""
     strategy = STRATEGIES[name]()
@@ -141,9 +140,7 @@ def test_a_rejections_detail_is_one_short_printable_line(detail: str, reason: Re
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
-@pytest.mark.parametrize("kind", HOSTILE)
-@pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.parametrize(("kind", "name"), in_turn(HOSTILE, STRATEGIES))
 def test_no_reply_writes_on_the_terminal(name: str, kind: str, caplog: pytest.LogCaptureFixture) -> None:
     strategy = STRATEGIES[name]()
     replies = answers(strategy, XS, L1Sign(), metrics={"num-examples": 3, "loss": 2.0})
@@ -185,9 +182,7 @@ def _counting(record: ArrayRecord | ConfigRecord | MetricRecord, entries: dict[s
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
-@pytest.mark.parametrize("make", [ConfigRecord, MetricRecord, ArrayRecord])
-@pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.parametrize(("make", "name"), in_turn([ConfigRecord, MetricRecord, ArrayRecord], STRATEGIES))
 def test_of_a_million_entries_a_small_part_is_looked_at(name: str, make: Any) -> None:
     strategy = STRATEGIES[name]()
     replies = answers(strategy, XS, L1Sign(), metrics={"num-examples": 3, "loss": 2.0})

@@ -17,6 +17,7 @@ from flwr_robustcomp.compressors import L1Sign, Sign, TopK, vector_norm
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, SignMajorityVote
 from flwr_robustcomp.strategies.report import STRANGERS
 from tests.strategies.rounds import SAMPLING, answer, answers, ask, moved, updates
+from tests.support.effort import in_turn
 from tests.support.hostile_replies import HARMLESS, HOSTILE
 
 XS = updates(9)
@@ -29,9 +30,7 @@ def _strategy(kind: str) -> NormThreshold | Decompressed:
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
-@pytest.mark.parametrize("name", HOSTILE)
-@pytest.mark.parametrize("kind", ["norm-threshold", "decompressed"])
+@pytest.mark.parametrize(("name", "kind"), in_turn(HOSTILE, ["norm-threshold", "decompressed"]))
 def test_a_hostile_reply_is_rejected_and_changes_nothing(name: str, kind: str) -> None:
     reason, spoil = HOSTILE[name]
     strategy = _strategy(kind)

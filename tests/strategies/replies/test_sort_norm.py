@@ -12,6 +12,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from benchmarks.harness.forged_payloads import Upward, forge
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import NORM_ORDERS, Compressor, CrossPolytope, L1Sign, Payload, Sign, TopK
 from flwr_robustcomp.errors import ConfigurationError, WireError
@@ -20,7 +21,6 @@ from flwr_robustcomp.filters.norm import shortest
 from flwr_robustcomp.strategies.replies.sort_norm import combine_norms, sort_norm
 from tests.compressors.samples import SOME, gaussian, rng
 from tests.support.effort import effort
-from tests.support.forged_payloads import Upward, forge
 
 norm_lists = st.lists(st.floats(0, 1e6), min_size=1, max_size=30)
 
@@ -109,7 +109,6 @@ def _foreign(compressor: Compressor, data: st.DataObject) -> Payload:
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("compressor", EMBEDDING, ids=repr)
 @settings(max_examples=effort(10, 20))
 @given(data=st.data(), share=st.floats(0, 2), order=st.sampled_from(NORM_ORDERS))
@@ -126,7 +125,6 @@ def test_no_report_makes_a_payload_sort_below_its_own_length(
 
 
 @pytest.mark.slow
-@pytest.mark.one_in(3)
 @pytest.mark.parametrize("compressor", EMBEDDING, ids=repr)
 @settings(max_examples=8)
 @given(data=st.data(), honest=st.integers(5, 8), liars=st.integers(1, 4), seed=st.integers(0, 2**16))

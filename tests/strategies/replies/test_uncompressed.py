@@ -17,6 +17,7 @@ from flwr_robustcomp.compressors import Identity, L1Sign
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, RobustCompressed
 from tests.strategies.rounds import SAMPLING, answer, answers, ask, updates
 from tests.support.apps import Model
+from tests.support.effort import in_turn
 
 MODEL: Model = {"w": torch.zeros(5), "bn.running_mean": torch.ones(2), "count": torch.tensor(4)}
 XS = updates(6, MODEL)
@@ -96,26 +97,27 @@ def _told(values: list[Any], like: torch.Tensor) -> tuple[torch.Tensor, torch.Te
     return from_arrays(arrays)["x"], like
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize(
-    "dtype",
-    [
-        torch.float16,
-        torch.bfloat16,
-        torch.float32,
-        torch.float64,
-        torch.int8,
-        torch.int16,
-        torch.int32,
-        torch.int64,
-        torch.uint8,
-        torch.uint16,
-        torch.uint32,
-        torch.uint64,
-    ],
+    ("dtype", "shape"),
+    in_turn(
+        [
+            torch.float16,
+            torch.bfloat16,
+            torch.float32,
+            torch.float64,
+            torch.int8,
+            torch.int16,
+            torch.int32,
+            torch.int64,
+            torch.uint8,
+            torch.uint16,
+            torch.uint32,
+            torch.uint64,
+        ],
+        [(), (2,), (2, 3), (0,), (2, 0)],
+    ),
     ids=str,
 )
-@pytest.mark.parametrize("shape", [(), (2,), (2, 3), (0,), (2, 0)], ids=str)
 def test_every_dtype_has_a_median_that_some_node_sent(dtype: torch.dtype, shape: tuple[int, ...]) -> None:
     limit = (torch.finfo if dtype.is_floating_point else torch.iinfo)(dtype)
     got, like = _told([3, limit.max, 5, limit.min, 4], torch.zeros(shape, dtype=dtype))

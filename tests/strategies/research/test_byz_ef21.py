@@ -26,7 +26,7 @@ from flwr_robustcomp.simulations.scenario.setup import check_components
 from flwr_robustcomp.strategies import Arrivals, ByzEF21
 from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, updates
 from tests.support.apps import Model, app, gaussian_model
-from tests.support.effort import effort
+from tests.support.effort import effort, in_turn
 
 NODES = 3
 
@@ -89,9 +89,7 @@ LOSSY = [L1Sign(), Drive(), TopK(k=3), RandomK(k=3, shared=True), RandomK(k=3, u
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
-@pytest.mark.parametrize("precision", ["full", "half"])
-@pytest.mark.parametrize("compressor", LOSSY, ids=str)
+@pytest.mark.parametrize(("precision", "compressor"), in_turn(["full", "half"], LOSSY), ids=str)
 @settings(max_examples=effort(15, 25))
 @given(events=EVENTS)
 def test_whatever_gets_lost_both_sides_have_the_same_bits_or_begin_anew(

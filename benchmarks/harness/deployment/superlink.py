@@ -19,18 +19,18 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+from benchmarks.harness.deployment.credentials import make_certificates, make_node_key
+from benchmarks.harness.deployment.relay import Relay, relay
+from benchmarks.harness.deployment.warm import READY, Forked, fork, write_commands
 from benchmarks.harness.machine import free_ports
 from benchmarks.harness.processes import Family, Process
 from benchmarks.harness.run_config import ConfigValue, run_config_toml, toml_value
-from tests.deployment.credentials import make_certificates, make_node_key
-from tests.deployment.relay import Relay, relay
-from tests.deployment.warm import READY, Forked, fork, write_commands
 
 __all__ = ["Deployment", "Node", "Run", "wait_for"]
 
 _POLL = "FLWR_SUPEREXEC_TASK_POLL_INTERVAL"
 _TOKEN = "FLWR_DEPLOYMENT_TOKEN"
-_IMPORTED_FROM = (Path(__file__).parents[2], *os.environ.get("PYTHONPATH", "").split(os.pathsep))
+_IMPORTED_FROM = (Path(__file__).parents[3], *os.environ.get("PYTHONPATH", "").split(os.pathsep))
 _ANSI = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 
 
@@ -128,7 +128,7 @@ class Deployment:
     folder : Path
         Holds Flower's home, credentials and logs.
     warm : bool
-        Whether Flower's processes are forked from a warm one, and look for messages more often (`tests.deployment.warm`).
+        Whether Flower's processes are forked from a warm one, and look for messages more often (`warm.py`).
     hasty : bool
         Whether warm processes look about three times a second instead of once. That costs processor time.
     """
@@ -174,7 +174,7 @@ class Deployment:
         command = ["flower-superlink", *tls, "--enable-supernode-auth", "--host", "127.0.0.1", "--port", str(self.port)]
         try:
             if self._warm:
-                forking = [sys.executable, "-m", "tests.deployment.warm", self._warm, str(self._patience)]
+                forking = [sys.executable, "-m", "benchmarks.harness.deployment.warm", self._warm, str(self._patience)]
                 forks = _Logged(*self._start("warm", forking, cold=True))
                 wait_for(lambda: READY in self._living(forks).log, "the process that forks")
             self.superlink = _Logged(*self._start("superlink", command))

@@ -14,8 +14,8 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from tests.deployment.credentials import Certificates
-from tests.deployment.http_stream import HttpStream, Tally, path_of
+from benchmarks.harness.deployment.credentials import Certificates
+from benchmarks.harness.deployment.http_stream import HttpStream, Tally, path_of
 
 __all__ = ["RECORD_OVERHEAD", "Relay", "Traffic", "relay"]
 
