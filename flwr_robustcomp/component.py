@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
 import inspect
 import re
@@ -257,7 +258,7 @@ def parameters_of(factory: Callable[..., Any]) -> list[inspect.Parameter]:
         function = base.__dict__.get("__init__") if isinstance(base, type) else base
         if function is None or base is object:
             continue
-        hints = typing.get_type_hints(function)
+        hints = _cached_hints(function) if inspect.isfunction(function) else typing.get_type_hints(function)
         parameters = list(inspect.signature(function).parameters.values())
         for parameter in parameters:
             if parameter.kind in (parameter.KEYWORD_ONLY, parameter.POSITIONAL_OR_KEYWORD) and parameter.name != "self":
@@ -265,6 +266,12 @@ def parameters_of(factory: Callable[..., Any]) -> list[inspect.Parameter]:
         if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
             break
     return list(by_name.values())
+
+
+@functools.lru_cache(maxsize=256)
+def _cached_hints(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return a function's type hints. Resolving them compiles each one, which takes longer than building most components."""
+    return typing.get_type_hints(function)
 
 
 def one_line(error: ValidationError, prefix: str = "") -> str:

@@ -108,3 +108,4 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_runtestloop() -> None:
     gc.freeze()
     gc.enable()
+    gc.set_threshold(10_000)  # at the default of 700, collections take a noticeable share of the time

@@ -25,7 +25,9 @@ class _LazyModule(ModuleType):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):  # inspect and doctest probe every global
             raise AttributeError(name)
-        value = getattr(importlib.import_module(self.__name__), name)
+        if "_module" not in vars(self):
+            self._module = importlib.import_module(self.__name__)
+        value = getattr(self._module, name)
         if type(value).__name__ == "dtype":  # constants, which each reply is compared with
             setattr(self, name, value)
         return value

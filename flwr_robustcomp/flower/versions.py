@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from importlib.metadata import PackageNotFoundError, version
 
@@ -11,6 +12,7 @@ TESTED = ("1.32.0", "1.42.0", "1.43.0.dev20261026")
 """The versions on which the tests have passed, oldest first. docs/installation.md says which tests."""
 
 
+@functools.cache
 def flower_version() -> str:
     """Return the version of the Flower that is installed, a nightly build included."""
     for name in ("flwr-nightly", "flwr"):

@@ -386,7 +386,11 @@ class RobustCompressed(CompressedStrategy):
 
     def summary(self) -> None:
         """Log the configuration."""
-        log_settings(self, omits_coordinates=self._default_filters and bool(self.clipping) and self._sparse)
+        LOG.info("\t├──> RobustCompressed settings:")
+        LOG.info("\t│\t├── Compressor: %s", self.packing)
+        omits_coordinates = self._default_filters and bool(self.clipping) and self._sparse
+        log_settings(self._pipeline(), self.rule, self.memory, omits_coordinates=omits_coordinates)
+        LOG.info("\t│\t└── Step: %s | radius: %s", self.step, self.radius)
         super().summary()
 
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
@@ -403,7 +407,7 @@ class RobustCompressed(CompressedStrategy):
         self._connected = []
         if self.roster.sites or self.history.believed:
             self._connected = list(grid.get_node_ids())
-        for topic, warning in setup_warnings(self, self._trims, self._connected, len(messages)):
+        for topic, warning in setup_warnings(self._pipeline(), self._trims, self._connected, len(messages)):
             self._log_once(topic, warning)
         return messages
 

@@ -62,6 +62,7 @@ def _steps(stage: Stage, updates: Tensor, roles: Sequence[int] = range(_NODES), 
                 state = strategy.state()
                 strategy = _strategy(stage)
                 strategy.restore(state)
+                hold(strategy.state().get(stage.record) == state.get(stage.record), "load loses a part of what save wrote")
             model = to_arrays({"weight": models[-1][:, :-1], "bias": models[-1][:, -1]})
             replies = grid.send_and_receive(strategy.configure_train(round_, model, ConfigRecord(), grid))
             arrays, _ = strategy.aggregate_train(round_, replies)
@@ -88,7 +89,10 @@ def _finite(stage: Stage, seed: int) -> None:
 @promise("neither the order nor the ids of the nodes matter", seed=_seeds)
 def _order(stage: Stage, seed: int) -> None:
     updates = _updates(seed, factor=0.5)
-    _hold_equal(_steps(stage, updates), _steps(stage, updates, rng(seed).permutation(_NODES).tolist()))
+    # The server sorts updates by a hash of their bytes, so another last bit gives the stage its rows in another order.
+    nudged = updates.clone()
+    nudged[..., 0, 0] *= 1 + 2 * torch.finfo(updates.dtype).eps
+    _hold_equal(_steps(stage, updates), _steps(stage, nudged, rng(seed).permutation(_NODES).tolist()))
 
 
 @promise("the state survives a checkpoint", seed=_seeds)
@@ -123,4 +127,5 @@ def check_stage(stage: Stage, *, besides: Collection[str] = (), examples: int = 
     >>> check_stage(default_defence()[0], examples=1)
     """
     require(isinstance(stage, Stage), "stage", stage, "an instance of Stage")
+    require(not stage.learns, "stage", stage.name, "one that needs no root")
     hold_all(STAGE_PROMISES, stage, besides, examples)

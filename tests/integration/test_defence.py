@@ -39,14 +39,27 @@ def test_a_node_that_opposes_nearly_orthogonal_ones_is_dropped_and_nobody_else(n
     assert all(report.filtered[node].filter == "reputation" for node in report.trimmed) and not report.weakened
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("table", [{}, OF_0_5], ids=["default", "0.5.0"])
-def test_sampled_attackers_are_dropped_and_the_history_stays_small(table):
+def run_with_sampled_attackers(table):
     federation = Federation(drifting(4), nodes=100, **table)
     federation.run(rounds=30, fraction_train=0.05)
-    sampled = [sorted(node for kind, t, node in federation.wire if t == round_ and node < 4) for round_ in range(1, 31)]
+    return federation, [sorted(node for _, t, node in federation.wire if t == round_ and node < 4) for round_ in range(1, 31)]
+
+
+@pytest.mark.slow
+def test_opposition_drops_sampled_attackers_and_its_history_stays_small():
+    federation, sampled = run_with_sampled_attackers(OF_0_5)
     assert any(sampled) and all(out == there for out, there in zip(dropped(federation), sampled, strict=True) if len(there) < 2)
     assert len(Agreement.restored(federation.strategy.state()).nodes) < 80
+
+
+@pytest.mark.slow
+def test_the_default_drops_sampled_attackers_from_their_second_reply_on_and_nobody_else():
+    federation, sampled = run_with_sampled_attackers({})
+    known = set()
+    for out, there in zip(dropped(federation), sampled, strict=True):
+        assert known.intersection(there) <= set(out) <= set(there)
+        known.update(there)
+    assert sum(map(len, sampled)) > len(known)
 
 
 def test_a_site_whose_data_are_unrelated_to_the_others_stays():

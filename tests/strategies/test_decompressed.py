@@ -32,7 +32,7 @@ INNER: list[Any] = [
 
 
 @pytest.mark.parametrize(
-    ("granularity", "compressor", "make"), in_turn(["model", "array"], [Identity(), L1Sign(), TopK(k=3)], INNER), ids=str
+    ("granularity", "compressor", "make"), in_turn(["model", "array"], [Identity(), L1Sign(), TopK(k=3)], INNER)
 )
 def test_the_inner_strategy_sees_dense_weights(make: Any, compressor: Compressor, granularity: Granularity) -> None:
     wrapped = Decompressed(make(), compressor=compressor, step_size=0.5, granularity=granularity)

@@ -92,7 +92,7 @@ def test_garbled_drops_in_a_checkpoint_are_refused() -> None:
     strategy = _strategy()
     state = strategy.state()
     state["robustcomp.ledger"] = ConfigRecord({"standings": "{}", "steps": [], "held-back": "many"})
-    with pytest.raises(ConfigurationError, match="the last drops must be as a checkpoint keeps them"):
+    with pytest.raises(ConfigurationError, match="last drops must be as a checkpoint keeps them"):
         strategy.restore(state)
     del state["robustcomp.ledger"]["held-back"]
     strategy.restore(state)  # older checkpoints

@@ -56,7 +56,7 @@ class Round:
     model : mapping of str to Tensor
         The current global model w_t; read-only.
     updates : sequence of Update
-        The m accepted updates, sorted by node id.
+        The m accepted updates. Your own ``aggregate`` gets them by node id; stages get them in a new order in every round.
     rejected : sequence of Rejection
         The replies that failed validation.
     policy : Policy

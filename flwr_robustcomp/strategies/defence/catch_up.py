@@ -50,7 +50,7 @@ class CatchUp(Stage):
 
     There is no momentum:
 
-    - until later means have gone on for half of the first step, which they do not after an exact local solver;
+    - until later rounds have continued the first step by half of its length, which they do not after an exact local solver;
     - under a server optimiser, or if the model is not where the last step led, because the app's code takes its own steps;
     - in a model with running statistics, which attackers could leave behind the weights.
     """

@@ -53,7 +53,8 @@ class _State(NamedTuple):
 class Comparison(Stage):
     """Take the cosines of this round's and the last round's clipped updates with this round's witnesses.
 
-    It changes no update, and runs before the first stage that reads its `Directions`. Its state is one round of packed updates.
+    The witnesses are this round's updates, or a random sample of them. The stage changes no update, and runs before the first
+    one that reads its `Directions`. Its state is one round of packed updates.
 
     Parameters
     ----------

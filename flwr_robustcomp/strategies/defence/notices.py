@@ -3,68 +3,66 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.weights import weight_budget
 from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.rules import Rule
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, federation_sizes
-from flwr_robustcomp.strategies.defence.pipeline import root_stage
+from flwr_robustcomp.strategies.core.memory import Memory
+from flwr_robustcomp.strategies.defence.pipeline import Pipeline, root_stage
+from flwr_robustcomp.strategies.defence.sizes import Sizes
 from flwr_robustcomp.strategies.trusted_root import TrustedRoot
-
-if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 
 __all__ = ["log_settings", "setup_warnings"]
 
 
-def log_settings(strategy: RobustCompressed, *, omits_coordinates: bool) -> None:
+def log_settings(pipeline: Pipeline, rule: Rule, memory: Memory | None, *, omits_coordinates: bool) -> None:
     """Log the settings, in the tree that Flower's summaries have."""
-    chain = ", then ".join(map(str, (*strategy.filters, *strategy.clipping))) or "none"
+    chain = ", then ".join(map(str, (*pipeline.filters, *pipeline.configured_stages))) or "none"
     screen = "none"
-    if strategy.length_screen is not None:
-        screen = f"{strategy.length_screen:g} times the median norm"
-    memory = "none"
-    if strategy.memory is not None:
-        memory = f"{strategy.memory.keep:g}"
-    sites = strategy.roster.sites.values()
+    if pipeline.screen.factor is not None:
+        screen = f"{pipeline.screen.factor:g} times the median norm"
+    decay = "none"
+    if memory is not None:
+        decay = f"{memory.keep:g}"
+    sites = pipeline.sizes.roster.sites.values()
     trusted = sum(site.trusted for site in sites)
 
-    LOG.info("\t├──> RobustCompressed settings:")
-    LOG.info("\t│\t├── Compressor: %s", strategy.packing)
-    LOG.info("\t│\t├── Filters: %s | rule: %s", chain, strategy.rule.name)
+    LOG.info("\t│\t├── Filters: %s | rule: %s", chain, rule.name)
     if omits_coordinates:
         LOG.info("\t│\t├── Left out: the limit on coordinates, because sparse updates give most coordinates no range")
-    LOG.info("\t│\t├── Length screen: %s | sketch: %s | memory: %s", screen, strategy.sketch or "none", memory)
-    LOG.info("\t│\t├── Weights: %s | nodes in the roster: %d, %d trusted", _weights_in_words(strategy), len(sites), trusted)
-    LOG.info("\t│\t└── Step: %s | radius: %s", strategy.step, strategy.radius)
+    LOG.info("\t│\t├── Length screen: %s | sketch: %s | memory: %s", screen, pipeline.sketch.size or "none", decay)
+    LOG.info(
+        "\t│\t├── Weights: %s | nodes in the roster: %d, %d trusted", _weights_in_words(pipeline.sizes), len(sites), trusted
+    )
 
 
-def _weights_in_words(strategy: RobustCompressed) -> str:
-    if strategy.weighting == "examples":
+def _weights_in_words(sizes: Sizes) -> str:
+    if sizes.weighting == "examples":
         return "as reported, unless declared"
-    if strategy.roster.smallest:
+    if sizes.roster.smallest:
         return "as declared"
-    if strategy.weighting == "equal":
+    if sizes.weighting == "equal":
         return "equal, whatever 'num-examples' says"
     return "as reported, as far as others vouch"
 
 
 def setup_warnings(
-    strategy: RobustCompressed, trims: Sequence[int | float], connected: Sequence[int], sampled: int
+    pipeline: Pipeline, trims: Sequence[int | float], connected: Sequence[int], sampled: int
 ) -> Iterator[tuple[str, str | None]]:
     """Yield pairs of a topic and its warning, if any: unused options of the root, and a roster that does not fit."""
-    root = strategy.root
-    stage = root_stage(strategy.clipping)
+    root = pipeline.root
+    stage = root_stage(pipeline.configured_stages)
     if stage and root and root != TrustedRoot(root.train, reply=root.reply):
         yield "unused", f'{stage.name} ignores the loss and the share of the root: filters = "fl-trust" uses them'
 
-    roster = strategy.roster
+    roster = pipeline.sizes.roster
     if not roster.sites:
         return
     from flwr_robustcomp.strategies.nodes import diagnostics  # noqa: PLC0415 - for a roster only
 
-    believed = strategy.weighting == "examples"
+    believed = pipeline.sizes.weighting == "examples"
     yield "unlisted", diagnostics.unlisted_warning(roster, connected, believed=believed)
     if roster.smallest and not believed and trims and sampled >= FEWEST_DEFENDED:
         sizes = federation_sizes(connected, roster)

@@ -37,7 +37,11 @@ class Stage(ABC):
     """Base class for a step of the `RobustCompressed` defence, which drops updates or scales their arrays.
 
     A stage is an immutable dataclass whose fields are its settings. Its state between rounds is passed in and returned: by
-    default a dict of NumPy arrays, which starts empty and is saved in checkpoints. Stages go at the end of ``filters``.
+    default a dict of NumPy arrays, which starts empty and is saved in checkpoints. The updates change their order in every
+    round, so keep a node's state under ``str(node)``.
+
+    Stages go at the end of ``filters``, which replaces the default. To extend that, give ``[*default_defence(), stage]`` to
+    `RobustCompressed`, or to `configured_strategy` under the run config's key "robustcomp.strategy.filters".
 
     Parameters
     ----------
@@ -66,7 +70,7 @@ class Stage(ABC):
     learns: ClassVar[bool] = False  # whether it weights the nodes by a root, and so comes first
     limits_norms: ClassVar[bool] = False  # whether it clips long updates, so that reported sizes can count
     reads_directions: ClassVar[bool] = False  # whether `Comparison` must run before it
-    runs_last: ClassVar[bool] = False  # whether it changes the sum, and so runs after the stages that are listed behind it
+    runs_last: ClassVar[bool] = False  # whether it changes the sum, and so runs last, wherever it is listed
 
     def __post_init__(self) -> None:
         check_trim(self.trim)
@@ -87,8 +91,10 @@ class Stage(ABC):
         require(is_pair, f"result of {self.name!r}", kinds, "a pair of the Survivors and the state")
         survivors, state = parts
         if type(self).save is Stage.save:
-            holds_arrays = isinstance(state, dict) and all(np.asarray(value).dtype != object for value in state.values())
-            require(holds_arrays, f"state of {self.name!r}", kinds[1], "a dict of NumPy arrays")
+            require(isinstance(state, dict), f"state of {self.name!r}", kinds[1], "a dict of NumPy arrays")
+            for key, value in state.items():
+                is_array = np.asarray(value).dtype != object
+                require(is_array, f"{key!r} in the state of {self.name!r}", type(value).__name__, "a NumPy array")
         return survivors, state
 
     def norm_bound(self, bound: float, context: RunContext) -> float:
@@ -114,8 +120,12 @@ class Stage(ABC):
 
     def save(self, state: Any) -> RecordDict:
         """Serialise the stage's state as checkpoint records."""
+        if not state:
+            return RecordDict()
+        for key in state:
+            require(isinstance(key, str), f"keys in the state of {self.name!r}", key, "strings, such as str(node)")
         arrays = ArrayRecord({key: Array(np.asarray(value)) for key, value in state.items()})
-        return RecordDict({self.record: arrays} if state else {})
+        return RecordDict({self.record: arrays})
 
     def load(self, records: RecordDict) -> Any:
         """Load the state that `save` wrote; return the initial state if the records contain none."""

@@ -60,8 +60,9 @@ class Clipped:
 class Survivors:
     """The input and output of every `Stage`: a round's m remaining updates, with the weights and clipping chosen so far.
 
-    A stage reads `array_names`, `array_norms`, `attackers` and ``round_``, and returns the result of `scaled`, `weighted` or
-    `without`.
+    A stage reads `array_names`, `array_norms`, `attackers` and ``round_``, and returns the result of `scaled`, `shortened`,
+    `weighted` or `without`. Rows change their order in every round: `by_node` maps them to node ids. `suspects` limits a choice
+    of nodes to as many as may be Byzantine.
 
     Attributes
     ----------
@@ -86,14 +87,14 @@ class Survivors:
     vectors: Vectors | None = None  # the updates as the filters saw them
     rows: Matrix | None = None  # (k, m): the combinations of the updates that the filters left
     weakened: str | None = None  # the trims that had to be reduced, in words
-    lengths: ClippedLengths | None = None
+    lengths: ClippedLengths | None = None  # only with the stages of earlier releases
     array_factors: Mapping[str, Matrix] = field(default_factory=dict)  # by stage, (m, arrays)
     coordinate_clipping: Clipping | None = None  # how the sum clips each coordinate
     shortest: float = 1.0  # the smallest factor by which that sum is then shortened
     momentum: Floats | None = None  # (d,): it is added to the clipped sum
-    learnt: Learnt | None = None  # the weights that the server's clean examples give
+    learnt: Learnt | None = None  # the weights that a root gives with the stages of release 0.5.0
     context: RunContext = field(default_factory=RunContext)
-    directions: Directions | None = None
+    directions: Directions | None = None  # None before `Comparison`, and if too few nodes move to outvote one
     norm_factors: Mapping[int, float] = field(default_factory=dict)  # by node id, the factors of `shortened`
     credits: Mapping[int, float] = field(default_factory=dict)  # by node id, the factors of `weighted`
     silenced: Mapping[str, list[int]] = field(default_factory=dict)  # the arrays that too few nodes move, with these nodes
@@ -147,6 +148,8 @@ class Survivors:
         unknown = [*set(factors).difference(self.round_.nodes, self.causes)]
         require(not unknown, f"nodes that {stage!r} weights", unknown[:1], "ids from survivors.round_.nodes")
         credits, causes = self._lowered(self.credits, factors, stage)
+        if credits == self.credits and causes == self.causes:
+            return self  # with its sum, if that is already computed
         return replace(self, credits=credits, causes=causes)
 
     def shortened(self, factors: Matrix, stage: str) -> Survivors:

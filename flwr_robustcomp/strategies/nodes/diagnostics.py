@@ -87,7 +87,9 @@ class NodeWatch(BaseModel):
             return cls.model_validate_json(str(state), strict=True)
         except ValidationError as error:
             why = printable(one_line(error))
-            raise ConfigurationError(f"the last drops must be as a checkpoint keeps them, got others: {why}") from error
+            raise ConfigurationError(
+                f"the findings and last drops must be as a checkpoint keeps them, got others: {why}"
+            ) from error
 
     def judge(
         self,
@@ -138,7 +140,7 @@ class NodeWatch(BaseModel):
         if minority_warning:
             self.told.add("minority")
 
-        standing = [self.findings.latest[node] for node in self.findings.calm]
+        standing = [self.findings.latest[node] for node in self.findings.open_nodes]
         cleared = [finding for finding in changes if finding.cleared]
         findings = tuple(ranked(standing + cleared))
         alarm = self._alarm(report, roster, evidence, steps, way_back)
@@ -237,7 +239,7 @@ class NodeWatch(BaseModel):
         """Return the rounds before the open findings, the gravest first, then before new symptoms and cleared findings."""
         findings = ranked(self.findings.latest.values())
         standing = [self.findings.onset(finding.node) for finding in findings if not finding.cleared]
-        rising = [streak[0][0] for node, streak in self.findings.streaks.items() if node not in self.findings.calm]
+        rising = [streak[0][0] for node, streak in self.findings.streaks.items() if node not in self.findings.open_nodes]
         cleared = [self.findings.onset(finding.node) for finding in findings if finding.cleared]
         return [onset - 1 for onset in dict.fromkeys([*standing, *sorted(rising), *cleared])]
 
@@ -259,7 +261,7 @@ class NodeWatch(BaseModel):
         clipped = any(2 * weights.get(node, 0) < data[node] and report.survived.get(node, 1) < 0.5 for node in capped)
         if share - weight < _MISPLACED and not clipped:
             return None
-        if self.findings.calm.keys() - nodes or not all(self._looks_sound(node, report, evidence) for node in capped):
+        if self.findings.open_nodes - nodes or not all(self._looks_sound(node, report, evidence) for node in capped):
             return None  # a doubtful node outside the sample may be large, too
         proven = self.unproven is not None
         if proven:

@@ -74,7 +74,7 @@ class RunHistory:
         self.believed = False  # whether the strategy weights by reported sizes
         self.evidence = Evidence()
         self._without_quorum = 0
-        self._watch = StepWatch()
+        self._watch = StepWatch()  # of the steps' norms
         self._proven = False  # whether a reply was ever accepted: the configuration then works for somebody
         self._connected = 0
         self._fault: str | None = None

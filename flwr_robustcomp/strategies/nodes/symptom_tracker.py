@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, KeysView
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -79,9 +79,14 @@ class SymptomTracker(BaseModel):
         super().__setstate__(state)
         vars(self).setdefault("onsets", {})
 
+    @property
+    def open_nodes(self) -> KeysView[int]:
+        """The nodes with a finding that has not cleared."""
+        return self.calm.keys()
+
     def doubts(self, node: int) -> bool:
         """Whether a node has an open finding, or a symptom in its last reply."""
-        return node in self.calm or node in self.streaks
+        return node in self.open_nodes or node in self.streaks
 
     def onset(self, node: int) -> int:
         """Return the round in which the trouble behind a node's latest finding began."""
@@ -110,7 +115,7 @@ class SymptomTracker(BaseModel):
             since = _since(symptom, self.streaks[node], trusted=trusted)
             if since is not None:
                 candidate = _finding(node, symptom, since, round_)
-        if node in self.calm:
+        if node in self.open_nodes:
             return self._follow_open(self.latest[node], round_, symptom, candidate)
         if candidate is None:
             return None

@@ -18,6 +18,13 @@ APP = ROOT / "tests" / "old_app"
 ROUNDS = 2
 
 
+@pytest.fixture(scope="module")
+def flower(tmp_path_factory):
+    home = tmp_path_factory.mktemp("flwr")
+    with nothing_left_running(home), LocalFlower(home=home) as flower:
+        yield flower
+
+
 # Targets 0, 1, 4, 9: the mean of all is 3.5, and that of all but the farthest 5/3.
 @pytest.mark.parametrize(
     ("how", "centre", "summary"),
@@ -26,11 +33,10 @@ ROUNDS = 2
         ("ours", 5 / 3, "kept 3, trimmed 1 "),
     ],
 )
-def test_an_old_app_runs(how: str, centre: float, summary: str, tmp_path: Path) -> None:
+def test_an_old_app_runs(how: str, centre: float, summary: str, flower: LocalFlower, tmp_path: Path) -> None:
     out = tmp_path / "models.jsonl"
-    with nothing_left_running(tmp_path), LocalFlower(home=tmp_path / "flwr") as flower:
-        config = {"how": how, "rounds": ROUNDS, "out": str(out)}
-        log = flower.run(APP, num_supernodes=4, run_config=config, backend=Backend(init_num_cpus=1)).check().log
+    config = {"how": how, "rounds": ROUNDS, "out": str(out)}
+    log = flower.run(APP, num_supernodes=4, run_config=config, backend=Backend(init_num_cpus=1)).check().log
     lines = [json.loads(line) for line in out.read_text(encoding="utf-8").splitlines()]
     assert [line["round"] for line in lines] == list(range(ROUNDS + 1))
     start = np.linspace(-0.9, 0.9, 64, dtype=np.float32)

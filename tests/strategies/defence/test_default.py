@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import FedAvg, FedAvgM
 from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed, configured_strategy, from_arrays, to_arrays
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Stage, default_defence
-from flwr_robustcomp.strategies.defence import stages
+from flwr_robustcomp.strategies.defence import filter_chain
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from flwr_robustcomp.strategies.server_step import Momentum
@@ -330,7 +330,7 @@ def test_momentum_moves_neither_frozen_weights_nor_what_a_later_stage_keeps():
 
 @pytest.mark.parametrize("filters", [None, CHAIN_OF_0_5])
 def test_the_same_replies_give_another_sample_under_another_seed(filters, monkeypatch):
-    monkeypatch.setattr(stages, "_FEW_DECODED", 0)
+    monkeypatch.setattr(filter_chain, "_FEW_DECODED", 0)
     runs = [Run(filters=filters, seed=seed) for seed in (0, 0, 1)]
     steps = [run.play(non_iid(0, m=60)) for run in runs]
     assert runs[0].report.spread == runs[1].report.spread != runs[2].report.spread

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pytest
 
-from flwr_robustcomp import Arraywise, Checkpointed, RobustCompressed
+from flwr_robustcomp import Arraywise, Checkpointed, ConfigurationError, RobustCompressed
 from flwr_robustcomp.strategies import Stage, default_defence
 from flwr_robustcomp.strategies.defence.default import STAGES
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
@@ -107,9 +107,22 @@ def test_a_wrong_result_skips_the_round_and_names_the_stage(call, words):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["catch-up", *(name for name in STAGES if ".earlier." in STAGES[name].__module__)])
+@pytest.mark.parametrize(
+    "name", ["catch-up", *(name for name in STAGES if ".earlier." in STAGES[name].__module__ and not STAGES[name].learns)]
+)
 def test_the_built_in_stages_keep_the_contract(name):
     check_stage(STAGES[name](), examples=1)  # every check runs all of the default's stages
+
+
+@pytest.mark.parametrize("name", ["learnt-weights", "root-witness"])
+def test_the_contract_check_refuses_a_stage_that_needs_a_root(name):
+    with pytest.raises(ConfigurationError, match="needs no root"):
+        check_stage(STAGES[name]())
+
+
+def test_a_state_by_node_id_is_told_to_use_strings():
+    with pytest.raises(ConfigurationError, match=r"str\(node\)"):
+        Thaw().save({7: np.zeros(2)})
 
 
 class Silencing(Stage):
@@ -124,6 +137,13 @@ class ById(Stage):
 
     def __call__(self, survivors, state):
         return survivors.weighted({max(survivors.round_.nodes): 0.1}, self.name), state
+
+
+class ByRow(Stage):
+    name = "by-row"
+
+    def __call__(self, survivors, state):
+        return survivors.weighted(survivors.by_node(np.linspace(0.1, 1, len(survivors.round_))), self.name), state
 
 
 class Forgetful(Thaw):
@@ -141,7 +161,14 @@ class Pushing(Stage):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("stage", "promise"),
-    [(Silencing(), "finite"), (ById(), "order"), (Forgetful(array="bias"), "checkpoint"), (Pushing(), "bound")],
+    [
+        (Silencing(), "finite"),
+        (ById(), "order"),
+        (ByRow(), "order"),
+        (Forgetful(array="bias", rounds=0), "checkpoint"),
+        (Forgetful(array="bias"), "checkpoint"),
+        (Pushing(), "bound"),
+    ],
 )
 def test_the_contract_check_finds_each_kind_of_fault(stage, promise):
     with pytest.raises(BrokenPromise, match=promise):

@@ -12,7 +12,7 @@ import pytest
 from flwr_robustcomp import RoundReport
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import VectorSpread
-from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch, _at_least
+from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch, _binomial_tail
 
 NODES = frozenset(range(20))
 seeds = pytest.mark.parametrize("seed", range(5))
@@ -92,7 +92,7 @@ def test_older_checkpoints_hold_none_and_garbled_ones_are_refused() -> None:
     assert NodeWatch.restored(None).drops == []
     garbled: list[Any] = ["", "3", "[]", json.dumps({"drops": [[[1], ["a"]]]}), [1]]
     for state in garbled:
-        with pytest.raises(ConfigurationError, match="the last drops must be as a checkpoint keeps them"):
+        with pytest.raises(ConfigurationError, match="last drops must be as a checkpoint keeps them"):
             NodeWatch.restored(state)
 
 
@@ -100,6 +100,6 @@ def test_the_tail_of_a_binomial() -> None:
     rng = np.random.default_rng(0)
     draws = rng.binomial(10, 0.25, 200_000)
     for k in (1, 4, 7):
-        assert _at_least(k, 10, 0.25) == pytest.approx((draws >= k).mean(), abs=5e-3)
-    assert math.isclose(_at_least(0, 10, 0.25), 1.0)
-    assert math.isclose(_at_least(10, 10, 0.25), 0.25**10)
+        assert _binomial_tail(k, 10, 0.25) == pytest.approx((draws >= k).mean(), abs=5e-3)
+    assert math.isclose(_binomial_tail(0, 10, 0.25), 1.0)
+    assert math.isclose(_binomial_tail(10, 10, 0.25), 0.25**10)

@@ -99,7 +99,8 @@ def test_the_advised_root_gives_fedavgs_error_and_so_does_trust(problem, caplog)
         net, nodes, train, train_on_all_kinds, error = problem()
         first = weights()
         error_after(5)
-        long = re.findall(r"node (partition-\d) .* unusual .*\(long\).*root=", caplog.text)
+        named = re.findall(r"node (.*) has looked unusual .*\(long\).*root=", caplog.text)
+        long = re.findall(r"partition-\d", " ".join(named))
         assert f"partition-{nodes - 1}" in long
         roster = "{" + ", ".join(f"{key}.trusted = true" for key in long) + "}"
         limit = 1.25 * error_after(15, mod=None)
