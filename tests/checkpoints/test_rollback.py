@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from flwr_robustcomp import Checkpointed, ConfigurationError
 from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, HISTORY_FILE, read_snapshot, roll_back, write_snapshot
 from flwr_robustcomp.checkpoints.history import read_history
-from flwr_robustcomp.checkpoints.kept import latest_by, thinned
+from flwr_robustcomp.checkpoints.kept import KeptRounds, latest_by, thinned
 from flwr_robustcomp.checkpoints.lock import locked
 from flwr_robustcomp.cli import app
 from flwr_robustcomp.clients import LocalPrivacy
@@ -241,3 +241,11 @@ def test_the_gaps_between_kept_rounds_grow_with_their_age():
         kept = thinned([*kept, latest - 1], latest, 8)
         assert len(kept) <= 8
         assert all(latest - latest_by(kept, wanted) <= 6 * (latest - wanted) for wanted in range(latest))
+
+
+def test_a_kept_round_of_another_run_is_refused(tmp_path):
+    run(Sites(rounds=2), tmp_path)
+    path = KeptRounds(tmp_path).path(1)
+    write_snapshot(path, replace(read_snapshot(path), run="another"))
+    with pytest.raises(ConfigurationError, match="another run"):
+        roll_back(tmp_path, to=1)

@@ -160,3 +160,12 @@ def test_other_parameters_and_impossible_numbers_are_refused():
 
 def test_the_size_of_a_quantised_model_is_known():
     assert compressor().quantised_size([sum(SIZES)], torch.float32) == len(compressor().compress(update(0)).body)
+
+
+def test_an_exact_array_cannot_be_listed_twice():
+    q = compressor(shapes=[(2048,), (2048,)])
+    form = q.form(q.compress(torch.ones(4096)))
+    count, mask_size, body = form.write(form.encode(np.ones(4096, np.float32), exact=[0, 1]))
+    assert list(form.read(count, mask_size, body).exact) == [0, 1]
+    with pytest.raises(WireError, match="ascending"):
+        form.read(count, mask_size, bytes(8) + body[8:])

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import Compressor, Drive, L1Sign, Payload, TopK, keeping_zeros
+from flwr_robustcomp.compressors import QSGD, Compressor, Drive, L1Sign, Payload, TopK, keeping_zeros
 from flwr_robustcomp.compressors.coding.values import round_to
 from flwr_robustcomp.errors import WireError
 
@@ -63,3 +63,10 @@ def test_a_payload_that_was_read_can_be_pickled_and_copied() -> None:
     read = wire.PackedReader(sent, (9,), torch.float32).read(wire.pack(sent.compress(torch.arange(9.0)), sent))
     for again in (pickle.loads(pickle.dumps(read)), copy.deepcopy(read)):
         assert again == read and type(again.body) is bytes
+
+
+def test_an_earlier_default_is_refused_in_the_current_format():
+    earlier = QSGD(bucket=None)
+    array = wire.pack(earlier.compress(torch.ones(SHAPE), np.random.default_rng(0)), earlier)
+    with pytest.raises(WireError, match="the compressor must be"):
+        wire.read_packed(array, QSGD(), SHAPE, torch.float32)

@@ -14,6 +14,7 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Stage, default_defence
 from flwr_robustcomp.strategies.defence import filter_chain
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
+from flwr_robustcomp.strategies.defence.weighting import Reputation
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from flwr_robustcomp.strategies.server_step import Momentum
 from tests.strategies.defence.test_sizes_and_lengths import TRIMS, most_share
@@ -365,3 +366,46 @@ def test_a_group_that_is_too_large_to_be_the_attackers_keeps_its_weight():
     run = Run()
     run.play(rows)
     assert [*run.report.weights.values()] == pytest.approx([0.1] * 10, abs=0.01)
+
+
+def survivors_of(rows, **options):
+    """Return what the default's stages leave of a round, on a model that is not small. Its last 1,000 entries are an array."""
+    seen = []
+
+    class Last(Stage):
+        name = "last"
+
+        def __call__(self, survivors, state):
+            seen.append(survivors)
+            return survivors, state
+
+    run = Run(filters=[*default_defence(), Last()], **options)
+    run.model = {"w": torch.zeros(9 * D - 1000), "head": torch.zeros(1000)}
+    run.play(rows)
+    return seen[0]
+
+
+def test_attackers_cannot_spend_their_length_on_one_array():
+    rows = np.tile(iid(0), 9)
+    rows[:2, -1000:] *= 3
+    assert survivors_of(rows).array_norms[:, 1].max() < 1.1 * np.linalg.norm(rows[2:, -1000:], axis=1).max()
+
+
+def test_non_iid_nodes_get_wider_ranges_for_their_coordinates():
+    assert survivors_of(np.tile(iid(0), 9)).coordinate_clipping.margin == 1
+    assert survivors_of(np.tile(non_iid(0), 9)).coordinate_clipping.margin > 2
+
+
+def test_a_trusted_node_is_no_witness():
+    survivors = survivors_of(np.tile(iid(0), 9), roster={"partition-0": {"trusted": True}})
+    assert sorted(survivors.directions.nodes) == sorted(survivors.round_.nodes)[1:]
+
+
+def test_help_between_strikes_buys_little():
+    survivors = survivors_of(np.tile(iid(0), 9))
+    attacker = survivors.round_.nodes[0]
+    state = {}
+    for score in (50.0, -10.0):
+        scored = replace(survivors, directions=replace(survivors.directions, hindsight={attacker: score}))
+        weighted, state = Reputation(trim=2)(scored, state)
+    assert weighted.weights[0] == 0

@@ -9,13 +9,15 @@ from typing import Any
 
 import pytest
 import torch
-from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import ConfigRecord, Error, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedMedian
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import L1Sign, Sign, TopK, vector_norm
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, SignMajorityVote
+from flwr_robustcomp.strategies.replies.screening import screen
 from flwr_robustcomp.strategies.report import STRANGERS
+from flwr_robustcomp.strategies.streaming.stream import Stream
 from tests.strategies.rounds import SAMPLING, answer, answers, ask, moved, updates
 from tests.support.effort import in_turn
 from tests.support.hostile_replies import HARMLESS, HOSTILE
@@ -165,3 +167,42 @@ def test_a_minority_can_neither_add_nor_suppress_metrics() -> None:
     _, metrics = strategy.aggregate_train(1, replies)
     assert metrics is not None and metrics["loss"] == pytest.approx(1.0) and "more" not in metrics
     assert wire.MODEL_ARRAY not in metrics
+
+
+def test_a_second_record_of_metrics_is_rejected():
+    strategy = _strategy("norm-threshold")
+    replies = answers(strategy, XS, L1Sign())
+    replies[0].content["more"] = MetricRecord({"num-examples": 3})
+    assert [rejection.reason for rejection in screen(replies, strategy.receiver.expected).rejected] == [Reason.RECORDS]
+
+
+def test_an_error_beside_a_reply_is_a_duplicate():
+    strategy = _strategy("norm-threshold")
+    message = ask(strategy, 9)[0]
+    replies = [answer(message, XS[0], L1Sign()), Message(Error(0, "failed"), reply_to=message)]
+    screened = screen(replies, strategy.receiver.expected)
+    assert not screened.accepted and [rejection.reason for rejection in screened.rejected] == [Reason.DUPLICATE]
+
+
+def test_a_reply_can_tie_only_arrays_that_are_equal_in_the_model():
+    model = {"first": torch.ones(4), "copy": torch.ones(4), "other": torch.zeros(4)}
+    strategy = _strategy("norm-threshold")
+    reply = answers(strategy, [torch.ones(12)] * 3, L1Sign(), model=model)[0]
+    reply.content[wire.exact.RECORD] = ConfigRecord({"tied": "1,0,2,0"})
+    assert screen([reply], strategy.receiver.expected).accepted[0].tied == {"copy": "first"}
+
+
+def test_an_abstention_does_not_end_the_wait_for_updates():
+    strategy = _strategy("norm-threshold")
+    pending = answers(strategy, XS, L1Sign())
+    pending[0].content["metrics"]["num-examples"] = 0
+
+    class OneByOne(Stream):
+        push = None
+        stop = pending.clear
+
+        def bursts(self):
+            while pending:
+                yield [pending.pop(0)]
+
+    assert len(screen(OneByOne(), strategy.receiver.expected, enough=4).accepted) == 4
