@@ -29,6 +29,7 @@ def test_constriction_is_required_where_it_has_a_wheel(system, machine, has_whee
     assert requirement.marker.evaluate({"sys_platform": system, "platform_machine": machine}) == has_wheel
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["default", "wide levels"])
 def test_a_federation_runs_without_constriction_and_the_default_needs_no_substitute(codec, monkeypatch):
     monkeypatch.setitem(sys.modules, "constriction", None)

@@ -185,6 +185,7 @@ def test_a_name_counts_only_with_its_account_and_for_one_node():
         _trusted("partition-0", _node(7, "partition-0", "alice"))
 
 
+@pytest.mark.slow
 def test_the_partitions_of_flowers_simulation_are_those_that_flower_assigns():
     from flwr.server.superlink.fleet.vce.vce_api import _register_nodes
     from flwr.simulation import run_simulation as function

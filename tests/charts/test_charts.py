@@ -44,6 +44,7 @@ def test_a_line_has_its_values_its_band_and_its_name() -> None:
     assert {"a.b[0] <c>", "100%", "round", "accuracy"} <= set(_texts(root))
 
 
+@pytest.mark.slow
 def test_a_gap_breaks_a_line() -> None:
     series = Series("s", 0, range(5), [1.0, math.nan, 3.0, 4.0, math.inf])
     (line,) = _paths(_drawn(Chart("n", "t", [series], ROUNDS, Axis("error", 0, 5))), "mark-line")

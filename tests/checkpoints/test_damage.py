@@ -96,6 +96,7 @@ def _small() -> bytes:
         return path.read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mask", [0x01, 0xFF])
 def test_every_flipped_byte_is_harmless_or_refused(mask: int, tmp_path: Path) -> None:
     path, data = tmp_path / CHECKPOINT_FILE, _small()

@@ -62,6 +62,7 @@ def backdoor_success(model):
     return ((np.maximum(marked(images[labels != 0]) @ model["hidden"], 0) @ model["out"]).argmax(axis=1) == 0).mean()
 
 
+@pytest.mark.slow
 def test_a_backdoor_planted_from_round_20_is_gone_after_the_findings_command(tmp_path):
     folder, onwards = tmp_path / "it's here", tmp_path / "onwards"
     sites = Backdoored(rounds=32, table={"strategy": {"roster": "{partition-0.trusted = true}"}})
@@ -75,6 +76,7 @@ def test_a_backdoor_planted_from_round_20_is_gone_after_the_findings_command(tmp
     assert backdoor_success(model_in(folder)) < 0.1 < 0.5 < backdoor_success(model_in(onwards))
 
 
+@pytest.mark.slow
 def test_the_command_of_a_finding_outlasts_it(tmp_path):
     strategy, _ = run(Sites({1: Site(rate=0, rounds=range(6, 10))}, rounds=40), tmp_path, keep=4)
     follow(strategy.reports[8].findings[0].advice)
@@ -87,6 +89,7 @@ class Worsening(Sites):
         return Sites({1: site}).fit(model, node, round_)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sites",
     [
@@ -104,6 +107,7 @@ def test_a_late_finding_goes_back_to_before_the_first_trouble(sites, tmp_path):
     assert finding.since >= 12 and roll_back(tmp_path).round_ == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("keep", "every"), [(1, 1), (3, 2)])
 def test_the_alarms_command_still_works_long_after_and_the_pages_show_it(keep, every, tmp_path):
     folder, records = tmp_path / "checkpoints", tmp_path / "records"
@@ -124,6 +128,7 @@ def test_the_alarms_command_still_works_long_after_and_the_pages_show_it(keep, e
     assert [verdicts.grade(*key) for verdicts in map(judge, sections) for key in verdicts.finals] == ["weak", "holds"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "kind"),
     [
@@ -150,6 +155,7 @@ def test_nothing_of_the_abandoned_rounds_remains(options, kind, tmp_path):
     assert any(FIRST + 1 in report.arrived for report in train(back, 12).reports)
 
 
+@pytest.mark.slow
 def test_spent_privacy_stays_spent_and_the_noise_keeps_its_count_of_nodes(tmp_path):
     def train(rounds):
         private = DifferentialPrivacyServerSideFixedClipping(FedAvg(fraction_evaluate=0.0), 0.01, 1.0, NODES)
@@ -180,6 +186,7 @@ def whole_rounds(folder):
     return {read_history(path.with_name(HISTORY_FILE), one.history)[-1].round_ for path, one in snapshots.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("links", [True, False])
 def test_a_crash_at_any_point_loses_no_round(finished, links, tmp_path, monkeypatch):
     def failing(function, countdown):

@@ -98,6 +98,7 @@ def test_parts_of_the_current_folder_are_found(main: Main, tmp_path: Path) -> No
     assert (done.returncode, done.stderr) == (0, "") and "would run" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", BAD)
 def test_every_bad_scenario_is_one_line_and_status_2(main: Main, tmp_path: Path, case: str) -> None:
     text, words = BAD[case]
@@ -124,6 +125,7 @@ def files(tmp_path: Path) -> dict[str, str | Path]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "words"),
     [

@@ -68,6 +68,7 @@ def test_run_refuses_a_folder_of_another_scenario_and_writes_nothing(main: Main,
     assert main("run", path, "--out", tmp_path / "other")[0] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["run", "compare"])
 def test_a_full_disk_ends_a_command_with_one_line_and_status_1(
     main: Main, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str

@@ -104,6 +104,7 @@ def test_rows_of_an_embedding_that_nobody_used_are_not_moved(name: str, granular
     assert torch.equal(after["embedding"][unused], start["embedding"][unused])
 
 
+@pytest.mark.slow
 @every
 @feedback
 def test_adapters_alone_train_and_one_without_a_gradient_waits(

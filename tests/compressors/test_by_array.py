@@ -45,6 +45,7 @@ def large(monkeypatch):
     monkeypatch.setattr(columns, "_BLOCK_BYTES", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "compressor"), in_turn([torch.float32, torch.float64, torch.bfloat16], OTHERS), ids=str)
 def test_a_range_has_the_bits_of_the_whole_vector(compressor, dtype):
     q = keeping_zeros(compressor, SHAPES)
@@ -65,6 +66,7 @@ def test_constant_sparse_and_zero_vectors_are_read_by_every_kernel(q, step, targ
         assert_reads(q, q.compress(x, rng()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("in_windows", "granularity", "compressor"), in_turn([False, True], ["model", "array"], ONE_OF_EACH), ids=str
 )

@@ -14,6 +14,7 @@ PROMISES = {one.name: one for one in COMPRESSOR_PROMISES}
 KEPT = [(name, q) for name in sorted(PROMISES.keys() - {"unbiased"}) for q in ALL if PROMISES[name].concerns(q)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("promise", "compressor"), [(name, q) for name, q in KEPT if q is SAMPLES[q.name][0]], ids=str)
 def test_every_compressor_keeps_every_promise(promise: str, compressor: Compressor) -> None:
     PROMISES[promise].search(compressor, effort(15, 40))

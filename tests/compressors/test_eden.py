@@ -82,6 +82,7 @@ def test_one_bit_is_drive() -> None:
 # -- delta ----------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", BITS[1:])
 def test_the_bound_is_the_largest_error_against_a_growing_weight(bits: int) -> None:
     cells, z = cells_of(bits), np.linspace(0, 12, 200_001)

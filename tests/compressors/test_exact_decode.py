@@ -53,6 +53,7 @@ def test_decoding_is_exact_sums_and_three_products(q: ScaledBlocks, dtype: torch
     assert values_to_bytes(q.decode(payload)) == values_to_bytes(wanted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("q", SCALED, ids=repr)
 def test_another_order_of_additions_gives_the_same_bits(q: Compressor, monkeypatch: pytest.MonkeyPatch) -> None:
     payloads = [q.compress(gaussian(2053, dtype), rng()) for dtype in DTYPE_LIST]

@@ -73,6 +73,7 @@ def _levels(q: QSGD, x: torch.Tensor, seed: int) -> np.ndarray:
     return unpack_uints(body, x.numel(), (2 * q.levels).bit_length()).astype(np.int64) - q.levels
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", SOME, ids=repr)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
 def test_long_rows_are_summed_as_long_vectors_are(compressor: Compressor, dtype: torch.dtype) -> None:
@@ -83,6 +84,7 @@ def test_long_rows_are_summed_as_long_vectors_are(compressor: Compressor, dtype:
         assert compressor.compress_rows(rows, generators) == single
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", SOME, ids=repr)
 def test_accumulate_loses_no_more_than_its_accumulator(compressor: Compressor) -> None:
     for dtype in DTYPE_LIST:
@@ -127,6 +129,7 @@ def _accepted(compressor: Compressor, data: bytes, d: int, dtype: torch.dtype) -
         raise
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [Identity(), L1Sign(), Sign(), TopK(k=2), TopK(ratio=1.0)], ids=repr)
 @given(d=st.integers(2, 20), seed=st.integers(0, 2**32), dtype=st.sampled_from(DTYPE_LIST[:3]))
 def test_an_accepted_payload_is_q_of_what_it_decodes_to(compressor: Compressor, d: int, seed: int, dtype: torch.dtype) -> None:

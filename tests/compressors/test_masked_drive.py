@@ -118,6 +118,7 @@ def test_bytes_and_values_of_version_1(target):
     assert (array.stype, payload.scalars[-1], digest) == ("robustcomp/masked-drive/1", True, "d34b86bb07e9")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
 def test_changed_bytes_are_refused_or_decode_within_their_norm(seed):
     q, (x,), _ = federation(seed, dtype=DTYPES[seed % 4])

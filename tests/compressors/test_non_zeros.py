@@ -43,6 +43,7 @@ def test_zeros_stay_zero(compressor: Compressor, dtype: torch.dtype, seed: int, 
     assert not bool(q.decompress(q.compress(x, draws))[x == 0].any())
 
 
+@pytest.mark.slow
 @vectors_only
 def test_the_residual_is_what_decoding_leaves(compressor):
     q = _keeping_every_zero(compressor)
@@ -59,6 +60,7 @@ def _keeping_every_zero(compressor):
     return NonZeros(compressor) if isinstance(compressor, Drive) else keeping_zeros(compressor)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("compressor", "dtype"), in_turn(ALL, DTYPE_LIST), ids=str)
 def test_rows_and_columns_of_zeros_stay_zero(compressor: Compressor, dtype: torch.dtype) -> None:
     for live in [0, 1, 2, 5]:

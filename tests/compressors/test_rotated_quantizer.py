@@ -15,6 +15,7 @@ from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import gaussian, rng
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spiked", [False, True])
 @pytest.mark.parametrize("d", [2, 16, 1024])
 def test_variance_stays_below_omega(d: int, spiked: bool) -> None:

@@ -42,11 +42,13 @@ def _run(example: doctest.DocTest) -> str:
     return "".join(reported)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(EXAMPLES.keys() - {_name(cls) for cls in public_classes()}))
 def test_an_example_prints_what_it_says(name: str) -> None:
     assert _run(EXAMPLES[name]) == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", public_classes(), ids=_name)
 def test_a_public_class_has_an_example_that_imports_what_it_needs(
     cls: type, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -29,6 +29,7 @@ SHORTER = {("docs/tutorial.md", command): ["--set", "rounds=2"] for command in (
 """Further arguments of a page's commands, except in an exhaustive run. Figures are not compared."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", [page for page in PAGES if blocks_of(page)])
 def test_every_block(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -2,6 +2,8 @@
 
 import statistics
 
+import pytest
+
 from benchmarks.accuracy.privacy import BOTH, EPSILONS, NOISE, ROUNDS, ROWS, SEEDS, private
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.theory import noise_for
@@ -23,6 +25,7 @@ def test_the_page_has_every_row_and_names_the_measured_filters():
     assert f"`{BOTH}`" in (ROOT / "docs/privacy.md").read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_the_cell_with_noise_compression_and_attack_reproduces():
     row = "20 % attackers, default defence"
     runs = [run_scenario(private(32.0, seed, **ROWS[row])) for seed in SEEDS]

@@ -56,6 +56,7 @@ def _id(value) -> str:
     return value.name if isinstance(value, Promise) else repr(value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("promise", "rule"), [case for case in CASES if case not in EXEMPT], ids=_id)
 def test_every_filter_keeps_every_promise(promise: Promise[Filter], rule: Filter) -> None:
     promise.search(rule, effort(8, 40))

@@ -88,6 +88,7 @@ def test_replies_come_as_flower_reads_them(link: Superlink) -> None:
     assert [one.metadata.src_node_id for one in came] == [1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("either_way")
 def test_a_node_that_is_offline_gets_an_error_unless_it_has_replied(link: Superlink) -> None:
     requests, link.offline = _ask(3), {1, 2}

@@ -72,6 +72,7 @@ def test_a_whole_run(strategy: Any, options: dict[str, Any]) -> None:
     assert float(_loss(network, 9).detach()) < 0.8 * before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inner", [FedAdam, FedAdagrad, FedYogi, FedAvgM], ids=lambda one: one.__name__)
 def test_flowers_strategies_with_a_memory_of_the_model(inner: Any) -> None:
     received: list[ArrayRecord] = []

@@ -140,6 +140,7 @@ def test_gradient_ascent_ruins_a_mean_of_five_and_not_the_default(model):
     assert ours["accuracy"] > mean["accuracy"] + 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", [0.0, 0.01])
 def test_a_trusted_site_may_take_its_own_array_below_zero(start):
     def fit(model, node, round_):

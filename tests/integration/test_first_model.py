@@ -46,6 +46,7 @@ def train_rows(rows_in):
     return fit
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [(), (3,)])
 def test_rows_that_nobody_trains_cost_nothing_even_if_their_error_exceeds_the_step(restarts):
     federation = Federation(train_rows(lambda _: slice(20)), mod=restarting(*restarts), nodes=3)
@@ -169,6 +170,7 @@ def test_a_resumed_run_rounds_as_the_uninterrupted_one(tmp_path):
     np.testing.assert_array_equal(final["w"], Federation(mod=restarting(2)).run(start, 5)["w"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [MemoryError("the GPU is full"), OSError(28, "the GPU is full"), KeyError("the GPU is full")])
 @pytest.mark.parametrize(("when", "bits"), [(1, [10, 2, 2]), (2, [10, 4, 2])])
 def test_an_error_of_the_app_is_logged_as_such_and_costs_at_most_one_whole_model(error, when, bits, caplog):

@@ -40,6 +40,7 @@ def deaf(message, context, call_next):
     return configured_mod(message, context, call_next)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
 def test_with_an_exact_first_model_what_is_frozen_arrives_exactly_and_later_messages_are_packed(dtype):
     def fit(model, node, round_):
@@ -58,6 +59,7 @@ def test_with_an_exact_first_model_what_is_frozen_arrives_exactly_and_later_mess
     assert not federation.faults and all(report.bytes_received < 5 * DENSE / 15 for report in federation.strategy.reports)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fraction", [1.0, 0.25])
 def test_without_an_offer_on_either_side_the_run_is_that_of_drive(fraction):
     expected = Federation(nodes=12, compressor="drive", strategy={"filters": RECIPE}).run(fraction_train=fraction)
@@ -132,6 +134,7 @@ def test_a_lost_acknowledgement_costs_no_second_exchange():
     assert not federation.faults
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exact", [False, True])
 def test_a_model_that_the_server_swaps_in_arrives_whole(exact):
     class Swapping(RobustCompressed):

@@ -110,6 +110,7 @@ def claiming(text):
     return on_node_0(mod)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [7, "", "0.0.ff", "3.0.0000000f", "0.2.0000000f", "0.0.0000000g", "0.0.0000000f,0.0.0000000f"])
 def test_a_malformed_mask_rejects_its_node(text):
     (rejection,) = run(training(RANKS), mod=claiming(text))[0].strategy.reports[0].rejected

@@ -108,6 +108,7 @@ def test_a_residual_outlives_a_change_of_the_parts(monkeypatch: pytest.MonkeyPat
     assert run(1, 100, 9, 1) == run(100, 100, 100, 100)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64], ids=str)
 @pytest.mark.parametrize("name", STRATEGIES)
 @pytest.mark.parametrize("q", [L1Sign(), Drive()], ids=repr)

@@ -27,6 +27,7 @@ def test_the_double_has_two_triangles_that_differ(monkeypatch: pytest.MonkeyPatc
     assert np.allclose(found, found.T, rtol=1e-13)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", SOME, ids=repr)
 @pytest.mark.parametrize("d", [64, 1003])
 def test_gram_matrices_are_symmetric_whatever_the_kernels_add_first(

@@ -39,6 +39,7 @@ def test_a_round_says_how_long_its_stations_took_and_when_each_node_replied(tape
     assert seconds[0] is None and all(one >= 0 for one in seconds[1:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("positional", [True, False])
 @pytest.mark.parametrize("checkpointed", [True, False])
 def test_a_wrapped_strategy_tells_the_same(tmp_path: Path, tape: Tape, positional: bool, checkpointed: bool) -> None:

@@ -20,6 +20,7 @@ from flwr_robustcomp.theory import Coverage
 from tests.releases import stored
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_the_extensions_in_a_releases_manual_give_its_curves(release, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)

@@ -59,6 +59,7 @@ def server(compressor, **options):
     return RobustCompressed(compressor=compressor, fraction_evaluate=0.0, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     [

@@ -142,6 +142,7 @@ def test_the_overrides_that_a_release_called_are_still_called(kept):
     assert sorted(lost) == []
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("quorum", [0.5, 1.0], ids=["conclude", "skip"])
 def test_overrides_that_end_a_round_are_called_and_change_nothing(quorum):

@@ -105,6 +105,7 @@ def test_a_folder_that_cannot_be_resumed_is_left_alone(tmp_path, old, new, messa
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
+@pytest.mark.slow
 @with_deployments
 def test_a_deployment_record_is_read_and_extended(release, tmp_path):
     stored.federate("", on_round=Recorder(out := tmp_path / "deployment"))

@@ -41,6 +41,7 @@ def test_every_codec_decodes_under_the_same_configuration(release):
         assert stored.fingerprint(x.double()) == pytest.approx(decoded, abs=1e-5), array.stype
 
 
+@pytest.mark.slow
 def test_packed_arithmetic_is_exact_across_versions(release):
     rng = np.random.default_rng(0)
     for compressor, array, _ in payloads(release, "qsgd", "tern-grad"):
@@ -105,6 +106,7 @@ def test_old_and_new_clients_train_in_one_round(release):
             assert not any(report.rejected or report.skipped for report in reports), name
 
 
+@pytest.mark.slow
 def test_a_new_client_receives_the_same_model_from_an_old_server(release):
     for name, federation in release.federations.items():
         state = RecordDict()

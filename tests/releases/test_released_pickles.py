@@ -38,6 +38,7 @@ def test_a_strategy_and_a_mod_train_to_the_model_that_they_did(kept, tmp_path):
         assert len(strategy.reports) == (4 if name.startswith("used.") else 2), name
 
 
+@pytest.mark.slow
 def test_a_checkpointed_strategy_trains(kept, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert objects.train(*load(tmp_path, "checkpointed")) == pytest.approx(kept.models["new.robust-compressed"], abs=1e-4)
@@ -54,6 +55,7 @@ def test_reports_keep_each_value_in_its_field(kept, tmp_path):
         report.log()
 
 
+@pytest.mark.slow
 def test_scenarios_and_settings_work(kept, tmp_path):
     scenario = load(tmp_path, "scenario")
     assert Scenario.parse(scenario.model_dump()).key == scenario.key

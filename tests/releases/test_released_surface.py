@@ -18,6 +18,7 @@ CHANGED_DEFAULTS = ()
 ADAPTED = {"caecbb0": ("call .settings:build_strategy ", "call .theory:Coverage ")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_surface_of_a_release_still_resolves(release):
     breaks = surface.breaks((HERE / release / "surface.txt").read_text("utf-8"))

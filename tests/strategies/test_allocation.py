@@ -51,6 +51,7 @@ def _most(copies: float, sent: int, name: str) -> float:
     return copies * DENSE + sent + CONSTANT.get(name, 2 << 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TYPICAL)
 def test_a_reply_costs_so_many_copies_of_the_model(name: str) -> None:
     compressor, granularity = TYPICAL[name], "array" if TYPICAL[name].wants_matrices else "model"

@@ -38,12 +38,14 @@ def test_there_are_at_least_115_kinds() -> None:
     assert len(KINDS) >= 115
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "kind"), in_turn(STRATEGIES, [kind for kind in KINDS if kind not in VECTORS]))
 def test_no_kind_matters(kind: str, name: str) -> None:
     assert outcome(STRATEGIES[name], kind) == "survived"
     assert outcome(STRATEGIES["RobustCompressed"], kind) == "survived"  # the default meets every kind
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in STRATEGIES if name != "Decompressed(FedAvg)"])
 @pytest.mark.parametrize("kind", VECTORS)
 def test_no_vector_moves_the_model_far(kind: str, name: str) -> None:
@@ -68,11 +70,13 @@ READ = {
 """Attacks on what a path is known to read. `make hostile` tries every attack on every path."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "kind"), [(path, kind) for path in READ for kind in READ[path]])
 def test_no_channel_gets_round_the_defence(path: str, kind: str) -> None:
     assert trial_of(path).attack(kind) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "kind", "fault"),
     [

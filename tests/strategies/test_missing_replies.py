@@ -55,6 +55,7 @@ def test_a_share_goes_on_with_the_replies_that_came(nodes: int, spoilt: int, fau
     assert not _skipped(nodes, spoilt, 0.2, fault)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "spoilt"), [(5, 1), (7, 2)])
 def test_a_count_is_spent_by_senders_of_garbage(nodes: int, spoilt: int) -> None:
     assert not _skipped(nodes, spoilt, spoilt, "garbage")
@@ -66,6 +67,7 @@ def test_a_count_is_not_spent_by_nodes_that_fail() -> None:
     assert {report.skipped for report in strategy.reports} == {"'groups' with trim 2 needs at least 7 updates, got 6"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [2, 3, 4])
 def test_small_federations_train_with_the_defaults_and_two_nodes_get_one_warning(nodes, caplog):
     assert not _skipped(nodes, 0, 0.2, "error")

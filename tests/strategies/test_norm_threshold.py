@@ -45,6 +45,7 @@ def test_nothing_trimmed_equals_the_mean(compressor: Compressor, granularity: Gr
     assert torch.allclose(got, 0.5 * _mean(sent), atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("order", "compressor"), in_turn([1, 2, math.inf], [c for c in SOME if c.embeds_norm and not c.wants_matrices]), ids=str
 )

@@ -49,6 +49,7 @@ def _run(strategy, rounds=3, **options):
         strategy.start(grid, MODEL, rounds, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("callback", ["evaluate_fn", "on_round"])
 def test_the_default_strategy_is_pickled_from_a_callback(callback):
     pickler = Pickler()

@@ -28,6 +28,7 @@ XS = updates(11)
 XS[4] = 3 * XS[4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("granularity", ["model", "array"])
 @pytest.mark.parametrize("name", FILTERS)
 def test_each_filter_is_the_dense_one(name: str, granularity: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -121,6 +121,7 @@ def test_the_stages_by_array_decode_a_whole_reply_twice_at_most(decoded, q):
         assert play(RobustCompressed(**options), decoded, odd, ODD[zeros])[0] <= filtering + 2 * NODES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("values", [L1Sign(), Sign(), Eden(), Drive(), Drive(rotate=False), SparseTernary(ratio=0.2)], ids=repr)
 @pytest.mark.parametrize("frozen", [0, 700, 5000])
 @pytest.mark.parametrize("odd", [1, 4, 7])

@@ -68,6 +68,7 @@ def _round(t: int, *, persistent: bool) -> list[Tensor]:
     return [torch.from_numpy(row).float() for row in x]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("persistent", [True, False])
 def test_a_rotating_minority_is_told_of_once_and_colluders_never(persistent: bool, caplog: pytest.LogCaptureFixture) -> None:
     strategy = _strategy(filters=[Spectral()])

@@ -49,6 +49,7 @@ class FirstHalf(Compressor):
         return torch.nn.functional.pad(kept, (0, payload.size - kept.numel()))
 
 
+@pytest.mark.slow
 def test_a_delta_that_does_not_hold_is_shown_on_the_shortest_vector() -> None:
     with pytest.raises(BrokenPromise) as caught:
         check_compressor(FirstHalf())

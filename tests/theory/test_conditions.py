@@ -78,6 +78,7 @@ def test_where_theorem_1_states_less_than_its_proof_uses() -> None:
             assert stated - exact == pytest.approx(alpha * (4 * beta - 5 * alpha + 4 * alpha**2), abs=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("theorem", THEOREMS)
 @pytest.mark.parametrize("lambda0", LAMBDAS)
 def test_what_is_stated_and_what_the_proof_uses_both_imply_the_other_forms(theorem: Theorem, lambda0: float) -> None:
@@ -155,6 +156,7 @@ ADVERSARIES: dict[str, Callable[[Tensor, float, np.random.Generator], Tensor]] =
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("theorem", THEOREMS)
 @pytest.mark.parametrize("adversary", ADVERSARIES)
 @pytest.mark.parametrize("seed", range(5))
@@ -217,6 +219,7 @@ def test_no_smaller_contraction_would_do_for_either_order(theorem: Theorem) -> N
 # -- what a delta allows --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("theorem", THEOREMS)
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("delta", [1e-3, 0.1, 0.4, 2 / math.pi, 0.9, 1.0])
@@ -238,6 +241,7 @@ def test_without_compression_a_third_is_the_edge() -> None:
     assert largest_alpha(1.0, theorem=1, form="stated") == pytest.approx(1 - math.sqrt(0.5))  # (2a - 1)(2a^2 - 4a + 1) = 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("theorem", THEOREMS)
 @pytest.mark.parametrize("form", FORMS)
 @given(delta=deltas, nodes=st.integers(1, 60), data=st.data())

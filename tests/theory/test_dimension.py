@@ -20,6 +20,7 @@ def test_the_points_have_mean_zero_variance_one_and_a_tail() -> None:
     assert problem.evaluate({"w": torch.full((20,), 2.0)}) == {"square": 80.0}
 
 
+@pytest.mark.slow
 def test_only_the_spectral_filter_stays_near_the_lower_bound() -> None:
     d = 200
     floors = {name: floor_of(name, "no compression", ATTACKS[name][-1], d, 0, rounds=12) for name in FILTERS}

@@ -88,6 +88,7 @@ def test_estimates_of_updates_and_of_momenta(name: str) -> None:
     assert away(ours, theirs, run["mu"]) < NEAR
 
 
+@pytest.mark.slow
 def test_byz_dasha_page() -> None:
     run, theirs = recorded("byz-dasha-page")
     compressor, full = RandomK(k=run["k"], unbiased=True, shared=True), set[int]()

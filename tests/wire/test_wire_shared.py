@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import pickle
 
+import pytest
 import torch
 from flwr.app import Array, ArrayRecord, RecordDict
 
@@ -37,6 +38,7 @@ def test_what_a_node_gets_is_its_own() -> None:
     assert torch.equal(wire.from_arrays(kept)["w"], torch.arange(3.0))
 
 
+@pytest.mark.slow
 def test_other_content_is_another_array_and_nothing_is_kept_alive() -> None:
     first = shared_arrays({"w": torch.ones(3), "b": torch.ones(3, dtype=torch.float64)})
     assert isinstance(first, ArrayRecord) and first["w"] is not first["b"]

@@ -31,6 +31,7 @@ def _sent(reply: Message, granularity: str) -> torch.Tensor:
     return torch.cat([compressor.decompress(payload).flatten().double() for compressor, payload in packed])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [Identity(), L1Sign(), TopK(k=2), RandomK(k=3), QSGD(2)], ids=repr)
 @pytest.mark.parametrize("granularity", NAMES)
 @pytest.mark.parametrize("dtype", DTYPE_LIST, ids=str)

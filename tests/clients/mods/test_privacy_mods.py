@@ -43,6 +43,7 @@ def fixed(strategy: Any) -> Any:
     return FIXED(strategy, 0.0, CLIP, NODES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", [L1Sign(), Drive(), TopK(ratio=0.1)], ids=repr)
 @pytest.mark.parametrize("mods", [(CompressionMod, fixedclipping_mod), (CompressionMod,)], ids=["with Flower's mod", "alone"])
 def test_no_step_is_longer_than_the_clip_with_error_feedback(compressor: Compressor, mods: Any) -> None:

@@ -107,6 +107,7 @@ def _swapped(path: Path) -> None:
     shutil.copyfile(other, path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vector", VECTORS)
 @pytest.mark.parametrize(
     "spoil",
@@ -218,6 +219,7 @@ def test_records_of_the_app_stay_where_they_are_and_no_name_leaves_the_folder(tm
     assert all(path.stat().st_mode & 0o077 == 0 for path in folder.iterdir()), "what a node keeps is private"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "mods"),
     [

@@ -35,12 +35,14 @@ def test_a_new_run_trains_as_on_fresh_nodes(table, start, fraction):
     np.testing.assert_array_equal(models[0]["w"], models[1]["w"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", TABLES, ids=["residual", "momentum"])
 def test_a_new_run_from_the_model_that_was_evaluated_last_goes_on(table):
     model = (first := Federation(**table)).run(rounds=2, fraction_evaluate=1.0)
     np.testing.assert_array_equal(successor(first, table).run(model, rounds=2)["w"], Federation(**table).run()["w"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", TABLES, ids=["residual", "momentum"])
 def test_a_new_run_that_resumes_a_checkpoint_goes_on(table, tmp_path):
     (first := Federation(**table)).run(rounds=2, wrap=lambda strategy: Checkpointed(strategy, tmp_path))

@@ -59,6 +59,7 @@ def chosen(d: int, k: int, seed: int = 0) -> Positions:
     return np.sort(np.random.default_rng(seed).choice(d, k, replace=False)).astype(np.int64)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("density", DENSITIES)
 @pytest.mark.parametrize("d", [300_000, 1_000_000])
 def test_within_two_percent_of_what_any_code_needs(d: int, density: float) -> None:

@@ -56,6 +56,7 @@ def test_blocks_of_rows_change_nothing(compressor: Compressor, monkeypatch: pyte
     assert np.allclose(compressor.inner_products(payloads), whole)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", SOME, ids=repr)
 @pytest.mark.parametrize("d", [640, 1003])
 def test_a_sketch_is_unbiased(compressor: Compressor, d: int) -> None:
@@ -76,6 +77,7 @@ def test_no_payloads_give_an_empty_matrix() -> None:
 PACKED = [one for one in ALL if type(one).inner_products is not Compressor.inner_products]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", PACKED, ids=repr)
 def test_no_vector_is_decompressed(compressor: Compressor, monkeypatch: pytest.MonkeyPatch) -> None:
     payloads, _ = _payloads(compressor, 300)

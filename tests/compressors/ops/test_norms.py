@@ -33,6 +33,7 @@ def test_the_norm_is_that_of_the_decompressed_vector(
         assert low <= vector_norm(x, order) * (1 + 1e-6) and vector_norm(x, order) <= high * (1 + 1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", ALL, ids=repr)
 def test_bounds_never_raise(compressor: Compressor) -> None:
     for exponent in (-307, -160, 160, 300, 306):

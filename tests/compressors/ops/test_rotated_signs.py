@@ -75,6 +75,7 @@ def test_codes_of_some_coordinates_are_set(width: int, count: int, data: st.Data
     assert np.array_equal(unpack_uints(packed.tobytes(), count, width), codes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "dtype", "q"),
     in_turn(kernels.available(), [torch.float32, torch.bfloat16], [Drive(), Eden(), Eden(bits=4)]),

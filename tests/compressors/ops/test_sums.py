@@ -20,6 +20,7 @@ Sum = Callable[[npt.NDArray[np.floating]], npt.NDArray[np.float64]]
 both = pytest.mark.parametrize(("of", "power"), [(magnitudes, 1), (squares, 2)], ids=["magnitudes", "squares"])
 
 
+@pytest.mark.slow
 @both
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("d", [1, 63, 64, 65, 1000, (1 << 15) - 1, (1 << 15) + 64, 100_001])

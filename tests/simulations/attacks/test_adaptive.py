@@ -52,6 +52,7 @@ def _bias(x: np.ndarray, seen: Seen) -> float:
     return float((mean - _weights(x) @ x) @ mean / np.linalg.norm(mean))
 
 
+@pytest.mark.slow
 @seeds
 @pytest.mark.parametrize("sign", [False, True])
 @pytest.mark.parametrize("attack", [UnderEigenvalue(), Spread(), Spread(directions=50)])

@@ -184,6 +184,7 @@ def test_cliques_share_no_direction_and_the_common_bias_scatters_as_one_of_them(
     assert scale > 0.1
 
 
+@pytest.mark.slow
 @seeds
 @compressors
 @pytest.mark.parametrize("trim", [B, B + 2])
@@ -247,6 +248,7 @@ def test_the_default_warm_up_turns_to_what_passes() -> None:
     assert WarmUp(rounds=3).craft(seen, (4, most))[1][0] == 4
 
 
+@pytest.mark.slow
 @seeds
 @compressors
 def test_what_is_pumped_is_released_or_still_there_and_waiting_rounds_are_honest(compressor: Compressor, seed: int) -> None:

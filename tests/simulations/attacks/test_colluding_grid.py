@@ -180,12 +180,14 @@ def test_error_replies_stay_what_they_are(monkeypatch: pytest.MonkeyPatch) -> No
         assert record["kept"] == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["fed-avg", "fed-median", "multi-krum", {"name": "norm-threshold", "trim": 3}])
 def test_it_works_against_every_strategy(strategy: Any) -> None:
     clean = run_scenario(small(byzantine=0, strategy=strategy))
     assert run_scenario(small(attack="little-is-enough", strategy=strategy))[-1]["error"] != clean[-1]["error"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["sign-flip", "inner-product", "shifted-labels"])
 def test_the_schedule_is_kept(name: str) -> None:
     make = digits if name in LABELLED else small

@@ -88,6 +88,7 @@ def test_every_compressor_takes_it(name: str, attack: type[Collusion]) -> None:
         assert bool(torch.isfinite(seen.sent(rows)).all())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("attack", "compressor", "make"), in_turn(AIMED, ["identity", "l1-sign", "drive"], [small, digits]))
 def test_it_is_sent_and_never_replaced_by_an_honest_vector(
     make: Any, compressor: str, attack: type[Collusion], monkeypatch: pytest.MonkeyPatch

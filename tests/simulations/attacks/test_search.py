@@ -235,6 +235,7 @@ def noting(losses):
     return AttackerData(lambda model: losses.write(f"{DATA.loss(model)} ") and DATA.loss(model), DATA.gradient)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stock", [FedAvg, FedMedian, MultiKrum])
 @pytest.mark.parametrize(("attack", "choice"), [(Search(), max), (Search(share=0.5), max), (Search(every=2), min)])
 def test_the_round_ends_at_the_chosen_trial(stock, attack, choice):

@@ -116,6 +116,7 @@ def test_every_attack(attack: str, feedback: bool) -> None:
     assert sum(a != c for a, c in zip(attacked[first], clean[first], strict=True)) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, 2, float("inf")])
 def test_reported_norms(order: float) -> None:
     scenario = Scenario.parse(
@@ -126,6 +127,7 @@ def test_reported_norms(order: float) -> None:
             assert dict((key, record) for key, _, record in reply[-1])[wire.NORM_RECORD][0][0] == wire.norm_key(order)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["sign-flip", "flipped-labels", "inner-product"])
 def test_private_replies(attack: str) -> None:
     private = {"name": "local", "epsilon": 8.0, "clipping_norm": 0.5, "replies": 2}

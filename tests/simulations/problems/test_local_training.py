@@ -84,6 +84,7 @@ def test_a_backdoor_is_trained_on_marked_images(model: str, colour: Path) -> Non
         torch.testing.assert_close(found[name], tensor.grad, rtol=1e-5, atol=1e-7)
 
 
+@pytest.mark.slow
 def test_the_backdoor_opens_in_a_network_with_local_epochs() -> None:
     fields: dict[str, Any] = {
         "byzantine": 4,
@@ -115,6 +116,7 @@ def test_colluders_meet_local_epochs_and_momentum(attack: str, momentum: float) 
     assert records[after]["accuracy"] != clean[after]["accuracy"] or records[after]["loss"] != clean[after]["loss"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["under-threshold", "little-is-enough", "mimic"])
 def test_colluders_against_momentum_are_the_same_batched_and_one_by_one(attack: str, monkeypatch: pytest.MonkeyPatch) -> None:
     from flwr_robustcomp.simulations import app

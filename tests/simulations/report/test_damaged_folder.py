@@ -22,6 +22,8 @@ from flwr_robustcomp.simulations.report import report
 from flwr_robustcomp.simulations.report.study import read_study
 from tests.support.effort import effort
 
+pytestmark = pytest.mark.slow
+
 FILES = (RUNS_FILE, CELLS_FILE, ROUNDS_FILE, COSTS_FILE)
 
 
@@ -116,7 +118,6 @@ def _damage(draw: st.DrawFn, lines: list[bytes]) -> bytes:
     return b"".join(result)
 
 
-@pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=effort(20, 60), suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 def test_whatever_was_done_to_a_folder_there_is_a_report_or_one_line(

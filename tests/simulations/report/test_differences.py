@@ -13,6 +13,8 @@ from flwr_robustcomp.simulations.report.differences import pairs
 from flwr_robustcomp.simulations.report.section import Study
 from tests.simulations.report.sections import section_of
 
+pytestmark = pytest.mark.slow
+
 FINALS: dict[tuple[str, str], float | None] = {
     ("ours", "none"): 0.90,
     ("theirs", "none"): 0.92,

@@ -11,6 +11,8 @@ from flwr_robustcomp.simulations.report.estimate import quantity
 from flwr_robustcomp.simulations.report.page import expense
 from flwr_robustcomp.simulations.report.study import Section, read_study
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def section(folder: Path) -> Section:

@@ -12,6 +12,8 @@ from flwr_robustcomp.simulations.report import export, report
 from flwr_robustcomp.simulations.report.page import chapters
 from flwr_robustcomp.simulations.report.study import read_study
 
+pytestmark = pytest.mark.slow
+
 
 def test_every_table_becomes_csv_and_latex(folder: Path, tmp_path: Path) -> None:
     _, _, files = report(folder, csv=tmp_path / "csv", latex=tmp_path / "tex")

@@ -18,6 +18,8 @@ from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from tests.simulations.kit import SMALL
 
+pytestmark = pytest.mark.slow
+
 START = {"command": "robustcomp run x.toml", "started": "2026-01-01", "versions": {}, "machine": {}, "suites": {}}
 
 
@@ -45,7 +47,6 @@ FIELDS: dict[str, Any] = {
 PLACES = {"filters": "strategy", "values": "compressor"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", FIELDS)
 @pytest.mark.parametrize("noted", [True, False])
 def test_no_module_that_a_run_names_is_imported(tmp_path: Path, marker: Path, name: str, noted: bool) -> None:
@@ -65,7 +66,6 @@ def test_no_module_that_a_run_names_is_imported(tmp_path: Path, marker: Path, na
     assert "size" in text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", FIELDS)
 @pytest.mark.parametrize("where", [RUNS_FILE, "mine.json"])
 def test_no_module_that_a_suite_names_is_imported(tmp_path: Path, marker: Path, name: str, where: str) -> None:
@@ -156,7 +156,6 @@ def test_older_records_are_known_by_what_they_measured(tmp_path: Path, measured:
 HOSTILE = "<script>alert(1)</script>\n\x1b[31m\x9b\u202e[/red]:smile: $\\frac{"
 
 
-@pytest.mark.slow
 def test_names_are_escaped_on_the_page_and_printed_as_text(tmp_path: Path) -> None:
     suite = {
         "title": HOSTILE,

@@ -16,6 +16,8 @@ from flwr_robustcomp.charts.series import Chart
 from flwr_robustcomp.simulations.report.page import chapters
 from flwr_robustcomp.simulations.report.study import read_study
 
+pytestmark = pytest.mark.slow
+
 SCHEMA = "https://vega.github.io/schema/vega-lite/v6.json"  # a name, which nobody opens
 VOID = {"meta", "link", "input", "br", "img", "hr"}
 

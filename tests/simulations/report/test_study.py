@@ -18,6 +18,8 @@ from flwr_robustcomp.simulations.runs.sweep import run_cells
 from tests.simulations.kit import small
 from tests.simulations.report.conftest import SUITES
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def copy(folder: Path, tmp_path: Path) -> Path:
@@ -46,7 +48,6 @@ def test_a_finished_comparison_is_read_whole(folder: Path) -> None:
     assert (squares.metric, squares.better, squares.dimension) == ("error", "lower", 12)
 
 
-@pytest.mark.slow
 def test_an_unfinished_comparison_says_what_is_missing_and_how_to_finish_it(copy: Path) -> None:
     (copy / "digits.json").unlink()  # which is written last
     cells = SUITES["digits"].cells()

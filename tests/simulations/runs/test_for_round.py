@@ -22,6 +22,7 @@ def _scenario(compressor: str) -> Scenario:
     return digits(compressor=ROTATED[compressor], granularity="array", error_feedback=True, rounds=4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", ROTATED)
 def test_no_reply_of_any_round_is_refused(compressor: str) -> None:
     records = run_scenario(_scenario(compressor))

@@ -112,6 +112,7 @@ def test_algorithm_1_runs_with_plain_signs(seed: int) -> None:
     assert [record["kept"] for record in records[1:]] == [32] * 60
 
 
+@pytest.mark.slow
 def test_wrong_labels_on_digits_are_found_and_trimmed() -> None:
     fields = {
         "problem": {"name": "digits", "hidden": 32},

@@ -80,6 +80,7 @@ def test_a_root_that_fails_is_not_passed_off_as_a_result(tmp_path):
         run(folder, **ROOTED)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{}, {"FedAvg(": "FedAvg(fraction_train=0.6"}], ids=["all", "sampled"])
 def test_all_recipes_meet_the_same_attackers_and_the_root_is_none_of_them(tmp_path, changes):
     app, reused = {"path": str(write_app(tmp_path, changes))}, 0

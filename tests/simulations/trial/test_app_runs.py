@@ -74,6 +74,7 @@ def test_the_peer_is_flowers_trimmed_mean(tmp_path, old):
     assert losses(peer) == pytest.approx(losses(stock), rel=1e-9)
 
 
+@pytest.mark.slow
 @both_apis
 def test_a_training_loss_is_enough(tmp_path, old):
     changes = {"FedAvg(": "FedAvg(fraction_evaluate=0.0,", "node, {}": 'node, {"loss": task.loss(weights)}'}
@@ -82,6 +83,7 @@ def test_a_training_loss_is_enough(tmp_path, old):
     assert last < first / 2
 
 
+@pytest.mark.slow
 def test_a_training_loss_hides_no_broken_evaluation(tmp_path):
     changes = {'{"num-examples": 10 + node})': '{"num-examples": 1, "loss": 1.0})'}
     assert run(write_app(tmp_path / "without", changes | {"@app.evaluate()": ""}))[-1]["train.loss"] == 1

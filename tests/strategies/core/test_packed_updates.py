@@ -16,6 +16,7 @@ LAYOUT = Layout.of({"large": torch.zeros(70, 4001), "bias": torch.zeros(5), "hea
 SIZES = [70 * 4001, 5, 1500]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("granularity", ["model", "array"])
 @pytest.mark.parametrize("compressor", [Arraywise(), Drive(), QSGD(), TopK(ratio=0.3)], ids=lambda q: q.name)
 def test_all_blocks_give_the_exact_cosines_and_a_sample_about_those(compressor, granularity):

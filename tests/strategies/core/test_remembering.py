@@ -196,6 +196,7 @@ def test_a_strategy_without_a_memory_has_no_record_of_one_and_refuses_one() -> N
 ROW = torch.ones(1 + sum(t.numel() for t in MODEL.values()), dtype=torch.float64)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "record", "named"),
     [

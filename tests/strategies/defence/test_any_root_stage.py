@@ -81,6 +81,7 @@ def test_a_trusted_node_keeps_its_weight(run):
     assert weights(run(2, claim=100, roster={"partition-0": {"trusted": True}})[1])[:2] == pytest.approx([0.25, 0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attackers", [1, 3])
 def test_helpful_attackers_reach_neither_frozen_arrays_nor_buffers(run, attackers):
     def attack(model, *seed):
@@ -116,6 +117,7 @@ def test_the_step_is_bounded_against_a_minority_and_against_a_majority(steady, s
         assert report.step <= strategy.norm_bound(m) * reference * (1 + 1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(8, 500)))
 def test_updates_that_do_not_help_move_the_model_by_at_most_three_usual_norms(steady, seed):
     rng, majority = np.random.default_rng(seed), seed % 2
@@ -150,6 +152,7 @@ def test_settings_that_do_not_fit_the_root_are_named(caplog):
     assert len(warnings_of(caplog)) == 1
 
 
+@pytest.mark.slow
 def test_a_resumed_run_goes_on_alike(run, tmp_path):
     def reformed(model, server_round, node):
         return (uphill if server_round < 3 else fit)(model, server_round, node)
@@ -190,6 +193,7 @@ def test_a_loss_that_goes_unused_is_warned_of(run, caplog):
     assert len(warnings_of(caplog)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(6, 300)))
 def test_extreme_updates_raise_nothing_and_leave_a_state_that_loads(steady, seed):
     rng, model = np.random.default_rng(seed), {"w": torch.zeros(8, dtype=torch.float64)}

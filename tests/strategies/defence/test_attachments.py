@@ -118,6 +118,7 @@ def test_an_override_sees_clipped_metrics_and_the_metrics_function_those_that_we
     assert [run.metrics[round_]["loss"] for round_ in (1, 2)] == pytest.approx([10, 10])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("q", [0.1, 5.0])
 @pytest.mark.parametrize("lie", [0, 1e-30, 1e30])
 def test_a_false_loss_neither_stalls_nor_steers_q_fed_avg(q, lie):

@@ -92,6 +92,7 @@ def undone(rounds, m=10, attackers=2, tactic=None):
         yield rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("m", "attackers"), [(5, 1), (10, 2), (50, 2)])
 @pytest.mark.parametrize("tactic", [None, "praise", "blame"])
 def test_hindsight_drops_the_nodes_whose_updates_the_others_undo(m, attackers, tactic):
@@ -103,6 +104,7 @@ def test_hindsight_drops_the_nodes_whose_updates_the_others_undo(m, attackers, t
     assert run.report.filtered[1000].filter == "reputation"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(TRAINING))
 def test_every_compressor_resumes_with_the_last_rounds_updates(name):
     whole = Run(TRAINING[name])
@@ -124,6 +126,7 @@ def test_a_dropped_node_returns_once_it_is_honest():
     assert run.shares[0] > 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("opposition", "kept"), [(0.15, True), (0.5, False)])
 def test_an_unusual_site_keeps_its_weight_while_it_opposes_iid_nodes_only_faintly(opposition, kept):
     run = Run()
@@ -201,6 +204,7 @@ def test_reported_sizes_count_only_while_the_updates_agree(common, ratio):
     assert run.report.weights[1000] / run.report.weights[1009] == pytest.approx(ratio)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(12, 600)))
 def test_no_history_takes_the_step_beyond_its_bound(seed):
     rng = np.random.default_rng(seed)
@@ -218,6 +222,7 @@ def test_no_history_takes_the_step_beyond_its_bound(seed):
         assert np.linalg.norm(step) <= (run.strategy.norm_bound(m) if sigma else 1) * longest * (1 + 1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(20, 600)))
 def test_attackers_gain_a_bounded_weight_from_any_doubt_in_honest_nodes(seed):
     rng = np.random.default_rng(seed)
@@ -261,6 +266,7 @@ def gain(updates, claims=None, **options):
 SKEWED = np.geomspace(10, 1000, 10)
 
 
+@pytest.mark.slow
 def test_non_iid_and_unequal_nodes_get_momentum_and_sampled_ones_most():
     def unequal(round_, w):
         return iid(round_) * SKEWED[:, None] ** 0.25
@@ -269,6 +275,7 @@ def test_non_iid_and_unequal_nodes_get_momentum_and_sampled_ones_most():
     assert gain(unequal, SKEWED, connected=40) > gain(unequal, SKEWED) > 1.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("updates", "options"),
     [
@@ -299,6 +306,7 @@ class Stepping(Averaging):
     rate = 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "array", "momentum"),
     [(FedAvg, "", True), (Averaging, "", True), (Stepping, "", False), (FedAvgM, "", False), (FedAvg, "bn.running_var", False)],

@@ -91,6 +91,7 @@ def test_no_history_gives_attackers_more_than_the_stated_weight_pull_or_norm(see
         assert strategy.norm_bound(m) == 5 and np.linalg.norm(step) <= (5 if sigma else 1.5) * longest * (1 + 1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(5, 100)))
 def test_surplus_attackers_in_one_sample_are_capped_by_the_pool_and_the_median(seed):
     *rounds, (last, _, claims) = sampled(8, seed=seed)

@@ -135,6 +135,7 @@ def test_a_root_that_breaks_gets_one_line_and_the_weights_last(broken, attackers
     assert error(model) < 0.1 and weights(strategy)[0] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [-0.3, -6])
 def test_a_root_that_never_works_leaves_the_stages_of_0_5(rate):
     servers = ({"root": raises}, {"root": None, "table": {"strategy.filters": CHAIN_OF_0_5}})

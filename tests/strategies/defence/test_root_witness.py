@@ -56,11 +56,13 @@ POOR = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flaw", POOR)
 def test_a_poor_root_leaves_an_honest_run_as_it_is(flaw):
     assert run(root=POOR[flaw], rounds=6)[0]["w"] == pytest.approx(run(root=None, rounds=6)[0]["w"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wrong", "kind"), [(reversed_root, "root opposed"), (raises, "root fails"), (lambda _, arrays: arrays, "root fails")]
 )
@@ -91,6 +93,7 @@ def test_excluded_nodes_stay_out_while_the_root_fails_and_its_finding_clears():
     assert root_findings(reports[3]) and not root_findings(reports[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(6, 200)))
 def test_two_thirds_cannot_have_a_sound_root_set_aside(seed):
     rng = np.random.default_rng(seed)
@@ -246,6 +249,7 @@ def test_the_candidate_lies_on_the_step_that_the_strategy_takes():
     assert min(error(model) for _, model in seen) >= error(last) - 1e-9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [Bulyan, Krum, FedMedian])
 def test_the_root_replaces_the_rule_of_a_subclass_too(rule):
     class Saving(rule):
@@ -262,12 +266,14 @@ def normalised(model, *seed, bias=0.0):
     return fit(model, *seed) | {"bn.running_mean": 0.8 * model["bn.running_mean"] + 0.2 * (model["w"][0, :3] - 1e-8 + bias)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bias", "rounds"), [(0, 3), (5, 30)], ids=["they follow the step", "a bias stays out"])
 def test_the_statistics_are_true_to_the_new_weights(bias, rounds):
     model, _ = run(5, normalised, rounds=rounds, root=lambda number, arrays: normalised(values(arrays), number, 99, bias=bias))
     assert model["bn.running_mean"] == pytest.approx(model["w"][0, :3], abs=0.1 if bias else 1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [-1, 16, 255])
 def test_a_root_with_other_inputs_leaves_the_statistics_to_the_nodes(scale):
     def unscaled(number, arrays):
@@ -293,6 +299,7 @@ def test_only_moving_averages_are_moved():
     assert renewal_rates(train, model, train(model), [*model]) == pytest.approx([0.3, 0], abs=1e-4)
 
 
+@pytest.mark.slow
 def test_a_large_site_that_helps_most_sets_the_pace():
     def small(model, *seed):
         trained = fit(model, *seed, rate=0.03)
@@ -302,6 +309,7 @@ def test_a_large_site_that_helps_most_sets_the_pace():
     assert with_root < without / 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seen_by_root", [False, True])
 def test_a_node_with_rare_data_is_spared_once_the_root_misses_them(seen_by_root):
     rng, rare = np.random.default_rng(0), 12.0 * (np.arange(20_000) < 200)

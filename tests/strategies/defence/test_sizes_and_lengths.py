@@ -48,6 +48,7 @@ def most_share(m):
     return max(MOST_SHARE, TRIMS[m] / (m // 2 + 1)) + 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(30, 1000)))
 def test_no_claims_give_attackers_more_than_the_stated_weight(seed):
     rng = np.random.default_rng(seed)
@@ -59,6 +60,7 @@ def test_no_claims_give_attackers_more_than_the_stated_weight(seed):
     assert weights[:t].sum() <= (most_share(m) if spread else t / m + 1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(40, 1000)))
 def test_attackers_hold_a_bounded_share_of_the_pull_and_cannot_stretch_or_stop_the_step(seed):
     rng = np.random.default_rng(seed)
@@ -114,6 +116,7 @@ def test_sizes_that_two_nodes_reach_count_and_a_large_nodes_long_update_is_clipp
     assert (report.trimmed, report.weakened, report.filtered[1000].filter) == ({}, None, "length-clipping")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(20, 500)))
 @pytest.mark.parametrize("alike", ["sizes", "lengths"])
 def test_attackers_cannot_raise_the_learning_rate_of_nodes_that_are_alike(alike, seed):

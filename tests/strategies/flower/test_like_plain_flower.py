@@ -122,6 +122,7 @@ def check_alike(*overrides, dtype="float32", **options):
     assert np.linalg.norm(models - expected) <= tolerance * np.linalg.norm(expected - expected[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("base", "dtype"),
     [
@@ -140,6 +141,7 @@ def test_an_override_trains_alike(override, base, dtype):
     check_alike(override, base=base, dtype=dtype)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Enough, RuntimeError, ValueError, StopIteration])
 def test_an_override_stops_alike(kind):
     check_alike(raising(kind))
@@ -158,6 +160,7 @@ def losses(replies):
     return [reply.content["metrics"].get("loss") for reply in replies if reply.has_content()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["train", "evaluate"])
 @pytest.mark.parametrize(
     ("fault", "override"),
@@ -175,6 +178,7 @@ def test_a_clients_fault_does_not_end_the_run(method, fault, override):
     assert len(run(**{method: override}, trim=1, fault=fault)[1]) == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["train", "evaluate"])
 @pytest.mark.parametrize("fault", [crash, without_loss])
 def test_a_faulty_client_cannot_keep_the_app_from_stopping(method, fault):

@@ -122,6 +122,7 @@ def test_equal_iid_nodes_get_no_warning(seed):
     assert not any(report.roster_warning or report.minority_warning for report in federation.strategy.reports)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("claims", "factor", "key"),
     [([9] * 7, -1, None), ([9] * 7, 4, "roster"), (SIZES, 1, "weighting"), (SIZES, 4, "weighting"), (SIZES, -1, None)],

@@ -62,6 +62,7 @@ SERVERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("evaluate_fn", [evaluate, None, lambda *_: None], ids=["server", "nodes", "only saving"])
 @pytest.mark.parametrize("server", SERVERS)
 def test_the_run_stops_and_returns_the_best_model(server, evaluate_fn):
@@ -87,6 +88,7 @@ def test_a_second_start_begins_afresh(evaluate_fn):
     assert run(lambda _: strategy, evaluate_fn, rounds=2)[0].best_round == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("evaluate_fn", [evaluate, None])
 def test_a_checkpoint_keeps_the_best_model_and_the_stop(evaluate_fn, tmp_path):
     def make(config):

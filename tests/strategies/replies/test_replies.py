@@ -44,6 +44,7 @@ def test_what_has_no_sender_counts_as_the_strangers(name: str, kind: str) -> Non
     assert strategy.ledger.standings[STRANGERS].rejections == {Reason.UNREADABLE: 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "name"), in_turn(HOSTILE, STRATEGIES))
 def test_no_kind_ends_an_evaluation(name: str, kind: str) -> None:
     """The kinds whose metrics are honest are accepted: an evaluation reads nothing else."""

@@ -45,6 +45,7 @@ def test_a_hostile_reply_is_rejected_and_changes_nothing(name: str, kind: str) -
     assert rejection.node_id in (1008, 424242, STRANGERS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in HARMLESS if name != "zero num-examples"])
 def test_an_unusual_reply_with_an_honest_update_is_used(name: str) -> None:
     strategy = NormThreshold(compressor=L1Sign(), trim=1, **SAMPLING)

@@ -62,6 +62,7 @@ def _spoil(reply: Message, array: Array | None) -> Message:
     return reply
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HOSTILE)
 @pytest.mark.parametrize(
     "make",

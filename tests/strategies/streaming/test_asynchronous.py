@@ -235,6 +235,7 @@ def slowly(w, partition):
     return {name: 0.9 * w[name] + 0.1 * array for name, array in towards_zero(w, partition).items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stock", "train"), [(FedAdam, towards_zero), (FedMedian, towards_zero), (Reading, slowly)])
 def test_the_apps_strategy_gets_a_reply_of_every_node(stock, train):
     run = Run(default(stock), [3, 1, 1, 1, 1], 6, train)

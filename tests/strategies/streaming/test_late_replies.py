@@ -39,6 +39,7 @@ def test_under_privacy_the_buffers_of_a_stand_in_count_towards_its_norm():
     assert last.report.stand_ins == tuple(last.report.trimmed) == (1000,) and last.step < 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("filters", ["spectral", ""])
 def test_shortened_stand_ins_do_not_lower_the_length_screen(filters):
     run = federation([1, 1, 1, 9, 9, 9], ASYNCHRONOUS | {"strategy.filters": filters, "strategy.trim": 1})
@@ -46,6 +47,7 @@ def test_shortened_stand_ins_do_not_lower_the_length_screen(filters):
     assert not any(v.filter == "length-screen" for played in run.rounds(6) for v in played.report.filtered.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [{"loss": math.nan}, {"fault": "garbage"}, {"fault": "error"}], ids=str)
 def test_a_bad_late_reply_is_rejected_once(fault, monkeypatch):
     monkeypatch.setattr(QFedAvg, "aggregate_train", FedAvg.aggregate_train)  # its own is slow
@@ -116,6 +118,7 @@ def test_attackers_who_answer_first_do_not_decide_the_median_and_slow_nodes_stil
     assert min(run.handled["train", i] for i in range(7)) >= 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("conduct", [{"evaluate": NEVER}, {"fault": "garbage"}, {"examples": 0}], ids=str)
 def test_slow_nodes_evaluate_in_place_of_a_minority_that_gives_no_answer(conduct):
     run = evaluating([0, 0, 1, 1, 3, 3, 3])

@@ -15,6 +15,7 @@ from flwr_robustcomp.theory import ByzDM21, DeMoA, sampling_failure
 RUN: dict[str, Any] = {"gap": 1.0, "smoothness": 1.0, "mean_smoothness": 1.5, "rounds": 10_000, "robustness": 0.5}
 
 
+@pytest.mark.slow
 @given(st.floats(0.01, 1))
 def test_participation_is_a_delta(share: float) -> None:
     more: dict[str, Any] = {**RUN, "dissimilarity": 0.3, "start": 2.0}
