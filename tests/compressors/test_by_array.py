@@ -46,7 +46,11 @@ def large(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("dtype", "compressor"), in_turn([torch.float32, torch.float64, torch.bfloat16], OTHERS), ids=str)
+@pytest.mark.parametrize(
+    ("dtype", "compressor"),
+    [*in_turn([torch.float32, torch.float64, torch.bfloat16], OTHERS), (torch.bfloat16, Identity())],
+    ids=str,
+)
 def test_a_range_has_the_bits_of_the_whole_vector(compressor, dtype):
     q = keeping_zeros(compressor, SHAPES)
     for zeros in (False, True):
