@@ -259,14 +259,14 @@ class Host:
         """Whether the strategy has raised in order to stop the run; see `stopping.means_to_stop`."""
         return means_to_stop(error, layers_of(self.strategy), faultless=faultless, trusting=trusting and self.wrapper is None)
 
-    def combine_packed(self, kept: KeptUpdates) -> Combined:
+    def combine_packed(self, defended: KeptUpdates) -> Combined:
         """Do what a stock mean or optimiser does, from the defence's mean."""
         if self.replaced or not is_optimiser(self.core):
-            model: NextModel | None = kept.mean()
+            model: NextModel | None = defended.mean()
         else:
-            optimised = wire.from_arrays(self.optimise(self.core, kept))
-            model = kept.finish(optimised.items(), kept.buffers)
-        return self.checked(kept, model, self._metrics(kept))
+            optimised = wire.from_arrays(self.optimise(self.core, defended))
+            model = defended.finish(optimised.items(), defended.buffers)
+        return self.checked(defended, model, self._metrics(defended))
 
     def aggregate(self, server_round: int, handed: Handed) -> Aggregate:
         """Call the strategy's ``aggregate_train``."""
@@ -283,15 +283,15 @@ class Host:
             result: Aggregate = self._run(self.method, server_round, replies)
         return result
 
-    def optimise(self, optimiser: Any, kept: KeptUpdates) -> ArrayRecord:
+    def optimise(self, optimiser: Any, defended: KeptUpdates) -> ArrayRecord:
         """Let a stock optimiser take its step, on a single reply that holds the defence's mean."""
-        content = RecordDict({"arrays": kept.unfinished_mean(), "metrics": MetricRecord({optimiser.weighted_by_key: 1})})
-        reply = with_content(kept.screened.accepted[0].message, content)
+        content = RecordDict({"arrays": defended.unfinished_mean(), "metrics": MetricRecord({optimiser.weighted_by_key: 1})})
+        reply = with_content(defended.screened.accepted[0].message, content)
         hooks: dict[str, Callable[..., Any]] = {"train_metrics_aggr_fn": lambda *_: None}
         if has_check():
             hooks[CHECK] = lambda replies, **_: (replies, [])
         with Hooks(optimiser, hooks):
-            arrays: ArrayRecord = optimiser.aggregate_train(kept.finish.round_.number, [reply])[0]
+            arrays: ArrayRecord = optimiser.aggregate_train(defended.finish.round_.number, [reply])[0]
         return arrays
 
     def _metrics(

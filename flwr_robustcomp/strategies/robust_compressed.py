@@ -407,7 +407,7 @@ class RobustCompressed(CompressedStrategy):
         self._connected = []
         if self.roster.sites or self.history.believed:
             self._connected = list(grid.get_node_ids())
-        for topic, warning in setup_warnings(self._pipeline(), self._trims, self._connected, len(messages)):
+        for topic, warning in setup_warnings(self._pipeline(), self._trims, len(messages)):
             self._log_once(topic, warning)
         return messages
 

@@ -95,11 +95,11 @@ class Server:
                 return False
         return self._one_model and not self.transport.arrivals.asynchronous
 
-    def aggregate_train(self, server_round: int, replies: Iterable[Message], plan: AggregationPlan) -> RoundResult:
+    def aggregate_train(self, server_round: int, replies: Iterable[Message], defence: AggregationPlan) -> RoundResult:
         """Compute the next model from a round's replies. No client reply can cause an exception."""
-        self.transport.trims = (plan.trim, *plan.trims, *_trims_of(self.host))
+        self.transport.trims = (defence.trim, *defence.trims, *_trims_of(self.host))
         screened = self.transport.receive(replies)
-        result = self._aggregate(server_round, screened, plan)
+        result = self._aggregate(server_round, screened, defence)
         evidence = self.transport.history.evidence
         evidence.private = self.private or self.transport.outgoing.private
         if result.screened.accepted and not evidence.private:  # the noise would hide the model's statistics

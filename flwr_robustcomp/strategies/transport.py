@@ -115,8 +115,8 @@ class Transport:
         self._refuse_asynchronous(bypassed, "unless the rounds run on strategy.begin(grid)")
         if self._collector is not None or self.history.reports or not isinstance(grid, Grid):
             return
-        starters = (owner for _, owner in callers("flwr", {"start"}) if isinstance(owner, Strategy))
-        wrapper = next((type(owner).__name__ for owner in starters), None)
+        starters = [type(owner).__name__ for _, owner in callers("flwr", {"start"}) if isinstance(owner, Strategy)]
+        wrapper = starters[0] if starters else None
         if wrapper is None and is_simulated(grid) and not self.arrivals.cuts:
             return
         remedy = f"{wrapper or 'your loop'} runs the rounds. Give it strategy.begin(grid) in place of grid"

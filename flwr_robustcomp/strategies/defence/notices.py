@@ -48,9 +48,7 @@ def _weights_in_words(sizes: Sizes) -> str:
     return "as reported, as far as others vouch"
 
 
-def setup_warnings(
-    pipeline: Pipeline, trims: Sequence[int | float], connected: Sequence[int], sampled: int
-) -> Iterator[tuple[str, str | None]]:
+def setup_warnings(pipeline: Pipeline, trims: Sequence[int | float], sampled: int) -> Iterator[tuple[str, str | None]]:
     """Yield pairs of a topic and its warning, if any: unused options of the root, and a roster that does not fit."""
     root = pipeline.root
     stage = root_stage(pipeline.configured_stages)
@@ -63,6 +61,7 @@ def setup_warnings(
     from flwr_robustcomp.strategies.nodes import diagnostics  # noqa: PLC0415 - for a roster only
 
     believed = pipeline.sizes.weighting == "examples"
+    connected = pipeline.sizes.connected
     yield "unlisted", diagnostics.unlisted_warning(roster, connected, believed=believed)
     if roster.smallest and not believed and trims and sampled >= FEWEST_DEFENDED:
         sizes = federation_sizes(connected, roster)

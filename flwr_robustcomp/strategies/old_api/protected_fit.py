@@ -116,11 +116,11 @@ class OldHost(Host):
             messages[-1].content["config"] = ConfigRecord({**ins.config, **config})
         return messages
 
-    def combine_packed(self, kept: KeptUpdates) -> Combined:
+    def combine_packed(self, defended: KeptUpdates) -> Combined:
         """Do what a stock mean or optimiser does, which may accept no failures."""
-        if self._failures(kept) and not self.core.accept_failures:
+        if self._failures(defended) and not self.core.accept_failures:
             return Combined(None, {}, NO_RESULT, quorum=False, counted=False)
-        combined = super().combine_packed(kept)
+        combined = super().combine_packed(defended)
         self.call["metrics"] = combined.metrics
         return replace(combined, metrics={})
 
@@ -147,11 +147,11 @@ class OldHost(Host):
             )
         return None if parameters is None else _named(parameters, handed.decoded), {}
 
-    def optimise(self, optimiser: Any, kept: KeptUpdates) -> ArrayRecord:
+    def optimise(self, optimiser: Any, defended: KeptUpdates) -> ArrayRecord:
         """Let a stock optimiser take its step, on a single result that holds the defence's mean."""
-        result = FitRes(self._status, parameters_in(kept.unfinished_mean()), 1, {})
+        result = FitRes(self._status, parameters_in(defended.unfinished_mean()), 1, {})
         with Hooks(optimiser, {_FIT_METRICS: lambda pairs: {}}):
-            return _named(optimiser.aggregate_fit(kept.finish.round_.number, [(None, result)], [])[0], kept)
+            return _named(optimiser.aggregate_fit(defended.finish.round_.number, [(None, result)], [])[0], defended)
 
     def _metrics(
         self, decoded: AcceptedUpdates, chosen: _Pairs | None = None, key: str | None = None, function: Any = None

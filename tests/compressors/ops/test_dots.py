@@ -13,8 +13,6 @@ from flwr_robustcomp.compressors.ops import products as dots
 from tests.compressors.samples import ALL, DTYPE_LIST, SOME, gaussian, rng
 from tests.support.effort import in_turn
 
-every = pytest.mark.parametrize("compressor", ALL, ids=repr)
-
 PACKED = [one for one in ALL if type(one).dot is not Compressor.dot]
 
 

@@ -14,8 +14,6 @@ from flwr_robustcomp.compressors.ops import sparse as sparse_products
 from tests.compressors.samples import ALL, DTYPE_LIST, SOME, gaussian, rng
 from tests.support.effort import in_turn
 
-every = pytest.mark.parametrize("compressor", ALL, ids=repr)
-
 
 def _payloads(compressor: Compressor, d: int, dtype: torch.dtype = torch.float32) -> tuple[list[Payload], np.ndarray]:
     payloads = [compressor.compress(gaussian(d, dtype, seed) + 0.3, rng(seed)) for seed in range(7)]
