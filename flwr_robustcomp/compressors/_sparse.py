@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -128,6 +128,15 @@ class Sparsified(Compressor):
     def check_size(self, d: int) -> None:
         """Raise ValueError if k exceeds d."""
         require_fits(self.k, d)
+
+    def for_part(self, count: int, d: int) -> Compressor:
+        """Return the compressor for only ``count`` of d entries. A ``ratio`` then applies to these, and ``k`` is capped."""
+        return self._capped(count)
+
+    def _capped(self, count: int) -> Self:
+        if self.k is None or self.k <= count:
+            return self
+        return self._with("k", count)
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
         """Add each payload's k kept entries, times its weight, to ``out``."""

@@ -180,8 +180,8 @@ class NonZeros(AsValues):
     *Wire.* The codec is ``non-zeros+`` and that of ``values``. The header is the support's size in bytes as u32, then the inner
     header. The body is the support, then the inner body. A vector without zeros is sent as a plain payload of ``values``, and a
     zero vector has a zeroed inner header and no inner body. An inner `TopK` or `SparseTernary` keeps as many entries as it
-    would of d, at most all. The decoder enforces a canonical support, and applies the checks of ``values`` to the n entries.
-    `coding.legacy` specifies version 1.
+    would of d, at most all. `RandomK` keeps at most ``k``, or its ``ratio`` of n. The decoder enforces a canonical support, and
+    applies the checks of ``values`` to the n entries. `coding.legacy` specifies version 1.
 
     An array of D entries whose first dimension is r is a matrix of r rows if 1 < r < D, and otherwise one row. The support
     starts with two bits per array: 0 if it has no zeros, 1 if it has only zeros, and 2 if it has some. If any array has form 2,

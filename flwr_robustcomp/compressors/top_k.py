@@ -122,7 +122,11 @@ class TopK(Composed, Sparsified):
 
     def for_part(self, count: int, d: int) -> TopK:
         """Return the compressor to use when only ``count`` of d entries are compressed: the same k, capped at ``count``."""
-        return self._with("k", min(self.kept(d), count))._with("ratio", None)
+        k = min(self.kept(d), count)
+        fitted = self._with("k", k)._with("ratio", None)
+        if isinstance(self.values, Sparsified):
+            return fitted._with("values", self.values._capped(k))
+        return fitted
 
     def delta(self, d: int) -> float | None:
         """Return the contraction factor: k/d times the inner compressor's factor for k entries; None if it has none."""

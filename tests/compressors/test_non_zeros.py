@@ -14,7 +14,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign, LowRank, NonZeros, Sign, TopK, keeping_zeros
+from flwr_robustcomp.compressors import (
+    Compressor,
+    Drive,
+    Identity,
+    L1Sign,
+    LowRank,
+    NonZeros,
+    RandomK,
+    Sign,
+    SparseTernary,
+    TopK,
+    keeping_zeros,
+)
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import ALL, DTYPE_LIST, gaussian, rng
 from tests.support.effort import effort, in_turn
@@ -183,3 +195,23 @@ def test_sums_and_products_of_supports_that_differ(inner: Compressor) -> None:
     assert np.allclose(gram, (dense.double() @ dense.double().T).numpy(), atol=1e-4)
     assert np.allclose(np.sqrt(np.diag(gram)), [q.norm(p) for p in payloads], rtol=1e-5)
     assert torch.equal(out[(dense == 0).all(dim=0)], torch.zeros(int((dense == 0).all(dim=0).sum())))
+
+
+@pytest.mark.parametrize("count", [0, 1, 4, 5])
+@pytest.mark.parametrize(
+    "values",
+    [RandomK(5), RandomK(5, unbiased=True, shared=True), *(TopK(8, values=q(5)) for q in (RandomK, TopK, SparseTernary))],
+    ids=repr,
+)
+def test_a_sparsifier_keeps_all_of_at_most_k_non_zeros(values, count):
+    q = NonZeros(values).for_round(3)
+    x = torch.zeros(20)
+    x[2 : 2 + count] = -3.0
+    array = wire.pack(q.compress(x, np.random.default_rng(0)), q)
+    assert q.decompress(wire.PackedReader(q, (20,), x.dtype).read(array)).equal(x)
+
+
+def test_the_ratio_of_random_k_counts_the_non_zeros_as_released_peers_expect():
+    q = NonZeros(RandomK(ratio=0.5))
+    x = torch.tensor([0.0, 1.0] * 10)
+    assert q.decompress(q.compress(x, np.random.default_rng(0))).count_nonzero() == 5
