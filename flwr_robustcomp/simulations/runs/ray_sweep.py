@@ -37,7 +37,9 @@ Keep = Callable[[str, list[RoundRecord]], None]
 Charge = Callable[[str, dict[str, Any]], None]
 """A callback for a finished run's key, and its time and memory."""
 
-_FLUSH_SECONDS, _POLL_SECONDS = 0.3, 0.2
+_FLUSH_SECONDS = 0.3
+_POLL_SECONDS = 0.2
+_CHECK_SECONDS = 2.0
 
 _RETRIES = 3
 """How often Ray repeats a run after losing its worker. A run that crashes its own worker must end at some point."""
@@ -73,8 +75,6 @@ def run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int,
     with ray_session(ray_address, num_cpus=jobs) as ray, contextlib.ExitStack() as stack:
         if on_cluster := is_cluster(ray, ray_address):
             check_workers(ray, todo.values())
-        if not capacity(ray):
-            LOG.warning("The Ray cluster has no CPU. The runs wait for a machine to join it")
         name, folders = uuid.uuid4().hex, {scenario.app.path for scenario in todo.values() if scenario.app}
         if folders:  # Ray kills its workers, which would leave their copies of an app behind
             stack.callback(on_every_machine, ray, lambda: remove_workspaces_of(name))
@@ -82,16 +82,20 @@ def run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int,
         stack.callback(ray.kill, progress.queue.actor)
         apps = {folder: archive(Path(folder)) for folder in folders if on_cluster}
         sweep = ray.put(_Sweep(name, driver_folder(ray), apps, progress.queue.actor))
-        task, gpus = ray.remote(num_cpus=1, max_retries=_RETRIES)(_run), gpu_share(ray, jobs)
+        share = gpu_share(ray, jobs)
+        gpus_of = {key: share * may_use_gpu(scenario) for key, scenario in todo.items()}
+        tasks = {gpus: _task(ray, gpus) for gpus in set(gpus_of.values())}
+        shortage = _Shortage(ray)
         waiting = iter(todo.items())
         failures: dict[str, str] = {}
         running: dict[Any, str] = {}
         stack.callback(lambda: [ray.cancel(call, force=True) for call in running])
         while True:
             for key, scenario in itertools.islice(waiting, jobs - len(running)):
-                running[task.options(num_gpus=gpus * may_use_gpu(scenario)).remote(sweep, key, scenario.model_dump())] = key
+                running[tasks[gpus_of[key]].remote(sweep, key, scenario.model_dump())] = key
             if not running:
                 return failures
+            shortage.check(max(gpus_of[key] for key in running.values()))
             done, _ = ray.wait(list(running), timeout=_POLL_SECONDS)
             progress.read(set(running.values()))
             for call in done:
@@ -106,6 +110,32 @@ def run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int,
                     charge(key, result.cost)
                 else:
                     failures[key] = result.failure
+
+
+def _task(ray: Any, gpus: float) -> Any:
+    """Return `_run` as a Ray task. With a GPU it ends its worker, because a process keeps its device and that memory."""
+    max_calls = 1 if gpus else 0  # Ray reads 0 as no limit
+    return ray.remote(num_cpus=1, num_gpus=gpus, max_calls=max_calls, max_retries=_RETRIES)(_run)
+
+
+class _Shortage:
+    """Warns each time that the cluster is left without a machine for a run. Ray then waits for one to join."""
+
+    def __init__(self, ray: Any) -> None:
+        self._ray = ray
+        self._is_short = False
+        self._next_check = time.monotonic()
+
+    def check(self, gpus: float) -> None:
+        """Look for a machine with a CPU and this share of a GPU, unless the last look was moments ago."""
+        if time.monotonic() < self._next_check:
+            return
+        self._next_check = time.monotonic() + _CHECK_SECONDS
+        was_short = self._is_short
+        self._is_short = not capacity(self._ray, gpus)
+        if self._is_short and not was_short:
+            needed = "a CPU and a GPU" if gpus else "a CPU"
+            LOG.warning("The Ray cluster has no machine with %s. The runs wait for one to join it", needed)
 
 
 class _Progress:

@@ -1,7 +1,9 @@
 """A Ray cluster on loopback, with a head without CPUs and two workers of one CPU each, that loses a worker."""
 
+import itertools
 import os
 import sys
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -17,6 +19,7 @@ from tests.simulations.kit import ROOT, small, until
 pytestmark = pytest.mark.processes
 
 GATED = "tests.simulations.engines.test_lost_machines:Gated"
+TRACED = "tests.simulations.engines.test_lost_machines:Traced"
 
 
 class Gated(LeastSquares):
@@ -36,12 +39,27 @@ class Gated(LeastSquares):
         return super().evaluate(model)
 
 
+class Traced(LeastSquares):
+    """Appends its process id to the file ``trace`` whenever it evaluates."""
+
+    def __init__(self, nodes: int, seed: int, trace: str):
+        super().__init__(nodes, seed, samples=80, dimension=12)
+        self._trace = trace
+
+    def evaluate(self, model):
+        with open(self._trace, "a", encoding="utf-8") as file:
+            print(os.getpid(), file=file)
+        return super().evaluate(model)
+
+
 class Machines:
     def __init__(self, cluster):
         self.cluster = cluster
 
-    def add(self, cpus):
-        self.cluster.add_node(num_cpus=cpus, node_ip_address="127.0.0.1", include_dashboard=False, object_store_memory=10**8)
+    def add(self, cpus, gpus=0):
+        return self.cluster.add_node(
+            num_cpus=cpus, num_gpus=gpus, node_ip_address="127.0.0.1", include_dashboard=False, object_store_memory=10**8
+        )
 
     def lose_one(self):
         self.cluster.remove_node(next(iter(self.cluster.worker_nodes)), allow_graceful=False)
@@ -137,3 +155,29 @@ def test_a_run_that_loses_a_machine_fails_and_then_resumes_on_the_rest(machines,
     assert run_scenario(scenario, observe=resumed.append, **options) == run_scenario(scenario)
     assert resumed[0]["round"] in (3, 4)
     assert "2 workers were asked for, but the Ray cluster has CPUs for 1" in caplog.text
+
+
+def test_a_sweep_says_that_it_lost_its_gpu_and_gives_each_run_on_one_a_new_worker(cluster, tmp_path, caplog):
+    with_gpu = [cluster.add(1, gpus=1)]
+    assert until(lambda: sys.modules["ray"].available_resources().get("GPU"))
+    polls = itertools.count()
+    trace = tmp_path / "trace"
+    cells = [small(problem={"name": TRACED, "trace": str(trace)}, seed=seed) for seed in range(3)]
+
+    def warnings():
+        return [message for message in caplog.messages if "no machine with a CPU and a GPU" in message]
+
+    def poll(progress, running):
+        """A machine joins after the warning, or after 300 polls without one."""
+        if not with_gpu and (warnings() or next(polls) > 300):
+            with_gpu.append(cluster.add(1, gpus=1))
+
+    def finished(cell, curve):
+        if cell.key == cells[0].key:
+            cluster.cluster.remove_node(with_gpu.pop(), allow_graceful=False)
+
+    with mock.patch("flwr_robustcomp.simulations.runs.ray_sweep._Progress.read", poll):
+        run_cells(cells, tmp_path / "out", jobs=1, ray_address=cluster.cluster.address, finished=finished)
+    cluster.cluster.remove_node(with_gpu.pop())
+    workers = set(trace.read_text("utf-8").split()) - {str(os.getpid())}
+    assert (len(warnings()), len(workers)) == (1, 3)
