@@ -56,6 +56,11 @@ class Cosines:
         """The cosines between different nodes, flattened."""
         return self.values[~self.same_node]
 
+    def pairs_among(self, chosen: npt.NDArray[np.bool_]) -> Matrix:
+        """Return the `pairs` within the updates of a mask, shape (m,). The witnesses must be among the updates."""
+        witness_rows = self.same_node.argmax(axis=0)
+        return self.values[np.outer(chosen, chosen[witness_rows]) & ~self.same_node]
+
     @functools.cached_property
     def support(self) -> Matrix:
         """Each update's mean cosine with the witnesses, shape (m,), without the praise and blame that attackers can give.
@@ -96,6 +101,17 @@ class Cosines:
         lowest = np.minimum(usual, conformity * usual) - (1 - conformity) * leeway * deviation
         expected = np.clip(self.support, lowest + lead, usual + lead)
         return np.asarray((self.support - expected) / deviation)
+
+    def are_opposed(self) -> bool:
+        """Whether the median `support` is negative beyond chance, as among non-IID nodes near the optimum."""
+        return bool(np.median(self.support) < -1 / math.sqrt(self.dimension))
+
+    def change(self) -> float:
+        """Return 1 minus the median cosine of an update with its own node's next one; 1 if attackers could set that median."""
+        own = self.values[self.same_node]
+        if len(own) <= 2 * self.trim:
+            return 1.0
+        return 1 - float(np.median(own))
 
     def spread(self) -> float:
         """Return the standard deviation of the cosines beyond chance: near 0 for IID nodes, and 0.3 for very non-IID ones."""

@@ -18,3 +18,10 @@ def test_attackers_can_neither_praise_each_other_nor_blame_an_honest_node(seed):
     support = Cosines(values, np.eye(m, dtype=bool), trim, 1000).support
     assert (support[:trim] <= values[:trim, trim:].max(axis=1) + 1e-5).all()
     assert (support[trim:] >= values[trim:, trim:].min(axis=1) - 1e-5).all()
+
+
+@pytest.mark.parametrize("returning", range(8))
+def test_attackers_who_repeat_themselves_cannot_lower_the_change(returning):
+    values = np.full((7, 7), 0.5)
+    values[:2, :2] = 1
+    assert Cosines(values, np.diag(np.arange(7) < returning), 2, 1000).change() >= 0.5

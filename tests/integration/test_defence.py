@@ -13,7 +13,6 @@ from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from tests.support.federation import Federation, noise
 
 OF_0_5 = {"strategy.filters": CHAIN_OF_0_5}
-KEEPS_A_FIRST_REPLY = pytest.mark.xfail(raises=AssertionError, reason="in a small sample, an attacker's first reply can pass")
 
 
 def drifting(attackers, factor=-1.0, signal=0.25):
@@ -47,7 +46,7 @@ def run_with_sampled_attackers(table):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("table", [pytest.param({}, marks=KEEPS_A_FIRST_REPLY), OF_0_5], ids=["default", "0.5.0"])
+@pytest.mark.parametrize("table", [{}, OF_0_5], ids=["default", "0.5.0"])
 def test_sampled_attackers_are_dropped_and_the_history_stays_small(table):
     federation, sampled = run_with_sampled_attackers(table)
     assert any(sampled) and all(out == there for out, there in zip(dropped(federation), sampled, strict=True) if len(there) < 2)

@@ -68,6 +68,9 @@ class Comparison(Stage):
     iid_leeway : float
         The leeway of an unusual site (`Cosines.scores`) among IID nodes. It falls to 1 as the heterogeneity grows, because the
         deviation of non-IID nodes already allows for such a site.
+    fresh_change, least_novelty : float
+        Updates that hardly change, as under client momentum, repeat their scores, and `Reputation` would add up chance. So
+        scores shrink by the root of the novelty: `Cosines.change` over ``fresh_change``, from ``least_novelty`` up to 1.
     """
 
     witnesses: int = 32
@@ -76,6 +79,8 @@ class Comparison(Stage):
     iid_spread: float = 0.07
     most_heterogeneity: float = 4.0
     iid_leeway: float = 2.0
+    fresh_change: float = 0.05
+    least_novelty: float = 0.05
 
     name: ClassVar[str] = "comparison"
 
@@ -114,12 +119,17 @@ class Comparison(Stage):
         heterogeneity = float(np.clip(spread.value / self.iid_spread, 1, self.most_heterogeneity))
         hindsight = {}
         if last is not None and past:
-            leeway = max(1.0, self.iid_leeway / heterogeneity)
-            scores = cosines_of(last.nodes, past[0]).scores(last.conformity, last.lead, leeway)
-            hindsight = dict(zip(last.nodes, scores.tolist(), strict=True))
+            hindsight = self._hindsight(last, cosines_of(last.nodes, past[0]), heterogeneity)
         survivors = replace(survivors, directions=Directions(nodes, cosines, hindsight, heterogeneity))
         this_round = _LastRound(round_.number, nodes, updates, cosines.conformity, cosines.lead(attackers))
         return survivors, _State(spread, this_round)
+
+    def _hindsight(self, last: _LastRound, cosines: Cosines, heterogeneity: float) -> dict[int, float]:
+        """Score the last round's updates by their ``cosines`` with this round's witnesses."""
+        leeway = max(1.0, self.iid_leeway / heterogeneity)
+        novelty = np.clip(cosines.change() / self.fresh_change, self.least_novelty, 1)
+        scores = math.sqrt(novelty) * cosines.scores(last.conformity, last.lead, leeway)
+        return dict(zip(last.nodes, scores.tolist(), strict=True))
 
     def save(self, state: _State) -> RecordDict:
         """Serialise the spread, and the last round's updates in their wire format."""

@@ -91,7 +91,8 @@ def parse_chain(chain: Chain, trim: int | float) -> tuple[tuple[Filter, ...], tu
     filters = tuple(member for member in built if isinstance(member, Filter))
     stages = tuple(member for member in built if isinstance(member, Stage))
     names = [stage.name for stage in stages]
-    require(len(set(names)) == len(names), "filters", names, "stages with different names")
+    running = [stage.name for stage in in_running_order(stages, None)]
+    require(len(set(running)) == len(running), "filters", running, "stages with different names")
     require((*filters, *stages) == tuple(built), "filters", chain, f"a chain with {'+'.join(names)} at its end")
     for stage in stages[1:]:
         require(not stage.learns, "filters", chain, f"a chain with {stage.name} before the other stages")

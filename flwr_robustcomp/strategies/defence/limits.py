@@ -48,13 +48,10 @@ class NormLimit(Stage):
         trim = survivors.expected(self.trim)
         if not trim:
             return survivors, state
-        norms = survivors.updates.norms * survivors.length_factors
-        # The server has shortened the stand-ins, so only their full norms say how long an honest update is.
-        full_norms = np.array([survivors.round_.full_norms.get(node, 0.0) for node in survivors.round_.nodes])
-        radius = self._radius(np.maximum(norms, full_norms * survivors.length_factors), trim, survivors)
+        radius = self._radius(survivors.full_norms, trim, survivors)
         if radius == 0:
             radius = float(state.get("radius", 0.0))
-        return survivors.shortened(shortening(norms, radius), self.name), {"radius": np.array(radius)}
+        return survivors.shortened(shortening(survivors.norms, radius), self.name), {"radius": np.array(radius)}
 
     def _radius(self, norms: Matrix, trim: int, survivors: Survivors) -> float:
         weights = survivors.updates.weights

@@ -111,6 +111,17 @@ class Survivors:
         """The l2 norm of each array of each update, shape (m, arrays), as clipped so far and normalised for data size."""
         return self.round_.array_norms() * self.length_factors[:, None] * self.factors
 
+    @property
+    def norms(self) -> Matrix:
+        """The l2 norm of each update, shape (m,), as shortened so far and normalised for data size. `scaled` does not count."""
+        return self.updates.norms * self.length_factors
+
+    @property
+    def full_norms(self) -> Matrix:
+        """The `norms` before the server shortened the stand-ins of slow nodes. Only these say how long an honest update is."""
+        stand_ins = [self.round_.full_norms.get(node, 0.0) for node in self.round_.nodes]
+        return np.asarray(np.maximum(self.updates.norms, stand_ins) * self.length_factors)
+
     def expected(self, trim: int | float) -> int:
         """Return how many of the round's updates are assumed Byzantine: ``trim`` (a count or fraction), capped below half.
 

@@ -13,7 +13,6 @@ from flwr.app import RecordDict
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.cosines import Cosines
-from flwr_robustcomp.strategies.core.budget import FEWEST_DEFENDED
 from flwr_robustcomp.strategies.defence.context import RootVerdict
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
@@ -28,20 +27,32 @@ class SizeFading(Stage):
     """Let reported sizes give way to equal weights as the median cosine of the updates falls from ``agreement`` to zero.
 
     While the updates agree, sizes speed training up. Once they cancel, the weights decide where the model settles, and
-    attackers claim the largest size.
+    attackers claim the largest size. They also take the norm of the node that they harm most, with which one of them can cancel
+    all others. So while the updates oppose each other, norms are clipped to ``margin`` times the median.
     """
 
     agreement: float = tuned(0.5, least=0.01, most=1)
+    margin: float = tuned(1.5, least=1)
 
     name: ClassVar[str] = "size-fading"
     reads_directions: ClassVar[bool] = True
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Move the sizes towards their mean."""
+        """Move the sizes towards their mean, and the longest norms towards the median."""
         if survivors.directions is None:
             return survivors, state
-        belief = np.clip(np.median(survivors.directions.cosines.pairs) / self.agreement, 0, 1)
+        cosines = survivors.directions.cosines
+        if cosines.are_opposed():
+            survivors = self._clip_norms(survivors)
+        belief = np.clip(np.median(cosines.pairs) / self.agreement, 0, 1)
         return replace(survivors, updates=survivors.updates.evened(float(belief))), state
+
+    def _clip_norms(self, survivors: Survivors) -> Survivors:
+        """Clip the updates, except those whose size the operator or a root vouches for."""
+        full_norms = survivors.full_norms
+        radius = self.margin * float(np.median(full_norms[full_norms > 0]))
+        factors = np.where(survivors.updates.believed, 1.0, shortening(survivors.norms, radius))
+        return survivors.shortened(factors, self.name)
 
 
 @dataclass(frozen=True)
@@ -119,9 +130,9 @@ class Reputation(Stage):
         state = self._add_scores(state, self._with_root(directions.hindsight, survivors.verdict))
         standings = np.array([state.get(node, _Scores()).standing for node in directions.nodes])
         standings += np.minimum(0, directions.cosines.scores(conformity=0) + self.chance)
-        if len(standings) == FEWEST_DEFENDED:
-            newcomers = np.array([node not in state for node in directions.nodes])
-            standings[newcomers & self._outvoted(directions.cosines)] = -self.worst
+        newcomers = np.array([node not in state for node in directions.nodes])
+        outvoted = newcomers & self._outvoted(directions.cosines)
+        standings[outvoted] = np.minimum(standings[outvoted], -self.worst)
         trim = min(survivors.expected(self.trim), (len(standings) - 1) // 2)
         doubts = np.sort(standings)[trim] - self.tolerance - standings
         if survivors.verdict is not None:
@@ -138,13 +149,14 @@ class Reputation(Stage):
         return {**hindsight, **{node: hindsight.get(node, 0.0) + score for node, score in blame.items()}}
 
     def _outvoted(self, cosines: Cosines) -> Mask:
-        """Mark the update of three that opposes two which agree. It is in most pairs, so their spread hides it from the scores.
+        """Mark the updates that oppose others which all agree. Among few nodes, the pairs' spread hides them from the scores.
 
         Honest non-IID nodes come to look like that near the optimum, so this holds only against a node without a past.
         """
-        usual = float(np.median(cosines.support))
-        beyond_chance = usual > self.chance / math.sqrt(cosines.dimension)
-        return (cosines.support < -usual / 2) & beyond_chance
+        opposed = cosines.support < -abs(np.median(cosines.support)) / 2
+        others = cosines.pairs_among(~opposed)
+        agree = others.size > 0 and others.min() > self.chance / math.sqrt(cosines.dimension)
+        return np.asarray(opposed & agree)
 
     def _add_scores(self, state: Mapping[int, _Scores], scores: Mapping[int, float]) -> dict[int, _Scores]:
         state = dict(state)

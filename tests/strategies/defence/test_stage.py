@@ -10,7 +10,7 @@ from flwr_robustcomp.strategies import Stage, default_defence
 from flwr_robustcomp.strategies.defence.default import STAGES
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from flwr_robustcomp.testing import BrokenPromise, check_stage
-from tests.support.federation import Federation, noise
+from tests.support.federation import Federation, noise, values
 
 MODEL = {"w": noise(0), "head": noise(3, shape=(40, 30))}
 
@@ -47,6 +47,23 @@ def strategy_with(*stages, **options):
 def test_the_default_list_is_what_its_names_give():
     listed, named = strategy_with(), RobustCompressed(compressor=Arraywise(), filters=DEFENCE)
     assert (listed.filters, listed.clipping) == (named.filters, named.clipping)
+
+
+@pytest.mark.parametrize("taken", ["reputation", "comparison"])
+def test_a_stage_cannot_share_the_name_and_so_the_state_of_another(taken):
+    class Namesake(Thaw):
+        name = taken
+
+    with pytest.raises(ConfigurationError, match="stages with different names"):
+        strategy_with(Namesake())
+
+
+@pytest.mark.parametrize("left_out", DEFENCE.split("+"))
+def test_a_run_with_a_root_can_leave_out_any_stage(left_out):
+    chain = f"root-witness+{DEFENCE}".replace(f"+{left_out}", "")
+    federation = Federation(fit, **{"strategy.filters": chain})
+    federation.run({"head": MODEL["head"]}, 2, root=lambda round_, arrays: fit(values(arrays), 9, round_))
+    assert not federation.faults
 
 
 def test_a_stage_scales_by_array_is_reported_and_resumes_with_its_state(tmp_path):
