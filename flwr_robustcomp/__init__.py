@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from flwr_robustcomp.settings.configured_strategy import configured_strategy
     from flwr_robustcomp.strategies import (
         Adam,
+        Aggregator,
         Arrivals,
         ByzFL,
         Decompressed,
@@ -65,6 +66,7 @@ else:
 __all__ = [
     "QSGD",
     "Adam",
+    "Aggregator",
     "Arraywise",
     "Arrivals",
     "ByName",

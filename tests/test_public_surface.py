@@ -12,6 +12,7 @@ def test_the_public_face() -> None:
     assert flwr_robustcomp.__all__ == [
         "QSGD",
         "Adam",
+        "Aggregator",
         "Arraywise",
         "Arrivals",
         "ByName",

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from flwr_robustcomp._internal.lazy import lazy_exports
 
 if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.aggregator import Aggregator
     from flwr_robustcomp.strategies.base import CompressedStrategy
     from flwr_robustcomp.strategies.byzfl import ByzFL
     from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
@@ -36,6 +37,7 @@ else:
 
 __all__ = [
     "Adam",
+    "Aggregator",
     "Arrivals",
     "ByzEF21",
     "ByzFL",
