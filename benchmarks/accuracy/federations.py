@@ -155,7 +155,7 @@ def cells(federation: str) -> Iterator[Cell]:
         yield Cell(federation, "fedavg", "wide-absent")
         yield from every(("default",), ("faint-backdoor", "boxed-backdoor"))
         return
-    yield from every(("fedavg", "fed-trimmed-avg", "0.5.0", "default"), ("none",))
+    yield from every(("fedavg", "fed-trimmed-avg", *BYZFL, "default"), ("none",))
     if federation in ("silos", "log-normal", "one-large", "shakespeare", *TRUSTED):
         yield Cell(federation, "one-line")
     if federation in ATTACKED:
@@ -211,6 +211,8 @@ def scenario_of(cell: Cell, seed: int, data: Path) -> Scenario:
     if cell.server == "one-line" and (trusted := TRUSTED.get(cell.federation)):
         fields |= _recipe(roster=f"{{{', '.join(f'partition-{node} = {{trusted = true}}' for node in trusted)}}}")
     if cell.attack == "none":
+        if cell.server in BYZFL:  # without attackers, it would trim nothing
+            fields["strategy"] = fields["strategy"] | {"trim": 0.2}
         return Scenario.parse(fields)
     made = make_problem(Scenario.parse(fields))
     chosen = attackers([made.num_examples(node) for node in range(fields["nodes"])], seed)
