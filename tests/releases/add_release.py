@@ -1,6 +1,6 @@
-"""Add a release to the compatibility tests: ``python tests/releases/add_release.py TAG``.
+"""Add a release to the compatibility tests: ``python tests/releases/add_release.py COMMIT``.
 
-Checks the tag or commit out into a temporary folder, where its own code writes ``TAG/surface.txt`` and the archives
+Checks the commit out into a temporary folder, where its own code writes ``COMMIT/surface.txt`` and the archives
 ``stored``, ``objects``, ``entries`` and ``package``. A file that is there already stays as it is.
 """
 

@@ -281,6 +281,35 @@ def rooted(table="", checkpoint=None, rounds=3):
     return _values(strategy.start(_grid(table), _record(SMALL), rounds).arrays)
 
 
+def skipping(phase, *, raises=True):
+    class Unwanted(Exception):
+        pass
+
+    class Skipping(FedAvg):
+        def skips(self, *now):
+            if now == (phase, 2) and raises:
+                raise Unwanted
+            return now == (phase, 2)
+
+        def aggregate_train(self, server_round, replies):
+            return (None, None) if self.skips("train", server_round) else super().aggregate_train(server_round, replies)
+
+        def aggregate_evaluate(self, server_round, replies):
+            return None if self.skips("evaluate", server_round) else super().aggregate_evaluate(server_round, replies)
+
+    table = 'compressor = "identity"\nstrategy.trim = 0'
+    try:
+        result = ours.configured_strategy(Skipping(), run_config(table)).start(_grid(table), _record(SMALL), 3)
+    except Unwanted:
+        return "stopped"
+    return [*_values(result.arrays), *result.evaluate_metrics_clientapp]
+
+
+def repeatable(table=""):
+    first, second = (_strategy(table).start(_grid(table, nodes=40), _record(SMALL), 3) for _ in range(2))
+    return _values(first.arrays) == _values(second.arrays)
+
+
 def lone_trainer(*, trusted=False):
     def fit(model, node):
         return _shrink(model, node) | {"other": model["other"] + (1e-4 if node == 0 else 0)}

@@ -14,8 +14,8 @@ SAME, OTHER = 1e-5, 1e-3
 
 STAGES = f'strategy.filters = "{FILTERS_OF_V3}"'
 STAGES_OF_V4 = 'strategy.filters = "opposition+length-clipping+array-clipping+coordinate-clipping+excess"'
-SPARSE_STAGES_OF_V4 = STAGES_OF_V4.replace("+coordinate-clipping", "")
 STAGES_OF_V5 = STAGES_OF_V4.replace("excess", "excess+extrapolation")
+ROOTED_STAGES_OF_V5 = STAGES_OF_V5.replace("opposition", "learnt-weights")
 FL_TRUST = 'strategy.filters = "fl-trust"'
 NAMED_STAGES = STAGES.replace("strict-", "")
 RECIPE = 'strategy.filters = "loose-clipping+directions+spectral"'
@@ -55,6 +55,7 @@ def distance(ours, theirs):
     [
         case("stages", V5, [], [STAGES_OF_V5], faults=FAILING | LONG),
         case("sampling", V5, [DENSE], [STAGES_OF_V5], strategy="Sampling"),
+        case("root", V5, [], [ROOTED_STAGES_OF_V5], root=0.4, faults=FAILING | LONG),
         case("sampling", V4, [DENSE], [STAGES_OF_V4], strategy="Sampling"),
         case("root", V4, [], [FL_TRUST], root=0.4, faults=FAILING | LONG),
         case("root and optimiser", V4, [DENSE], [FL_TRUST], root=0.4, strategy="FedAdam"),
@@ -121,11 +122,12 @@ def test_the_steps_give_the_former_model_and_the_last_is_needed(running, name, l
     assert distance(now(lines + steps[:-1], **options), former) > OTHER
 
 
-def test_a_sparse_compressor_needs_the_former_stages_without_coordinate_clipping(running):
+@pytest.mark.parametrize(("name", "stages"), [(V4, STAGES_OF_V4), (V5, STAGES_OF_V5)], ids=[V4, V5])
+def test_a_sparse_compressor_needs_the_former_stages_without_coordinate_clipping(running, name, stages):
     lines, options = [DENSE, TOP_K], {"strategy": "Sampling"}
-    former = then(running(V4), lines, **options)
-    assert distance(now([*lines, SPARSE_STAGES_OF_V4], **options), former) < SAME
-    assert distance(now([*lines, STAGES_OF_V4], **options), former) > OTHER
+    former = then(running(name), lines, **options)
+    assert distance(now([*lines, stages.replace("+coordinate-clipping", "")], **options), former) < SAME
+    assert distance(now([*lines, stages], **options), former) > OTHER
     assert distance(now(lines, **options), former) > OTHER
 
 
