@@ -1,4 +1,4 @@
-"""Accuracy and traffic of the default beside FedAvg, on paired seeds. Runs that --out already has are skipped."""
+"""Accuracy and traffic of the default beside FedAvg and ByzFL, on paired seeds. Runs that --out already has are skipped."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import re
 from pathlib import Path
 from statistics import fmean, stdev
 
+from benchmarks.harness.defences import BYZFL
 from benchmarks.pretrained.apps import append_run, parse_options, read_runs
 from benchmarks.pretrained.training import FIRST_SEED, measure, prepare_process
 
@@ -20,7 +21,7 @@ def show(file: Path, app: str, server: str) -> None:
     runs = [run for run in read_runs(file, app=app, server=server) if run["seed"] in baseline]
     if len(runs) < 2:
         return
-    line = f"{app:12}{server:8}{len(runs):2} seeds | FedAvg {fmean(baseline[run['seed']][-1] for run in runs):.1f}"
+    line = f"{app:12}{server:16}{len(runs):2} seeds | FedAvg {fmean(baseline[run['seed']][-1] for run in runs):.1f}"
     for label, rounds in (("last round", slice(-1, None)), ("all rounds", slice(None))):
         gaps = [fmean(run["accuracy"][rounds]) - fmean(baseline[run["seed"]][rounds]) for run in runs]
         line += f" | {label} {fmean(gaps):+.2f} ± {stdev(gaps) / math.sqrt(len(gaps)):.2f}"
@@ -36,12 +37,13 @@ def main() -> None:
     prepare_process()
     for app, seeds in SEEDS.items():
         for seed in range(FIRST_SEED, FIRST_SEED + seeds):
-            for server in ("fedavg", "default"):
+            for server in ("fedavg", "default", *BYZFL):
                 case = {"app": app, "server": server, "attack": "none", "seed": seed}
                 if re.search(options.only, f"{app}/{server}/none") and not read_runs(options.out, **case):
                     append_run(options.out, case | measure(options.data, **case))
                     gc.collect()
-        show(options.out, app, "default")
+        for server in ("default", *BYZFL):
+            show(options.out, app, server)
 
 
 if __name__ == "__main__":
