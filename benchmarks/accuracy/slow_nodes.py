@@ -35,7 +35,7 @@ ATTACKED = {
     "cnn-dirichlet-0.1": ("reversed-short", "hidden-ascent"),
     "cnn-dirichlet-0.5": ("little-is-enough",),
 }
-"""Attacks of `UNTARGETED`, first the one that is worst for the synchronous default on the MLP in `federations`."""
+"""The attacks of `UNTARGETED` that each federation meets."""
 
 
 class Cell(NamedTuple):
