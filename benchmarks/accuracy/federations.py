@@ -167,7 +167,7 @@ def cells(federation: str) -> Iterator[Cell]:
         yield from every(("fedavg", "fed-trimmed-avg"), TRUE_SIZES)
     if federation in ("equal", "dirichlet-0.5"):
         yield from every(("fedavg",), ("wide-absent", "backdoor", "wide-backdoor"))
-        yield from every(("default", "byzfl"), BACKDOORS)
+        yield from every(("default", "0.5.0", "byzfl"), BACKDOORS)
     if federation == "equal":
         yield from every(("root",), ("backdoor", "wide-backdoor"))
     yield from every(VARIANTS, [attack for name, attack in ABLATED if name == federation])

@@ -39,7 +39,7 @@ ATTACKS = (
     "LabelFlipping",
     "Mimic",
 )
-"""All of ByzFL's attacks but Inf, which any server can screen out. Those that rule the most out for their cost come first."""
+"""All of ByzFL's attacks but Inf, which any server can screen out. Their order affects only the time."""
 
 
 class WorstCase(NamedTuple):
