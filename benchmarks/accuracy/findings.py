@@ -132,7 +132,7 @@ def measure(scenario: Scenario) -> list[object]:
     with (
         quiet_flower(),
         contextlib.suppress(_Enough),
-        _timed(RunHistory, "_diagnosed", diagnosing, reports),
+        _timed(RunHistory, "_add_findings", diagnosing, reports),
         _timed(Evidence, "compare_variances", diagnosing),
         _timed(RobustCompressed, "configure_train", serving),
         _timed(RobustCompressed, "aggregate_train", serving),

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from benchmarks.accuracy import findings
 from benchmarks.accuracy.federations import FEDERATIONS, SERVERS, Cell, attackers, measure, scenario_of
 from flwr_robustcomp import Settings
 from flwr_robustcomp.simulations import Scenario, run_scenario
@@ -32,3 +33,10 @@ def test_the_quick_problem_trains_and_tests_as_the_usual_one(monkeypatch, tmp_pa
     records = run_scenario(scenario.varied(problem=digits | {"name": "classification"}))[1:]
     expected = [100 * np.mean([record["accuracy"] for record in records]), 100 * records[-1]["backdoor"]]
     assert measure(scenario)[1:3] == pytest.approx(expected, abs=0.5)
+
+
+def test_the_findings_benchmark_sees_a_site_that_stops_training(tmp_path):
+    honest = findings.scenario_of("small-model", "none", 0, tmp_path)
+    scenario = honest.varied(byzantine=1, attack={"name": "zero", "start": 1})
+    row = dict(zip(findings.MEASURES, findings.measure(scenario), strict=True))
+    assert (row["level"], row["honest_broken"]) == ("broken", 0)
