@@ -89,7 +89,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.byzfl_loop", description=__doc__)
     parser.add_argument("data", type=Path, help="a folder with MNIST's four IDX files")
     parser.add_argument("--out", type=Path, default=RESULTS / "byzfl.jsonl")
-    parser.add_argument("--seeds", type=int, nargs="+", default=[5], help="tune on 0 to 4 only")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[6], help="tune on 0 to 5 only")
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--jobs", type=int, default=2, help="cells that run at a time")
     options = parser.parse_args()
