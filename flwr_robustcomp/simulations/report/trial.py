@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from pydantic import BaseModel, Field
 
 from flwr_robustcomp.simulations.report.cards import Card
-from flwr_robustcomp.simulations.report.estimate import Estimate
+from flwr_robustcomp.simulations.report.gap import Gap, difference, rounded, shown
 from flwr_robustcomp.simulations.report.link_time import LATENCY, Saving, total
 from flwr_robustcomp.simulations.report.section import Study
 from flwr_robustcomp.simulations.report.study import read_document
 from flwr_robustcomp.simulations.report.tables import Table
-from flwr_robustcomp.simulations.report.trial_results import SUITE, Gap, Recipe, Results, results_of
+from flwr_robustcomp.simulations.report.trial_results import SUITE, Recipe, Results, results_of
 from flwr_robustcomp.simulations.report.verdicts import Grade
 from flwr_robustcomp.simulations.report.words import join
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
@@ -96,7 +96,7 @@ def _refusal(results: Results, best: Recipe, faster: bool) -> str | None:
         return f"Keep {stock.name}: {name} does worse under {join(weaker)}."
     if not faster and not results.withstood(best):
         better = [attack for attack in results.attacks if results.compared(best, stock, attack) == "better"]
-        pairs = {attack: [_shown(row.final(results.metrics[0], attack)) for row in (best, stock)] for attack in better}
+        pairs = {attack: [shown(row.final(results.metrics[0], attack)) for row in (best, stock)] for attack in better}
         limited = [f"{attack} ({ours} against {theirs})" for attack, (ours, theirs) in pairs.items()]
         limits = f" It does limit the damage of {join(limited)}." if better else ""
         return f"No clear gain: {name} saves no noticeable time, and withstands no attack that harms {stock.name}.{limits}"
@@ -122,8 +122,8 @@ def _advice(results: Results, best: Recipe, trade: Saving, faster: bool) -> str:
 def _quality(results: Results, best: Recipe) -> Card:
     gaps = results.gaps(best)
     main, findings = gaps[0], {gap.finding for gap in gaps}
-    words = f"{_shown(main.ours)} against {_shown(main.theirs)} for {results.stock.name}."
-    words += "".join(f" {gap.metric.name} is {_difference(gap)}." for gap in gaps[1:] if gap.finding != "level")
+    words = f"{shown(main.ours)} against {shown(main.theirs)} for {results.stock.name}."
+    words += "".join(f" {gap.metric.name} is {difference(gap)}." for gap in gaps[1:] if gap.finding != "level")
     if level := [gap.metric.name for gap in gaps[1:] if gap.finding == "level"]:
         words += f" It also keeps {join(level)}."
     if skipped := sum(bool(record.get("skipped")) for record in best.runs[0].records):
@@ -132,20 +132,7 @@ def _quality(results: Results, best: Recipe) -> Card:
         words += f" These differ, and their names do not say which way is better: {join(unknown)}."
     words += " This is one seed." if len(best.seeds) == 1 else f" These are {len(best.seeds)} seeds."
     colour = "beaten" if "worse" in findings else "none" if "unclear" in findings else "holds"
-    return Card(f'Quality of "{best.name}"', _difference(main), words, colour)
-
-
-def _difference(gap: Gap) -> str:
-    if gap.ours.diverged or gap.theirs.diverged:
-        return "diverged" if gap.ours.diverged else "better"
-    low, high = sorted((abs(gap.ours.mean), abs(gap.theirs.mean)))
-    if gap.metric.share:
-        size = f"{100 * abs(gap.mean):.1f} points"
-    elif 0 < 2 * low < high:
-        size = f"{_rounded(high / low)} times"
-    else:
-        size = f"{abs(gap.mean / gap.theirs.mean):.1%}" if gap.theirs.mean else _rounded(abs(gap.mean))
-    return f"{size} {'better' if gap.mean > 0 else 'worse'}" if gap.mean else "the same"
+    return Card(f'Quality of "{best.name}"', difference(main), words, colour)
 
 
 def _defence(results: Results, best: Recipe) -> Card:
@@ -161,7 +148,7 @@ def _defence(results: Results, best: Recipe) -> Card:
         )
     worst = best.final(results.metrics[0], results.worst_attack(best))
     colour = "beaten" if "worse" in by_result else "holds" if results.withstood(best) and not lost else "none"
-    return Card("Under attack", f"{_shown(worst)} under {results.worst_attack(best)}", words, colour)
+    return Card("Under attack", f"{shown(worst)} under {results.worst_attack(best)}", words, colour)
 
 
 def _root(results: Results, root: Recipe) -> Card:
@@ -178,15 +165,15 @@ def _root(results: Results, root: Recipe) -> Card:
     ours, theirs = results.worst_attack(root), results.worst_attack(default)
     clean, worst = gap(NO_ATTACK, NO_ATTACK), gap(ours, theirs)
     words = (
-        f'With partition {root.root_partition} on the server, "{root.name}" ends at {_shown(worst.ours)} under {ours}, and '
-        f'"{default.name}" at {_shown(worst.theirs)} under {theirs}. Without attack they end at {_shown(clean.ours)} and '
-        f"{_shown(clean.theirs)}. The server's time changes by {_signed(root.cpu('server') - default.cpu('server'))} a round. "
+        f'With partition {root.root_partition} on the server, "{root.name}" ends at {shown(worst.ours)} under {ours}, and '
+        f'"{default.name}" at {shown(worst.theirs)} under {theirs}. Without attack they end at {shown(clean.ours)} and '
+        f"{shown(clean.theirs)}. The server's time changes by {_signed(root.cpu('server') - default.cpu('server'))} a round. "
         f"{_trimmed(root).words} "
         "No diff includes this: pass your own training function as root= (docs/aggregation.md#trusted-root)."
     )
     gains = max(min(clean.gains), min(worst.gains)) > metric.margin
     colour = "beaten" if "worse" in (clean.finding, worst.finding) else "holds" if gains else "none"
-    headline = f"{_difference(worst)} under the worst attack, {_difference(clean)} without attack"
+    headline = f"{difference(worst)} under the worst attack, {difference(clean)} without attack"
     return Card("With clean examples", headline, words, colour)
 
 
@@ -246,29 +233,17 @@ def _results(results: Results) -> Table:
         + (f"mean ± half the range of {len(seeds)} seeds" if len(seeds) > 1 else "the first seed")
     )
     attacks = (NO_ATTACK, *results.attacks)
-    rows = [[recipe.name, *(_shown(recipe.final(metric, attack, seeds)) for attack in attacks)] for recipe in recipes]
+    rows = [[recipe.name, *(shown(recipe.final(metric, attack, seeds)) for attack in attacks)] for recipe in recipes]
     return Table("results", caption, ["recipe", "no attack", *results.attacks], rows, labels=1)
 
 
-def _shown(final: Estimate) -> str:
-    if final.diverged:
-        return "diverged"
-    if final.metric == "accuracy":
-        return f"{100 * final.mean:.1f}" + (f"±{final.spread:.1%}" if len(final.values) > 1 else "%")
-    return f"{final.mean:.4g}" + (f"±{final.spread:.2g}" if len(final.values) > 1 else "")
-
-
 def _links(trade: Saving) -> str:
-    return {0.0: "on no link", math.inf: "on any link"}.get(trade.break_even) or f"below {_rounded(trade.break_even, 1)} Mbit/s"
-
-
-def _rounded(value: float, digits: int = 2) -> str:
-    return f"{float(f'{value:.{digits}g}'):,g}"
+    return {0.0: "on no link", math.inf: "on any link"}.get(trade.break_even) or f"below {rounded(trade.break_even, 1)} Mbit/s"
 
 
 def _size(size: float) -> str:
     scale, unit = next((pair for pair in ((1e9, "GB"), (1e6, "MB")) if size >= pair[0]), (1e3, "kB"))
-    return f"{_rounded(size / scale)} {unit}"
+    return f"{rounded(size / scale)} {unit}"
 
 
 def _signed(seconds: float) -> str:
@@ -278,4 +253,4 @@ def _signed(seconds: float) -> str:
 def duration(seconds: float) -> str:
     """Format the absolute value of a duration with two significant digits, in ms, s, min or h."""
     scale, unit = next((pair for pair in ((3600, "h"), (60, "min"), (1, "s")) if abs(seconds) >= pair[0]), (1e-3, "ms"))
-    return f"{_rounded(abs(seconds) / scale)} {unit}"
+    return f"{rounded(abs(seconds) / scale)} {unit}"

@@ -7,7 +7,6 @@ import math
 import statistics
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Literal
 
 from flwr_robustcomp.records.findings import findings_in
@@ -15,6 +14,7 @@ from flwr_robustcomp.records.traffic import volume
 from flwr_robustcomp.simulations.apps.metric import better_of
 from flwr_robustcomp.simulations.report.estimate import Estimate
 from flwr_robustcomp.simulations.report.filtering import filtered
+from flwr_robustcomp.simulations.report.gap import Gap, Metric
 from flwr_robustcomp.simulations.report.link_time import Saving, cpu_seconds, saving
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.verdicts import Grade
@@ -22,77 +22,10 @@ from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 from flwr_robustcomp.strategies.finding import ROOT
 
-__all__ = ["REPEATS", "SUITE", "Gap", "Metric", "Recipe", "Results", "results_of"]
+__all__ = ["REPEATS", "SUITE", "Recipe", "Results", "results_of"]
 
 SUITE, REPEATS = "trial", "repeats"
 """The two stages of `robustcomp trial`: run all plugin configurations on one seed, then the promising ones on more seeds."""
-
-
-@dataclass(frozen=True)
-class Metric:
-    """One of the app's metrics, with tolerances derived from the unchanged app's runs.
-
-    Attributes
-    ----------
-    name, key : str
-        Its name in the app, and its key in the round records.
-    sign : int
-        1 if higher is better, else -1.
-    share : bool
-        Whether it is a score in [0, 1], whose differences are shown in percentage points.
-    margin : float
-        The largest worsening that still counts as equal quality.
-    progress : float
-        The smallest improvement from first to last value among the unchanged app's runs.
-    """
-
-    name: str
-    key: str
-    sign: int
-    share: bool
-    margin: float
-    progress: float
-
-    @property
-    def allowance(self) -> float:
-        """How much the metric may worsen under attack. It exceeds the usual tolerance, since the attackers' data are lost."""
-        return max(2 * self.margin, self.progress / 10, 1e-300)
-
-
-@dataclass(frozen=True)
-class Gap:
-    """A metric's final values with the plugin (``ours``) and in the unchanged app (``theirs``), on the same seeds."""
-
-    metric: Metric
-    ours: Estimate
-    theirs: Estimate
-
-    @property
-    def gains(self) -> list[float]:
-        """For each seed, how much better the metric ends with the plugin than without; negative where it ends worse."""
-        scores = [
-            [self.metric.sign * value if math.isfinite(value) else -math.inf for value in final.values]
-            for final in (self.ours, self.theirs)
-        ]
-        return [-math.inf if ours == -math.inf else ours - theirs for ours, theirs in zip(*scores, strict=True)]
-
-    @property
-    def mean(self) -> float:
-        """The metric's mean improvement over the unchanged app; minus infinity if a run with the plugin diverged."""
-        return -math.inf if self.ours.diverged else statistics.fmean(self.gains)
-
-    @property
-    def finding(self) -> Literal["level", "worse", "unclear"]:
-        """Whether the plugin makes the metric worse than in the unchanged app.
-
-        - "worse": the mean over seeds worsens by more than the metric's tolerance, and every seed is worse or a run diverged.
-        - "level": the mean worsens by at most the tolerance, and no seed by more than three times the tolerance.
-        - "unclear": anything else.
-        """
-        gains, margin = self.gains, self.metric.margin
-        if self.mean < -margin:
-            return "worse" if self.ours.diverged or max(gains) < 0 else "unclear"
-        return "unclear" if min(gains) < -3 * margin else "level"
 
 
 class Recipe:
