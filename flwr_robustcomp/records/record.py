@@ -42,6 +42,7 @@ RoundRecord = dict[str, Any]
   of reused updates, ``node_weights`` (in simulations only with a trusted root), and ``virtual_seconds`` (simulated time).
 - ``node_findings``: each `Finding` that arose or cleared in the round, by node; -1 is the trusted root.
 - ``best_so_far`` if the server keeps the round's model as the best, and ``rolled_back`` in the first round after a rollback.
+- If an app's nodes evaluate: ``sites``, ``site_examples`` and ``site.NAME``, lists with an entry for each of these nodes.
 
 A simulation's record depends only on its scenario; machine-dependent data go to other files (`cost`, `provenance`). A
 deployment's record adds ``kept_nodes``, ``late`` (nodes with no reply in time and no earlier update to reuse), ``arrived``

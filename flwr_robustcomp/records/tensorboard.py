@@ -12,6 +12,7 @@ from typing import Any
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.records.curves import Observe
 from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.records.sites import is_site_field
 
 __all__ = ["scalars", "summary_writer", "tensorboard"]
 
@@ -28,7 +29,7 @@ def scalars(record: RoundRecord) -> Iterator[tuple[str, float]]:
     {'accuracy': 0.9, 'trimmed': 2, 'norm/kept': 2.0}
     """
     for name, value in record.items():
-        if name in _SKIPPED:
+        if name in _SKIPPED or is_site_field(name, value):
             continue
         if name == "norms":
             yield from ((f"norm/{group}", median) for group, (_, median, _) in value.items())

@@ -1,14 +1,21 @@
-"""Choose the evaluation metric by which an app's runs are compared."""
+"""The metrics of an app's replies, and the choice of the one by which its runs are compared."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.metric_names import KINDS, better_of, kind_of
+from flwr.app import RecordDict
 
-__all__ = ["better_of", "choose_metric", "mean_metrics"]
+from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.records.sites import Evaluation
+from flwr_robustcomp.strategies.metric_names import KINDS, better_of, kind_of, numbers_in
+
+__all__ = ["better_of", "choose_metric", "mean_metrics", "node_evaluation"]
+
+_OLD_API_METRICS = "evaluateres.metrics"
+"""The ConfigRecord in which Flower's old API sends the metrics of an evaluation, other than its loss."""
 
 
 def choose_metric(reported: Mapping[str, float | None], wanted: str = "") -> dict[str, str]:
@@ -54,3 +61,16 @@ def mean_metrics(replies: Sequence[Mapping[str, Any]], weight_key: str) -> dict[
         if total := sum(weight for weight, _ in pairs):
             means[name] = sum(weight * value for weight, value in pairs) / total
     return means
+
+
+def node_evaluation(content: RecordDict, weight_key: str, main: str) -> Evaluation:
+    """Read a node's reply to an evaluation, in either of Flower's APIs. A reply without a number of examples has one.
+
+    The result holds the metrics whose names show which way is better, and the one named ``main``.
+    """
+    reported: dict[str, float] = {}
+    records: list[Mapping[str, Any]] = [content.config_records.get(_OLD_API_METRICS, {}), *content.metric_records.values()]
+    for record in records:
+        reported |= {name: value for name, value in numbers_in(record).items() if math.isfinite(value)}
+    names = [name for name in reported if (name == main or better_of(name)) and not name.startswith("robustcomp")]
+    return Evaluation(reported.get(weight_key, 1.0), {name: reported[name] for name in names})

@@ -33,10 +33,11 @@ from flwr_robustcomp.protocol.old_api_records import SECAGG_REFUSED
 from flwr_robustcomp.randomness import seed_globals
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.records.round_record import simulated_record
+from flwr_robustcomp.records.sites import Evaluation, site_fields
 from flwr_robustcomp.settings.configured_strategy import check_stock, configured_strategy
 from flwr_robustcomp.simulations.apps.attacker_data import AppData
 from flwr_robustcomp.simulations.apps.folder import read_manifest, workspace
-from flwr_robustcomp.simulations.apps.metric import mean_metrics
+from flwr_robustcomp.simulations.apps.metric import mean_metrics, node_evaluation
 from flwr_robustcomp.simulations.apps.nodes import Call, MeteredApp, MissingNodeConfig, usage
 from flwr_robustcomp.simulations.apps.old_round import OldRound, evaluation_of
 from flwr_robustcomp.simulations.apps.peer import TrimmedFirst
@@ -58,6 +59,7 @@ from flwr_robustcomp.strategies import OldStrategy, TrustedRoot
 from flwr_robustcomp.strategies.flower.builtin import layers_of, start_arguments
 from flwr_robustcomp.strategies.old_api.replies import OTHER_METRICS, model_of, request_to
 from flwr_robustcomp.strategies.protected import Facade
+from flwr_robustcomp.strategies.streaming.grid import kind_of
 
 __all__ = ["AppError", "Session", "Stop"]
 
@@ -102,6 +104,7 @@ class Session:
         self.rounds = self.dimension = 0
         self._running = False
         self._trained: list[Mapping[str, Any]] = []
+        self._evaluated: dict[int, Evaluation] = {}
         self._options, self._mods = strategy_options, client_mods(scenario)
         self._collusion = make_collusion(scenario) if scenario.byzantine else None
         self._attackers = AppData(app, scenario.byzantine_partitions)
@@ -118,7 +121,7 @@ class Session:
         """Override to receive each round's record. Metrics are keyed ``server.NAME``, ``nodes.NAME`` or ``train.NAME``."""
 
     def on_message(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Act as the outermost client mod: pass the message on, and collect the reply's training metrics."""
+        """Act as the outermost client mod: pass the message on, and collect the reply's metrics."""
         if self.stock is None and is_training(message):
             masked = any("secagg" in name for name in message.content)
             raise Stop from ConfigurationError(SECAGG_REFUSED if masked else _OWN_LOOP)
@@ -129,6 +132,10 @@ class Session:
                 reply.content.config_records.get(OTHER_METRICS, {}),
             ]
             self._trained.append({name: value for record in records for name, value in record.items()})
+        if self.stock is not None and kind_of(message.metadata) == "evaluate" and reply.has_content():
+            evaluation = node_evaluation(reply.content, self.weight_key, self.app.metric.partition(".")[2])
+            if evaluation.examples > 0:  # a client of the old API that cannot evaluate replies with a loss of 0 on no examples
+                self._evaluated[self.grid.partition_of[context.node_id]] = evaluation
         return reply
 
     @property
@@ -261,8 +268,9 @@ class Session:
         self._trained.clear()
         if self._root is not None:
             self._root.request = None
-        record: RoundRecord = {"round": server_round, **self._metrics}
+        record: RoundRecord = {"round": server_round, **self._metrics, **site_fields(self._evaluated)}
         self._metrics.clear()
+        self._evaluated.clear()
         if server_round:
             server_cpu = time.process_time() - self._cpu_mark - sum(call.cpu for call in calls)
             record["kept"] = sum(call.kind == "train" and call.error is None for call in calls)
