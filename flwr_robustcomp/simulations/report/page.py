@@ -8,6 +8,7 @@ import re
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from flwr_robustcomp.charts import specs as charts
@@ -25,6 +26,7 @@ from flwr_robustcomp.simulations.report.filtering import detection, nodes, norms
 from flwr_robustcomp.simulations.report.findings import findings_table
 from flwr_robustcomp.simulations.report.heatmap import HeatMap, heat_map
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
+from flwr_robustcomp.simulations.report.sites import worst_sites
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 from flwr_robustcomp.simulations.report.trial import Verdict
 from flwr_robustcomp.simulations.report.trial_results import REPEATS, SUITE
@@ -191,7 +193,7 @@ class Chapter:
     def tables(self) -> list[Table]:
         """All tables in the report on this comparison, for export to CSV or LaTeX."""
         block_tables = [block.table for blocks in self.blocks.values() for block in blocks]
-        return list(filter(None, [self.heat.table, self.worst, self.findings, *block_tables, self.cost]))
+        return list(filter(None, [self.heat.table, self.worst, self.sites, self.findings, *block_tables, self.cost]))
 
     @property
     def findings(self) -> Table | None:
@@ -202,6 +204,11 @@ class Chapter:
     def worst(self) -> Table | None:
         """The worst attack on each defence, if there are several attacks."""
         return worst_attacks(self.section, self.verdicts)
+
+    @cached_property
+    def sites(self) -> Table | None:
+        """The worst site of each defence, if an app's nodes evaluated. A trial's verdict has its own table, of all seeds."""
+        return worst_sites(self.section) if self.verdicts.trial is None else None
 
     @property
     def details(self) -> list[dict[str, Any]]:

@@ -54,10 +54,16 @@ class Run:
         return ends_collapsed([number(record[metric]) for record in self.records if metric in record], sign)
 
     @property
+    def is_unchanged_app(self) -> bool:
+        """Whether this run is of a user's app with its own strategy."""
+        strategy = self.cell.scenario.strategy
+        return strategy.name == UNCHANGED and not strategy.params
+
+    @property
     def is_dense_average(self) -> bool:
         """Whether this run is the baseline: uncompressed FedAvg, or a user's app without the plugin."""
         scenario = self.cell.scenario
-        plain = scenario.strategy.name == "fed-avg" or (scenario.strategy.name == UNCHANGED and not scenario.strategy.params)
+        plain = scenario.strategy.name == "fed-avg" or self.is_unchanged_app
         return plain and scenario.compressor.name == "identity"
 
 

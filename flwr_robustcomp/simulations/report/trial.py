@@ -12,6 +12,7 @@ from flwr_robustcomp.simulations.report.cards import Card
 from flwr_robustcomp.simulations.report.gap import Gap, difference, rounded, shown
 from flwr_robustcomp.simulations.report.link_time import LATENCY, Saving, total
 from flwr_robustcomp.simulations.report.section import Study
+from flwr_robustcomp.simulations.report.sites import COLUMNS, WorstSite
 from flwr_robustcomp.simulations.report.study import read_document
 from flwr_robustcomp.simulations.report.tables import Table
 from flwr_robustcomp.simulations.report.trial_results import SUITE, Recipe, Results, results_of
@@ -72,9 +73,14 @@ def verdict_of(study: Study) -> Verdict | None:
     trade, rounds = best.saving(stock, notes.import_seconds), results.scenario.rounds
     requests = total(stock.runs[0].records, "link_objects") - total(best.runs[0].records, "link_objects")
     faster = trade.seconds(_SLOW_LINK) > _NOTICED * rounds
-    findings = [_quality(results, best), _defence(results, best), _traffic(best, stock), _processor(best, stock, notes)]
+    findings = [_quality(results, best)]
+    if best in results.sites:
+        findings.append(_worst_site(results, best))
+    findings += [_defence(results, best), _traffic(best, stock), _processor(best, stock, notes)]
     findings += [_trimmed(best), _timing(trade, faster, requests), *(_root(results, recipe) for recipe in results.rooted)]
     tables = [_results(results), _costs(results, notes)]
+    if results.sites:
+        tables.append(_sites(results))
     missing = f"Left out, because runs failed or are missing: {join(results.unfinished)}. " if results.unfinished else ""
     if refusal := _refusal(results, best, faster):
         return Verdict("", refusal, findings, tables, "", missing.strip(), results.grades())
@@ -88,9 +94,17 @@ def _refusal(results: Results, best: Recipe, faster: bool) -> str | None:
     if not results.learns:
         once = "is reported only once" if results.evaluations < 2 else "does not improve from its first value to its last"
         return f"No verdict: the unchanged app's {results.metrics[0].name} {once}. Give it more rounds with --run-config."
-    if worse := [gap.metric.name for gap in gaps if gap.finding == "worse"]:
+    site = results.sites.get(best)
+    worse = [gap.metric.name for gap in gaps if gap.finding == "worse"]
+    if site and site.finding == "worse" and (site.stands_out or not worse):
+        pooled = f" It also loses in {join(worse)} overall." if worse else ""
+        return f"No recipe keeps your quality: with {name}, {_site_figures(site)}.{pooled}"
+    if worse:
         return f"No recipe keeps your quality at this number of rounds: {name} loses in {join(worse)}."
-    if unclear := [gap.metric.name for gap in gaps if gap.finding == "unclear"]:
+    unclear = [gap.metric.name for gap in gaps if gap.finding == "unclear"]
+    if site and site.finding == "unclear":
+        unclear.append(f"node {site.node}'s own {site.gap.metric.name}")
+    if unclear:
         return f"Undecided: the seeds disagree on whether {name} keeps your {join(unclear)}. Try more --seeds."
     if weaker := [attack for attack in results.attacks if results.compared(best, stock, attack) == "worse"]:
         return f"Keep {stock.name}: {name} does worse under {join(weaker)}."
@@ -121,11 +135,13 @@ def _advice(results: Results, best: Recipe, trade: Saving, faster: bool) -> str:
 
 def _quality(results: Results, best: Recipe) -> Card:
     gaps = results.gaps(best)
-    main, findings = gaps[0], {gap.finding for gap in gaps}
+    main, findings = gaps[0], results.findings(best)
     words = f"{shown(main.ours)} against {shown(main.theirs)} for {results.stock.name}."
     words += "".join(f" {gap.metric.name} is {difference(gap)}." for gap in gaps[1:] if gap.finding != "level")
     if level := [gap.metric.name for gap in gaps[1:] if gap.finding == "level"]:
         words += f" It also keeps {join(level)}."
+    if (site := results.sites.get(best)) and site.loses:
+        words += f" Node {site.node} is {difference(site.gap)}."
     if skipped := sum(bool(record.get("skipped")) for record in best.runs[0].records):
         words += f" It skipped {skipped} of {results.scenario.rounds} rounds."
     if unknown := results.unjudged(best):
@@ -133,6 +149,43 @@ def _quality(results: Results, best: Recipe) -> Card:
     words += " This is one seed." if len(best.seeds) == 1 else f" These are {len(best.seeds)} seeds."
     colour = "beaten" if "worse" in findings else "none" if "unclear" in findings else "holds"
     return Card(f'Quality of "{best.name}"', difference(main), words, colour)
+
+
+def _worst_site(results: Results, best: Recipe) -> Card:
+    site, default = results.sites[best], results.recipes[0]
+    gap = site.gap
+    words = (
+        f"Its own {gap.metric.name} on {site.examples:,.0f} examples is {shown(gap.ours)} against {shown(gap.theirs)} for "
+        f"{results.stock.name}: {site.words}."
+    )
+    if site.compared < results.scenario.nodes:
+        words += f" Only {site.compared} of {results.scenario.nodes} nodes were evaluated late enough to compare."
+    if site.finding == "noise":
+        words += " More test examples or --seeds may settle it."
+    if site.loses:
+        words += _remedy(results, site)
+    if best is not default and (lost := results.sites.get(default)) and lost.loses:
+        words += f' With "{default.name}", {_site_figures(lost)}.{_remedy(results, lost)}'
+    colour = {"level": "holds", "worse": "beaten"}.get(site.finding, "none")
+    return Card("Worst site", f"node {site.node}, {difference(gap)}", words, colour)
+
+
+def _site_figures(site: WorstSite) -> str:
+    gap = site.gap
+    return f"node {site.node}'s own {gap.metric.name} ends at {shown(gap.ours)} instead of {shown(gap.theirs)}"
+
+
+def _remedy(results: Results, site: WorstSite) -> str:
+    """Return what the user can do for a site that loses, as sentences to append."""
+    if not site.stands_out:
+        return " Other sites lose about as much, so try more rounds."
+    # Only an app with differential privacy has a recipe without trimming, and its guarantee allows no trusted node.
+    if any(recipe.cells[0].scenario.strategy.params.get("trim") == 0 for recipe in results.recipes):
+        return ""
+    return (
+        " If its data are sound, trust it in a roster, so that the defence never drops or clips it: "
+        f'robustcomp.strategy.roster = "{{partition-{site.node} = {{trusted = true}}}}" (docs/aggregation.md#roster).'
+    )
 
 
 def _defence(results: Results, best: Recipe) -> Card:
@@ -222,6 +275,13 @@ def _costs(results: Results, notes: Notes) -> Table:
         rows.append([recipe.name, _size(recipe.up), _size(recipe.down), f"{trimmed:.0%}", _signed(-trade.seconds(_SLOW_LINK))])
     header = ["recipe", "up", "down", "honest trimmed", f"time added at {_SLOW_LINK} Mbit/s"]
     return Table("costs", "A run without attack", header, rows, labels=1)
+
+
+def _sites(results: Results) -> Table:
+    metric = next(iter(results.sites.values())).gap.metric
+    rows = [[recipe.name, *site.cells] for recipe, site in results.sites.items()]
+    caption = f"The site that loses most in its own {metric.name}, without attack; all seeds that the recipe ran"
+    return Table("sites", caption, ["recipe", *COLUMNS], rows, labels=2)
 
 
 def _results(results: Results) -> Table:

@@ -17,6 +17,7 @@ from flwr_robustcomp.simulations.report.filtering import filtered
 from flwr_robustcomp.simulations.report.gap import Gap, Metric
 from flwr_robustcomp.simulations.report.link_time import Saving, cpu_seconds, saving
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
+from flwr_robustcomp.simulations.report.sites import WorstSite, worst_site
 from flwr_robustcomp.simulations.report.verdicts import Grade
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
@@ -124,6 +125,18 @@ class Results:
             Gap(metric, recipe.final(metric, attack, seeds), self.stock.final(metric, seeds=seeds)) for metric in self.metrics
         ]
 
+    @functools.cached_property
+    def sites(self) -> dict[Recipe, WorstSite]:
+        """Each configuration's site that loses most without attack; empty unless the records hold the nodes' evaluations."""
+        return {recipe: site for recipe in self.rows[1:] if (site := worst_site(recipe.runs, self.stock.runs))}
+
+    def findings(self, recipe: Recipe) -> set[str]:
+        """Return the findings without attack on all metrics and on the worst site; {"level"} if the quality is kept."""
+        findings: set[str] = {gap.finding for gap in self.gaps(recipe)}
+        if (site := self.sites.get(recipe)) and site.loses:
+            findings.add(site.finding)
+        return findings
+
     def unjudged(self, recipe: Recipe) -> list[str]:
         """Return the metrics that change notably with this configuration, but cannot be judged.
 
@@ -157,7 +170,7 @@ class Results:
 
     def _grade(self, recipe: Recipe, attack: str) -> Grade:
         if attack == NO_ATTACK:
-            level = all(gap.finding == "level" for gap in self.gaps(recipe))
+            level = self.findings(recipe) == {"level"}
             return "holds" if level and not recipe.collapses(self.metrics[0], attack) else "weak"
         if attack not in self.attacks:  # repeats left over from a trial with other attacks
             return "none"
@@ -183,10 +196,13 @@ class Results:
         worst = {recipe.name: self.damage(recipe, self.worst_attack(recipe)) for recipe in self.recipes}
         rivals = []
         for recipe in others:
-            complete, gaps = recipe.seeds == self.stock.seeds, self.gaps(recipe)
-            if (complete or hoping) and all(gap.finding == "level" for gap in (gaps if complete else gaps[:1])):
+            if recipe.seeds == self.stock.seeds:
+                qualifies = self.findings(recipe) == {"level"}
+            else:
+                qualifies = hoping and self.gaps(recipe)[0].finding == "level"
+            if qualifies:
                 rivals.append(recipe)
-        if all(gap.finding != "worse" for gap in self.gaps(default)):
+        if "worse" not in self.findings(default):
             rivals = [recipe for recipe in rivals if _is_clearly_less(worst[recipe.name], worst[default.name])]
         safest = min((worst[recipe.name] for recipe in rivals), default=0.0)
         return next((recipe for recipe in rivals if not _is_clearly_less(safest, worst[recipe.name])), default)
@@ -209,7 +225,7 @@ def results_of(study: Study) -> Results | None:
     ]
     plain = [row for row in rows if row.runs[0].cell.scenario.strategy.name == UNCHANGED]
     recipes = [row for row in rows if row not in plain]
-    if all(row.root_partition is not None for row in recipes) or not plain or plain[0].runs[0].cell.scenario.strategy.params:
+    if all(row.root_partition is not None for row in recipes) or not plain or not plain[0].runs[0].is_unchanged_app:
         return None
     return Results(section, plain[0], recipes, plain[1:])
 
