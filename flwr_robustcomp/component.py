@@ -52,6 +52,7 @@ _ONCE_FREE = {
     "overreach",
     "catch-up",
     "root-witness",
+    "leniency",
 }
 """Built-in names that a user's class may have, because an earlier release allowed them. None of them travels on the wire."""
 

@@ -88,12 +88,13 @@ def take_rounds(records: dict[str, RecordDict]) -> tuple[Entry, ...]:
 CHECKPOINT_FILE = "checkpoint.npz"
 """Name of the main file in a checkpoint's folder, with the model and the run's state."""
 
-_FORMAT = 7
+_FORMAT = 8
 # 1 and 2 also hold the state of NumPy's generator, which is ignored. Up to 3, `_compat.resuming` finds the former aggregation.
 # 5 adds the state of "extrapolation" and the mark of former stages, which a reader of 4 would silently drop.
 # 6 names the chain, which a reader of 5 would guess wrongly.
 # 7 adds the best model, and the nodes that stay out, which a reader of 6 would let in.
-_READ = (1, 2, 3, 4, 5, 6, 7)
+# 8 adds the first rounds' agreement, and the stage "leniency", which a reader of 7 would silently leave out.
+_READ = (1, 2, 3, 4, 5, 6, 7, 8)
 _MANIFEST = "manifest.json"
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
+import statistics
 from dataclasses import dataclass
 
 import numpy as np
@@ -44,12 +45,15 @@ class Cosines:
         How many witnesses may be Byzantine; at least 1, and below w / 2.
     dimension : int
         The length of the updates. Unrelated ones have cosines of about 1 / sqrt(dimension).
+    least_deviation : float
+        The smallest unit of the `scores`. A deviation that is estimated from a few nodes can be near zero by chance.
     """
 
     values: Matrix
     same_node: npt.NDArray[np.bool_]
     trim: int
     dimension: int
+    least_deviation: float = 0.0
 
     @property
     def pairs(self) -> Matrix:
@@ -60,6 +64,33 @@ class Cosines:
         """Return the `pairs` within the updates of a mask, shape (m,). The witnesses must be among the updates."""
         witness_rows = self.same_node.argmax(axis=0)
         return self.values[np.outer(chosen, chosen[witness_rows]) & ~self.same_node]
+
+    def agreement(self) -> float:
+        """Return the median over the updates of their median cosine with the witnesses.
+
+        Both are lower medians. So attackers cannot raise it above the highest cosine of two honest updates. With 2 ``trim`` + 2
+        witnesses or more, they cannot push it below the lowest either.
+        """
+        return self._median_by_row(self.values)
+
+    def _median_by_row(self, values: Matrix) -> float:
+        """Return the lower median of the rows' lower medians, without the pairs of one node."""
+        ascending = np.sort(np.where(self.same_node, np.inf, values), axis=1)
+        middles = (np.count_nonzero(~self.same_node, axis=1) - 1) // 2
+        return float(statistics.median_low(ascending[np.arange(len(values)), middles]))
+
+    def _pair_deviation(self, values: Matrix) -> float:
+        """Estimate the standard deviation of the pairs' ``values``, shape (m, w).
+
+        Attackers can be in about half of the pairs, as two of seven nodes or three of twelve are. Their share of each row and
+        of the rows is far smaller, so the medians are then taken by row. With up to four witnesses, a row is too short.
+        """
+        witnesses = self.values.shape[1]
+        honest_share = math.comb(witnesses - self.trim, 2) / math.comb(witnesses, 2)
+        if witnesses <= 4 or honest_share >= 3 / 5:
+            return robust_deviation(values[~self.same_node])
+        centre = -self._median_by_row(-values)  # the upper median, as in `robust_deviation`
+        return _MAD_TO_DEVIATION * self._median_by_row(abs(values - centre))
 
     @functools.cached_property
     def support(self) -> Matrix:
@@ -83,7 +114,7 @@ class Cosines:
 
     def lead(self, trim: int) -> Matrix:
         """Return how far each update's `support` is above the (trim + 1)-th highest, beyond the cosines' spread; shape (m,)."""
-        ordinary = np.sort(self.support)[-1 - trim] + robust_deviation(_fisher(self.pairs))
+        ordinary = np.sort(self.support)[-1 - trim] + self._pair_deviation(_fisher(self.values))
         return np.asarray(np.maximum(0, self.support - ordinary))
 
     def scores(self, conformity: Matrix | float, lead: Matrix | float = 0.0, leeway: float = 1.0) -> Matrix:
@@ -96,11 +127,22 @@ class Cosines:
         their noise, which the next round does not repeat.
         """
         usual = np.median(self.support)
-        standard_error = robust_deviation(_fisher(self.pairs)) / math.sqrt(self.values.shape[1] - self.trim)
-        deviation = max(robust_deviation(self.support), standard_error, self.dimension**-0.5)
+        standard_error = self._pair_deviation(_fisher(self.values)) / math.sqrt(self.values.shape[1] - self.trim)
+        deviation = max(robust_deviation(self.support), standard_error, self.dimension**-0.5, self.least_deviation)
         lowest = np.minimum(usual, conformity * usual) - (1 - conformity) * leeway * deviation
         expected = np.clip(self.support, lowest + lead, usual + lead)
         return np.asarray((self.support - expected) / deviation)
+
+    def oppose_mildly(self, agreement: float) -> npt.NDArray[np.bool_]:
+        """Mark the updates whose `support` is negative, but no more so than convergence explains; shape (m,).
+
+        As a model converges, the updates come to cancel. A site that needs other weights than the rest then has to oppose them,
+        by at most what the median support has lost since it was ``agreement``. If k others just balance an update of twice
+        their length, its mean cosine with them is -2 / k, so that is a limit too.
+        """
+        lost = agreement - np.median(self.support)
+        tolerated = min(lost, 2 / (len(self.values) - 1))
+        return np.asarray((-tolerated <= self.support) & (self.support < 0))
 
     def are_opposed(self) -> bool:
         """Whether the median `support` is negative beyond chance, as among non-IID nodes near the optimum."""
@@ -115,7 +157,7 @@ class Cosines:
 
     def spread(self) -> float:
         """Return the standard deviation of the cosines beyond chance: near 0 for IID nodes, and 0.3 for very non-IID ones."""
-        return math.sqrt(max(0.0, robust_deviation(self.pairs) ** 2 - 1 / self.dimension))
+        return math.sqrt(max(0.0, self._pair_deviation(self.values) ** 2 - 1 / self.dimension))
 
     def lookalikes(self) -> Matrix:
         """Count the updates that deviate from the mean direction as each one does, itself included; shape (m,).

@@ -53,6 +53,8 @@ class Aggregator:
     momentum : bool
         Whether the stage "catch-up" adds momentum among unequal nodes, as on a server under FedAvg. Vectors do not show whether
         that is safe: the clients and your optimiser must have no momentum across rounds, and the model no BatchNorm.
+    strict : bool
+        Whether to keep the strict limits in every run, against backdoors. They can drop an honest node whose inputs differ.
     seed : int, optional
         Seeds the samples of nodes and coordinates. Secret by default.
 
@@ -78,10 +80,12 @@ class Aggregator:
         *,
         shapes: Iterable[Sequence[int]] | None = None,
         momentum: bool = False,
+        strict: bool = False,
         seed: int | None = None,
     ) -> None:
+        require(isinstance(strict, bool | np.bool_), "strict", strict, "True or False")
         require(isinstance(momentum, bool | np.bool_), "momentum", momentum, "True or False")
-        stages = [stage for stage in default_defence() if momentum or not isinstance(stage, CatchUp)]
+        stages = [stage for stage in default_defence(strict=strict) if momentum or not isinstance(stage, CatchUp)]
         self.weights: dict[Hashable, float] = {}
         self._strategy = RobustCompressed(compressor=Identity(), trim=_plain(trim), filters=stages, seed=_plain(seed))
         self._shapes = None if shapes is None else _checked_shapes(shapes)

@@ -58,6 +58,7 @@ from flwr_robustcomp.strategies.defence.recorded_chain import (
     RECIPE,
     chain_record,
     default_chain,
+    is_strict,
     recorded_chain,
 )
 from flwr_robustcomp.strategies.defence.sizes import Sizes
@@ -80,18 +81,23 @@ _WANTED_NODES = 5
 
 _MOMENTUM = "catch-up begins to add momentum, because the nodes differ in their data or sizes. Early rounds can overshoot"
 
+_LENIENT = (
+    "The run is lenient, because most nodes agree. It keeps a site whose inputs differ, but stops no backdoor "
+    "(docs/aggregation.md#strict-limits)"
+)
+
 _UNDEFENDED = (
     f"none, because it takes {FEWEST_DEFENDED} nodes to outvote a Byzantine one. Updates are still compressed and screened. "
     "Sample more nodes"
 )
 
 
-def default_filters(compressors: Iterable[Compressor], *, rooted: bool = False) -> str:
+def default_filters(compressors: Iterable[Compressor], *, rooted: bool = False, strict: bool = False) -> str:
     """Return the default filter names, joined by "+". Coordinate clipping is omitted if every compressor is too sparse.
 
-    With a trusted root (``rooted``), they begin with "root-witness".
+    With a trusted root (``rooted``), they begin with "root-witness". The ``strict`` ones lack "leniency".
     """
-    return default_chain(sparse=not any(map(has_ranges, compressors)), rooted=rooted)
+    return default_chain(sparse=not any(map(has_ranges, compressors)), rooted=rooted, strict=strict)
 
 
 @renamed_method("reach", "norm_bound")
@@ -107,6 +113,9 @@ class RobustCompressed(CompressedStrategy):
     trim : int or float
         Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the sampled nodes, rounded up. The default rounds down
         where t would reach a third of the m nodes. With roster sizes, attackers may hold t/m of the connected nodes' weight.
+    strict : bool
+        Whether every run has the strict limits, by leaving out the stage "leniency". They stop plain backdoors among IID nodes,
+        but can drop an honest site whose inputs differ. It needs the default ``filters`` and ``rule``.
     roster : mapping or str or Path, optional
         ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional; that table in TOML braces; or the path
         of a TOML or CSV file. A node is its id, its public key, ``@account/name`` or ``partition-N``. Updates are weighted by
@@ -133,7 +142,8 @@ class RobustCompressed(CompressedStrategy):
     length_screen : float or None or "auto"
         First drop updates whose norm exceeds this multiple, above 1, of the median (`filters.Length`). None or 0 disables it.
         "auto" is 5 (100 for two nodes), and off with ``trim`` 0 or an earlier release's filters for a ``root``.
-        Default stages use the largest median so far.
+        Default stages use the largest median so far. Under "auto", "leniency" only clips an update of up to 100 times that
+        median if it points the majority's way.
     sketch : int, optional
         Estimate inner products from about this many coordinates, at least 64, drawn anew each round, where the model has more.
     memory : float or None
@@ -176,6 +186,7 @@ class RobustCompressed(CompressedStrategy):
     """
 
     seed: int
+    strict: bool = False
     memory: Memory | None = None
     clipping: tuple[Stage, ...] = ()  # the stages among the configured ``filters``
     _states: Mapping[str, Any] = {}  # of the stages, by name
@@ -194,6 +205,7 @@ class RobustCompressed(CompressedStrategy):
         self,
         *,
         trim: int | float = 0.2,
+        strict: bool = False,
         roster: RosterSource | None = None,
         weighting: Weighting | None = None,
         filters: Chain | None = None,
@@ -208,6 +220,7 @@ class RobustCompressed(CompressedStrategy):
         **options: Unpack[SharedOptions],
     ) -> None:
         check_trim(trim)
+        require(isinstance(strict, bool), "strict", strict, "true or false")
         require(step is None or step_size == 1.0, "step_size", step_size, "set in the step where one is given")
         if sketch is not None:
             require(isinstance(sketch, int) and sketch >= RUN, "sketch", sketch, f"an integer from {RUN}, or None")
@@ -218,6 +231,7 @@ class RobustCompressed(CompressedStrategy):
         super().__init__(weight_required=weighting == "examples", **options)
         self.receiver.sort_order = 2
         self.trim = trim
+        self.strict = strict
         self.sketch = sketch
         self.seed = secret_seed() if seed is None else seed
         self.weighting = weighting or "equal"
@@ -233,6 +247,8 @@ class RobustCompressed(CompressedStrategy):
             require(root is None or not self.rule.by_coordinate, "rule", self.rule.name, "mean with a root")
             filters = self._default_chain(rooted=root is not None)
         self._set_chain(filters)
+        if strict:
+            require(is_strict(self._chain), "strict", strict, f"false with the filters {self._chain!r}")
         self.root = checked_root(root, self.filters, learns=self._root_stage is not None and self._root_stage.name)
         self.memory = checked_memory(memory, self.filters)
         check_served(self.rule, self.packing, trim, dense=self.sees_dense)
@@ -260,7 +276,7 @@ class RobustCompressed(CompressedStrategy):
             if rooted:
                 return FORMER_ROOTED
             return RECIPE
-        return default_filters(self.packing.compressors, rooted=rooted)
+        return default_filters(self.packing.compressors, rooted=rooted, strict=self.strict)
 
     def _set_chain(self, chain: Chain) -> None:
         """Parse a defence specification, such as names joined by "+", and set the filters and clipping stages from it."""
@@ -301,9 +317,10 @@ class RobustCompressed(CompressedStrategy):
         factor_of_two = None
         if self._auto_screen:
             factor_of_two = LengthScreen.factor_of_two
+        deferred = self._limits_norms and not self.filters and any(stage.screens_lengths for stage in self.clipping)
         return Pipeline(
             sizes=Sizes(attackers, self.weighting, self.roster, self._connected),
-            screen=LengthScreen(attackers, self.length_screen, factor_of_two, lenient=self._limits_norms),
+            screen=LengthScreen(attackers, self.length_screen, factor_of_two, lenient=self._limits_norms, deferred=deferred),
             sketch=Sketch(attackers, self.sketch, self.seed),
             filters=self.filters,
             configured_stages=self.clipping,
@@ -490,6 +507,8 @@ class RobustCompressed(CompressedStrategy):
         return survivors
 
     def _log_notices(self, survivors: Survivors) -> None:
+        if survivors.lenient:
+            self._log_once("lenient", _LENIENT, logging.INFO)
         if survivors.learnt is not None:
             for topic, warning in survivors.learnt.warnings.items():
                 self._log_once(topic, warning)
@@ -521,7 +540,7 @@ class RobustCompressed(CompressedStrategy):
         return state
 
     def restore(self, state: RecordDict) -> None:
-        """Resume from a checkpoint. If no filters were configured, use the defaults of the release that began the run.
+        """Resume from a checkpoint. Unless ``filters`` or ``strict`` are set, go on with the stages that the run began with.
 
         The nodes' moving averages of updates start empty if the checkpoint has none.
         """
@@ -540,7 +559,7 @@ class RobustCompressed(CompressedStrategy):
         if self._default_filters:
             rooted = self.root is not None
             chain = recorded_chain(state, sparse=self._sparse, rooted=rooted)
-            if type(self.rule) is not Mean or self.sees_dense:
+            if type(self.rule) is not Mean or self.sees_dense or self.strict:
                 chain = self._default_chain(rooted=rooted)
             self._set_chain(chain)
             if chain == FORMER_ROOTED or (has_learnt_weights(self.clipping) and self._auto_screen):

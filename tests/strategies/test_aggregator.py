@@ -75,7 +75,7 @@ def test_a_reputation_follows_the_id():
 
 @pytest.mark.parametrize(("nodes", "radius"), [(range(7), 3), (range(1, 8), 1.5)], ids=["all", "sampled"])
 def test_a_round_that_lacks_a_known_node_has_the_limit_of_a_sample(nodes, radius):
-    aggregate = Aggregator(1)
+    aggregate = Aggregator(1, strict=True)
     aggregate(np.ones((7, 1)))
     step = aggregate(np.array([[1.0]] * 5 + [[3.0]] * 2), nodes=nodes)
     assert step == pytest.approx([(5 + 2 * radius) / 7])

@@ -66,7 +66,7 @@ def _default_filters(tables: Tables, *, rooted: bool) -> str:
     if strategy["name"] != "robust-compressed" or strategy.get("rule") != "mean":
         return FORMER_ROOTED if rooted else RECIPE
     compressors = _compressors(json.dumps(tables["compressor"]))
-    return default_filters(compressors or [Identity()], rooted=rooted)
+    return default_filters(compressors or [Identity()], rooted=rooted, strict=strategy.get("strict") is True)
 
 
 @functools.lru_cache(maxsize=256)

@@ -115,6 +115,16 @@ class Round:
         """The node ids of the updates."""
         return [update.node_id for update in self.updates]
 
+    @property
+    def has_statistics(self) -> bool:
+        """Whether most nodes change an array of floats that bypasses the stages, as BatchNorm's statistics do."""
+        changing = 0
+        for update in self.updates:
+            arrays = update.buffers | update.exact
+            if any(array.is_floating_point() and not array.equal(self.model[name]) for name, array in arrays.items()):
+                changing += 1
+        return 2 * changing > len(self)
+
     def without(self, nodes: Container[int]) -> Round:
         """Return the same round without the updates of some nodes."""
         kept = [i for i, update in enumerate(self.updates) if update.node_id not in nodes]

@@ -30,6 +30,7 @@ class _LastStep(NamedTuple):
     vector: Floats  # (d,)
     end: float  # its inner product with the model that it leads to
     progress: float  # the sum of each mean's inner product with the step before, less half of the first step's square
+    opposed: int = 0  # how many means in a row have pointed against the step before
 
 
 class _State(NamedTuple):
@@ -51,6 +52,8 @@ class CatchUp(Stage):
     There is no momentum:
 
     - until later rounds have continued the first step by half of its length, which they do not after an exact local solver;
+    - from the second mean in a row that opposes the last step, because the model has passed the optimum. One may do so by
+      chance, and among sampled nodes two. This is the restart of O'Donoghue and Candes (2015), with that patience;
     - under a server optimiser, or if the model is not where the last step led, because the app's code takes its own steps;
     - in a model with running statistics, which attackers could leave behind the weights.
     """
@@ -65,7 +68,7 @@ class CatchUp(Stage):
     def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
         """Lengthen the step. The state holds the skew, and the last step while the gain is above 1."""
         round_ = survivors.round_
-        if survivors.directions is None or not survivors.context.plain_steps or _has_statistics(round_):
+        if survivors.directions is None or not survivors.context.plain_steps or round_.has_statistics:
             return survivors, _State(state.skew)
         round_skew = _skew(survivors, survivors.expected(self.trim))
         skew = state.skew.after(min(round_skew, self.most_lag))
@@ -78,11 +81,16 @@ class CatchUp(Stage):
 
         mean = clipped_sum(survivors).total.numpy()
         last = state.last
+        opposed = 0
         if last is None or last.vector.shape != mean.shape:
             progress = -_dot(mean, mean) / 2
         else:
-            progress = last.progress + _dot(mean, last.vector)
-            if progress > 0 and _was_taken(last, survivors):
+            along_last = _dot(mean, last.vector)
+            progress = last.progress + along_last
+            if along_last < 0:
+                opposed = last.opposed + 1
+            overshot = opposed > (2 if survivors.context.sampled else 1)
+            if progress > 0 and not overshot and _was_taken(last, survivors):
                 momentum = (1 - 1 / gain) * last.vector + (math.sqrt(lag) - 1) * mean
                 momentum[mean == 0] = 0  # frozen weights stay
                 radius = min(lag * _longest_update(survivors), survivors.limit)
@@ -93,7 +101,7 @@ class CatchUp(Stage):
         end = _position(round_, step) - survivors.context.step_size * _dot(step, step)
         if not math.isfinite(end + progress):
             return survivors, _State(skew)
-        return survivors, _State(skew, _LastStep(step, end, progress))
+        return survivors, _State(skew, _LastStep(step, end, progress, opposed))
 
     def norm_bound(self, bound: float, context: RunContext) -> float:
         """Return the bound times the largest lag, if there can be momentum and a lag."""
@@ -114,8 +122,9 @@ class CatchUp(Stage):
             return _State()
         if "vector" not in state:
             return _State(EarlyMean(*self.finite(state, skew=(3,))["skew"].tolist()))
-        self.finite(state, signed=_LastStep._fields, skew=(3,), vector=(state["vector"].size,), end=(), progress=())
-        last = _LastStep(state["vector"], float(state["end"]), float(state["progress"]))
+        state.setdefault("opposed", np.array(0))  # since checkpoint format 8
+        self.finite(state, signed=_LastStep._fields, skew=(3,), vector=(state["vector"].size,), end=(), progress=(), opposed=())
+        last = _LastStep(state["vector"], float(state["end"]), float(state["progress"]), int(state["opposed"]))
         return _State(EarlyMean(*state["skew"].tolist()), last)
 
 
@@ -135,16 +144,6 @@ def _skew(survivors: Survivors, trim: int) -> float:
 
     sizes = np.array([update.weight for update in survivors.round_.updates], float)
     return min(ratio(sizes), ratio(survivors.updates.norms))
-
-
-def _has_statistics(round_: Round) -> bool:
-    """Whether most nodes change an array of floats that bypasses the stages, as BatchNorm's statistics do."""
-    changing = 0
-    for update in round_.updates:
-        arrays = update.buffers | update.exact
-        if any(array.is_floating_point() and not array.equal(round_.model[name]) for name, array in arrays.items()):
-            changing += 1
-    return 2 * changing > len(round_)
 
 
 def _was_taken(step: _LastStep, survivors: Survivors) -> bool:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import compress
 from typing import ClassVar, NamedTuple
 
 import numpy as np
@@ -47,6 +49,7 @@ class _LastRound:
 class _State(NamedTuple):
     spread: EarlyMean = EarlyMean()
     last: _LastRound | None = None
+    agreements: tuple[float, ...] = ()  # of the first rounds; none in a run that release 0.6.0 began
 
 
 @dataclass(frozen=True)
@@ -55,6 +58,9 @@ class Comparison(Stage):
 
     The witnesses are this round's updates, or a random sample of them. The stage changes no update, and runs before the first
     one that reads its `Directions`. Its state is one round of packed updates.
+
+    The run's agreement is that of its first round, or the median of the first three if nodes are sampled. Later rounds would
+    not do: honest nodes agree less as the model converges, and more while they undo an attack.
 
     Parameters
     ----------
@@ -65,6 +71,7 @@ class Comparison(Stage):
         The number of coordinates, if the strategy sets one.
     iid_spread : float
         The heterogeneity is the spread of the cosines as a multiple of this, from 1 up to ``most_heterogeneity``.
+        The scores' unit is at least this share of the agreement, so that a harmless difference does not add up to a doubt.
     iid_leeway : float
         The leeway of an unusual site (`Cosines.scores`) among IID nodes. It falls to 1 as the heterogeneity grows, because the
         deviation of non-IID nodes already allows for such a site.
@@ -88,11 +95,11 @@ class Comparison(Stage):
         """Add the `Directions`, unless too few nodes have moved to outvote one."""
         round_ = survivors.round_
         if not survivors.expected(self.trim):
-            return survivors, _State(state.spread)
+            return survivors, state._replace(last=None)
         nodes, updates = _unit_updates(survivors)
         attackers = min(survivors.expected(self.trim), (len(nodes) - 1) // 2)
         if attackers < 1:
-            return survivors, _State(state.spread)
+            return survivors, state._replace(last=None)
         rng = generator(survivors.context.seed, self.name, round_=round_.number)
         witnesses = np.sort(rng.permutation(len(nodes))[: self.witnesses])
         trim = min(math.ceil(attackers * len(witnesses) / len(nodes)), (len(witnesses) - 1) // 2)
@@ -115,25 +122,35 @@ class Comparison(Stage):
         present, *past = cosines_with_witnesses(rounds, witnesses, strata)
 
         cosines = cosines_of(nodes, present)
+        agreements = state.agreements
+        first_rounds = 3 if survivors.context.sampled else 1  # three outvote one sample that is full of attackers
+        if state.spread.rounds < first_rounds:
+            agreements = (*agreements, cosines.agreement())
+        agreement = statistics.median_low(agreements or [0.0])
+        least_deviation = self.iid_spread * agreement
+        cosines = replace(cosines, least_deviation=least_deviation)
         spread = state.spread.after(cosines.spread())
         heterogeneity = float(np.clip(spread.value / self.iid_spread, 1, self.most_heterogeneity))
-        hindsight = {}
+        directions = Directions(nodes, cosines, {}, heterogeneity, agreement)
         if last is not None and past:
-            hindsight = self._hindsight(last, cosines_of(last.nodes, past[0]), heterogeneity)
-        survivors = replace(survivors, directions=Directions(nodes, cosines, hindsight, heterogeneity))
+            past_cosines = replace(cosines_of(last.nodes, past[0]), least_deviation=least_deviation)
+            directions = self._with_hindsight(directions, last, past_cosines)
         this_round = _LastRound(round_.number, nodes, updates, cosines.conformity, cosines.lead(attackers))
-        return survivors, _State(spread, this_round)
+        return replace(survivors, directions=directions), _State(spread, this_round, agreements)
 
-    def _hindsight(self, last: _LastRound, cosines: Cosines, heterogeneity: float) -> dict[int, float]:
+    def _with_hindsight(self, directions: Directions, last: _LastRound, cosines: Cosines) -> Directions:
         """Score the last round's updates by their ``cosines`` with this round's witnesses."""
-        leeway = max(1.0, self.iid_leeway / heterogeneity)
+        leeway = max(1.0, self.iid_leeway / directions.heterogeneity)
         novelty = np.clip(cosines.change() / self.fresh_change, self.least_novelty, 1)
         scores = math.sqrt(novelty) * cosines.scores(last.conformity, last.lead, leeway)
-        return dict(zip(last.nodes, scores.tolist(), strict=True))
+        hindsight = dict(zip(last.nodes, scores.tolist(), strict=True))
+        mild = set(compress(last.nodes, cosines.oppose_mildly(directions.agreement)))
+        differing = mild.intersection(compress(directions.nodes, directions.cosines.support < 0))
+        return replace(directions, hindsight=hindsight, differing=differing)
 
     def save(self, state: _State) -> RecordDict:
-        """Serialise the spread, and the last round's updates in their wire format."""
-        arrays: dict[str, npt.ArrayLike] = {"spread": state.spread}
+        """Serialise the spread, the agreements, and the last round's updates in their wire format."""
+        arrays: dict[str, npt.ArrayLike] = {"spread": state.spread, "agreements": np.array(state.agreements, float)}
         last = state.last
         if last is None:
             return super().save(arrays)
@@ -153,16 +170,19 @@ class Comparison(Stage):
         state = super().load(records)
         if not state:
             return _State()
+        stored = state.pop("agreements", np.zeros(0))  # since checkpoint format 8
+        self.finite({"agreements": stored}, signed=["agreements"], agreements=(stored.size,))
+        agreements = tuple(stored.tolist())
         packed = records.array_records.get(f"{self.record}.updates")
         if packed is None:
-            return _State(EarlyMean(*self.finite(state, spread=(3,))["spread"].tolist()))
+            return _State(EarlyMean(*self.finite(state, spread=(3,))["spread"].tolist()), None, agreements)
         m = max(1, np.size(state.get("conformity")))
         arrays = np.size(state.get("factors")) // m
         self.finite(state, spread=(3,), round=(), nodes=(m, 8), factors=(m, arrays), conformity=(m,), lead=(m,))
         require(len(packed) in (m, m * arrays), f"updates of {self.name!r}", len(packed), f"those of {m} nodes")
         updates = _Stored([*packed.values()], state["factors"])
         last = _LastRound(int(state["round"]), ids_from_bytes(state["nodes"]), updates, state["conformity"], state["lead"])
-        return _State(EarlyMean(*state["spread"].tolist()), last)
+        return _State(EarlyMean(*state["spread"].tolist()), last, agreements)
 
 
 def _unit_updates(survivors: Survivors) -> tuple[list[int], PackedUpdates]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from torch import Tensor
@@ -33,6 +33,8 @@ class Directions:
     cosines: Cosines
     hindsight: Mapping[int, float]  # by node id, this round's support for its last update, in standard deviations
     heterogeneity: float  # over the run so far: 1 for IID nodes, and more for others
+    agreement: float = 0.0  # the `Cosines.agreement` when the run began
+    differing: Collection[int] = ()  # the nodes whose updates oppose this round, and whose last ones do so mildly
 
 
 @dataclass(frozen=True)

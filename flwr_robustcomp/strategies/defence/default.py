@@ -15,6 +15,7 @@ from flwr_robustcomp.filters import FILTERS, Filter
 from flwr_robustcomp.strategies.defence.catch_up import CatchUp
 from flwr_robustcomp.strategies.defence.comparison import Comparison
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
+from flwr_robustcomp.strategies.defence.leniency import Leniency
 from flwr_robustcomp.strategies.defence.limits import ArrayLimit, CoordinateLimit, NormLimit
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.weighting import Lookalikes, Overreach, Reputation, SizeFading
@@ -25,8 +26,8 @@ Chain = str | Filter | Stage | Sequence[Filter | Stage | str]
 """A defence specification: filters followed by stages, as objects, names or import paths. Strings may be joined by ``+``."""
 
 
-def default_defence() -> tuple[Filter | Stage, ...]:
-    """Return the default stages of `RobustCompressed`. They run after its cut-off at 5 times the median norm.
+def default_defence(*, strict: bool = False) -> tuple[Filter | Stage, ...]:
+    """Return the default stages of `RobustCompressed`. They run after its length screen. The ``strict`` ones lack `Leniency`.
 
     Examples
     --------
@@ -34,11 +35,12 @@ def default_defence() -> tuple[Filter | Stage, ...]:
     >>> default_defence()[0].name
     'norm-limit'
     """
-    return (
+    stages = (
         # How long may an update be?
         NormLimit(),
         ArrayLimit(),
         # How much does each node count?
+        Leniency(),
         SizeFading(),
         Lookalikes(),
         Reputation(),
@@ -48,6 +50,7 @@ def default_defence() -> tuple[Filter | Stage, ...]:
         # How far does the model move?
         CatchUp(),
     )
+    return tuple(stage for stage in stages if not (strict and isinstance(stage, Leniency)))
 
 
 WITNESS = "root-witness"

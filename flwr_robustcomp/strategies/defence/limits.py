@@ -21,7 +21,10 @@ from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.summation import clip_arrays
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
-__all__ = ["ArrayLimit", "CoordinateLimit", "NormLimit"]
+__all__ = ["NORM_MARGIN", "ArrayLimit", "CoordinateLimit", "NormLimit"]
+
+NORM_MARGIN = 1.5
+"""The factor on a norm that only estimates how long an honest update may be, such as the median."""
 
 
 @dataclass(frozen=True)
@@ -37,8 +40,8 @@ class NormLimit(Stage):
         A sample often holds more than t attackers. So its radius is at most this multiple of the median of the non-zero norms.
     """
 
-    declared_margin: float = tuned(1.5, least=1)
-    sampled_margin: float = tuned(1.5, least=1)
+    declared_margin: float = tuned(NORM_MARGIN, least=1)
+    sampled_margin: float = tuned(NORM_MARGIN, least=1)
 
     name: ClassVar[str] = "norm-limit"
     limits_norms: ClassVar[bool] = True
@@ -115,7 +118,7 @@ class CoordinateLimit(Stage):
     """Clip each coordinate to the range from its (t + 1)-th smallest to its (t + 1)-th largest value, extended to zero.
 
     Among non-IID nodes, an extreme value may be all that is known of a class. So the heterogeneity is the range's margin
-    (`ClippedSum`). Small models are not clipped; see `ArrayLimit`.
+    (`ClippedSum`). Small models are not clipped (see `ArrayLimit`), and nor is a run under `Leniency`.
     """
 
     name: ClassVar[str] = "coordinate-limit"
@@ -124,7 +127,7 @@ class CoordinateLimit(Stage):
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Choose the ranges, which the sum applies."""
         trim = survivors.attackers(self.trim, int(np.count_nonzero(survivors.weights)))
-        if not trim or is_small_model(survivors.round_.layout.shapes):
+        if not trim or survivors.lenient or is_small_model(survivors.round_.layout.shapes):
             return survivors, state
         if survivors.directions is None:
             margin = 1.0

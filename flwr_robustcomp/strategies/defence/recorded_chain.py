@@ -5,6 +5,7 @@ from __future__ import annotations
 from flwr.app import ConfigRecord, RecordDict
 
 from flwr_robustcomp.strategies.defence.default import LEARNT, WITNESS, default_defence
+from flwr_robustcomp.strategies.defence.leniency import Leniency
 from flwr_robustcomp.strategies.defence.limits import CoordinateLimit
 
 __all__ = [
@@ -16,6 +17,7 @@ __all__ = [
     "chain_of_0_5",
     "chain_record",
     "default_chain",
+    "is_strict",
     "recorded_chain",
     "staged_defaults",
 ]
@@ -48,10 +50,17 @@ def chain_of_0_5(*, sparse: bool, rooted: bool) -> str:
     return names
 
 
-def default_chain(*, sparse: bool, rooted: bool) -> str:
-    """Return today's default for sparse or dense updates, with or without a trusted root."""
-    names = [stage.name for stage in default_defence() if not (sparse and isinstance(stage, CoordinateLimit))]
+def default_chain(*, sparse: bool, rooted: bool, strict: bool = False) -> str:
+    """Return today's default for sparse or dense updates, with or without a trusted root. That of 0.6.0 is the strict one."""
+    names = [stage.name for stage in default_defence(strict=strict) if not (sparse and isinstance(stage, CoordinateLimit))]
     return "+".join([WITNESS, *names] if rooted else names)
+
+
+def is_strict(names: str) -> bool:
+    """Whether a chain has all stages of the strict default, as far as they apply to sparse updates, and no `Leniency`."""
+    stages = set(names.split("+"))
+    required = default_chain(sparse=True, rooted=False, strict=True).split("+")
+    return stages.issuperset(required) and Leniency.name not in stages
 
 
 def staged_defaults(*, rooted: bool) -> list[str]:
@@ -59,7 +68,8 @@ def staged_defaults(*, rooted: bool) -> list[str]:
     chains = [] if rooted else [FORMER]
     for sparse in (False, True):
         of_0_5 = chain_of_0_5(sparse=sparse, rooted=rooted)
-        chains += [of_0_5.removesuffix("+extrapolation"), of_0_5, default_chain(sparse=sparse, rooted=rooted)]
+        chains += [of_0_5.removesuffix("+extrapolation"), of_0_5]
+        chains += [default_chain(sparse=sparse, rooted=rooted, strict=strict) for strict in (True, False)]
     return chains
 
 

@@ -69,6 +69,7 @@ class Stage(ABC):
     name: ClassVar[str]
     learns: ClassVar[bool] = False  # whether it weights the nodes by a root, and so comes first
     limits_norms: ClassVar[bool] = False  # whether it clips long updates, so that reported sizes can count
+    screens_lengths: ClassVar[bool] = False  # whether it drops overlong updates in the length screen's place
     reads_directions: ClassVar[bool] = False  # whether `Comparison` must run before it
     runs_last: ClassVar[bool] = False  # whether it changes the sum, and so runs last, wherever it is listed
 

@@ -99,6 +99,7 @@ class Survivors:
     credits: Mapping[int, float] = field(default_factory=dict)  # by node id, the factors of `weighted`
     silenced: Mapping[str, list[int]] = field(default_factory=dict)  # the arrays that too few nodes move, with these nodes
     verdict: RootVerdict | None = None
+    lenient: bool = False  # whether an update may have another shape than the others (`Leniency`)
     summed: list[Clipped] = field(default_factory=list, init=False)  # that sum, once it is made; a changed copy has none
 
     @property
@@ -167,6 +168,19 @@ class Survivors:
         """Scale whole updates by ``factors`` in [0, 1], shape (m,). Unlike `scaled`, this needs no decoding."""
         norm_factors, causes = self._lowered(self.norm_factors, self.by_node(factors), stage)
         return replace(self, norm_factors=norm_factors, causes=causes)
+
+    def restored(self, most: float) -> Survivors:
+        """Give each shortened update in weight what it lost in length, up to the factor ``most``. Believed sizes stay."""
+        credits = dict(self.credits)
+        causes = dict(self.causes)
+        for node, believed in zip(self.round_.nodes, self.updates.believed, strict=True):
+            length_share = self.norm_factors.get(node, 1.0)
+            if believed or not 0 < length_share < 1:
+                continue
+            credits[node] = credits.get(node, 1.0) * min(1 / length_share, most)
+            if length_share < REPORTED <= length_share * credits[node]:
+                causes.pop(node, None)
+        return replace(self, credits=credits, causes=causes)
 
     def _lowered(
         self, products: Mapping[int, float], factors: Mapping[int, float], stage: str

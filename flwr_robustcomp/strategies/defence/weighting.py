@@ -14,6 +14,7 @@ from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.cosines import Cosines
 from flwr_robustcomp.strategies.defence.context import RootVerdict
+from flwr_robustcomp.strategies.defence.limits import NORM_MARGIN
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.summation import clipped_sum
@@ -32,7 +33,7 @@ class SizeFading(Stage):
     """
 
     agreement: float = tuned(0.5, least=0.01, most=1)
-    margin: float = tuned(1.5, least=1)
+    margin: float = tuned(NORM_MARGIN, least=1)
 
     name: ClassVar[str] = "size-fading"
     reads_directions: ClassVar[bool] = True
@@ -101,6 +102,8 @@ class Reputation(Stage):
     a score from those (`Cosines.scores`), and from the root if there is one. A node's standing sums its scores up. All
     parameters but ``memory`` are in standard deviations.
 
+    Under `Leniency`, mild opposition (`Directions.differing`) is no evidence. It neither lowers a standing nor repairs it.
+
     Parameters
     ----------
     memory : float
@@ -127,14 +130,20 @@ class Reputation(Stage):
         directions = survivors.directions
         if directions is None:
             return survivors, state
-        state = self._add_scores(state, self._with_root(directions.hindsight, survivors.verdict))
+        excused = directions.differing if survivors.lenient else ()
+        hindsight = {node: score for node, score in directions.hindsight.items() if node not in excused}
+        state = self._add_scores(state, self._with_root(hindsight, survivors.verdict))
         standings = np.array([state.get(node, _Scores()).standing for node in directions.nodes])
-        standings += np.minimum(0, directions.cosines.scores(conformity=0) + self.chance)
+        judged = np.array([node not in excused for node in directions.nodes])
+        standings[judged] += np.minimum(0, directions.cosines.scores(conformity=0) + self.chance)[judged]
         newcomers = np.array([node not in state for node in directions.nodes])
-        outvoted = newcomers & self._outvoted(directions.cosines)
+        outvoted = judged & newcomers & self._outvoted(directions.cosines)
         standings[outvoted] = np.minimum(standings[outvoted], -self.worst)
         trim = min(survivors.expected(self.trim), (len(standings) - 1) // 2)
-        doubts = np.sort(standings)[trim] - self.tolerance - standings
+        reference = np.sort(standings)[trim]
+        if survivors.lenient:  # the others' gains would leave an excused node behind
+            reference = min(reference, 0.0)
+        doubts = reference - self.tolerance - standings
         if survivors.verdict is not None:
             doubts[[node in survivors.verdict.favoured for node in directions.nodes]] = 0
         suspects = survivors.suspects(dict(zip(directions.nodes, doubts.tolist(), strict=True)), self.trim)
@@ -188,7 +197,7 @@ class Overreach(Stage):
 
     Even when clipped, it would sit at the edge of the same ranges in every round, which is enough for a backdoor. It is dropped
     if its arrays' mean squared relative error exceeds the (t + 1)-th largest by ``share``. That mean weights an array by its
-    norm and not by the square, because short arrays can be the most sensitive.
+    norm and not by the square, because short arrays can be the most sensitive. It rests under `Leniency`.
     """
 
     share: float = tuned(0.15, least=0, most=1)
@@ -198,7 +207,7 @@ class Overreach(Stage):
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Drop such updates. If there are none, the sum that this takes is not computed again."""
         trim = survivors.attackers(self.trim)
-        if not trim or not survivors.is_clipped:
+        if not trim or survivors.lenient or not survivors.is_clipped:
             return survivors, state
         norms = survivors.round_.array_norms()
         cuts = clipped_sum(survivors).errors ** 2 * norms  # (m, arrays)

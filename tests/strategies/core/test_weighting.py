@@ -55,7 +55,7 @@ def test_honest_nodes_get_fedavg_however_length_grows_with_size(exponent):
 
 
 @pytest.mark.parametrize("exponent", [0, 0.5, 1])
-@pytest.mark.parametrize(("factor", "cause"), [(100, "length-screen"), (4, "norm-limit"), (-1, "reputation")])
+@pytest.mark.parametrize(("factor", "cause"), [(1000, "length-screen"), (4, "norm-limit"), (-1, "reputation")])
 def test_an_update_is_judged_against_its_size(exponent, factor, cause):
     strategy, rows = strategy_of(SIZES), similar(7) * SIZES[:, None] ** exponent
     rows[1] *= factor
@@ -66,7 +66,7 @@ def test_an_update_is_judged_against_its_size(exponent, factor, cause):
     assert cause != "directions" or verdict.distance > 5
 
 
-@pytest.mark.parametrize("factor", [-1, 10])
+@pytest.mark.parametrize("factor", [-1, -10, 200])
 def test_a_node_that_is_heavy_only_within_its_round_is_still_dropped(factor):
     strategy, rows = strategy_of(SIZES), similar(7)
     rows[1] *= factor
@@ -125,10 +125,10 @@ def test_a_node_too_heavy_for_the_guarantee_is_named_before_it_trains(trusted, c
     [(SIZES, 1, "(74%)", "weighting", [3, 5]), ([9] * 7, 4, "has looked unusual", "roster", [3])],
 )
 def test_a_loss_is_warned_of_once_even_across_checkpoints(claims, factor, named, key, rounds):
-    rows, state, warned = similar(7), strategy_of().state(), {}
+    rows, state, warned = similar(7), strategy_of(strict=True).state(), {}
     rows[0] *= factor
     for round_ in range(1, 8):
-        (strategy := strategy_of()).restore(state)
+        (strategy := strategy_of(strict=True)).restore(state)
         step_of(strategy, rows, claims)
         state = strategy.state()
         if warning := strategy.reports[-1].roster_warning:

@@ -297,7 +297,7 @@ def test_a_constant_array_stays_although_a_long_honest_update_has_used_up_the_tr
     rng = np.random.default_rng(0)
     rows = [honest(rng) for _ in range(5)]
     rows[0][PLACES["mask"]] = 1e-6
-    rows[4] *= 10
+    rows[4] *= 200
     strategy, step, _ = play(rows)
     assert list(strategy.reports[-1].trimmed) == [1004] and not step[PLACES["mask"]].any()
 

@@ -181,7 +181,7 @@ def test_the_advice_on_sizes_leaves_out_the_weight_that_a_stage_takes():
     assert advice([*default_defence(), Lowering()]) == advice(default_defence()) != []
 
 
-@pytest.mark.parametrize("value", [-1, np.nan, np.inf, "1"])
+@pytest.mark.parametrize("value", [-2, np.nan, np.inf, "1"])
 def test_every_parameter_of_a_stage_is_validated(value):
     for stage in default_defence():
         for parameter in fields(stage)[1:]:
@@ -376,7 +376,7 @@ def test_a_group_that_is_too_large_to_be_the_attackers_keeps_its_weight():
     assert [*run.report.weights.values()] == pytest.approx([0.1] * 10, abs=0.01)
 
 
-def survivors_of(rows, **options):
+def survivors_of(rows, strict=False, **options):
     """Return what the default's stages leave of a round, on a model that is not small. Its last 1,000 entries are an array."""
     seen = []
 
@@ -387,7 +387,7 @@ def survivors_of(rows, **options):
             seen.append(survivors)
             return survivors, state
 
-    run = Run(filters=[*default_defence(), Last()], **options)
+    run = Run(filters=[*default_defence(strict=strict), Last()], **options)
     run.model = {"w": torch.zeros(9 * D - 1000), "head": torch.zeros(1000)}
     run.play(rows)
     return seen[0]
@@ -400,8 +400,8 @@ def test_attackers_cannot_spend_their_length_on_one_array():
 
 
 def test_non_iid_nodes_get_wider_ranges_for_their_coordinates():
-    assert survivors_of(np.tile(iid(0), 9)).coordinate_clipping.margin == 1
-    assert survivors_of(np.tile(non_iid(0), 9)).coordinate_clipping.margin > 2
+    assert survivors_of(np.tile(iid(0), 9), strict=True).coordinate_clipping.margin == 1
+    assert survivors_of(np.tile(non_iid(0), 9), strict=True).coordinate_clipping.margin > 2
 
 
 def test_a_trusted_node_is_no_witness():

@@ -99,7 +99,7 @@ def test_the_advised_root_gives_fedavgs_error_and_so_does_trust(problem, caplog)
         net, nodes, train, train_on_all_kinds, error = problem()
         first = weights()
         error_after(5)
-        named = re.findall(r"node (.*) has looked unusual .*\(long\).*root=", caplog.text)
+        named = re.findall(r"node (.*) has looked unusual .*\((?:long|opposed)\).*root=", caplog.text)
         long = re.findall(r"partition-\d", " ".join(named))
         assert f"partition-{nodes - 1}" in long
         roster = "{" + ", ".join(f"{key}.trusted = true" for key in long) + "}"
@@ -131,7 +131,7 @@ def test_equal_iid_nodes_get_no_warning(seed):
 def test_the_line_fits_the_cause_and_keeps_the_roster(claims, factor, key, caplog):
     rows = similar(7) * (np.array(claims)[:, None] / claims[0]) ** (0.35 if factor == 4 else 0)
     rows[0] *= factor if claims[0] == claims[1] else np.sign(factor)
-    table = {"compressor": "identity", "strategy": {"roster": '{partition-3.name = "Saint Mary\'s"}'}}
+    table = {"compressor": "identity", "strategy": {"roster": '{partition-3.name = "Saint Mary\'s"}', "strict": True}}
     strategy = Settings.from_run_config(flatten({"robustcomp": table})).make_strategy()
     for _ in range(8):
         step_of(strategy, rows, claims)
@@ -158,7 +158,7 @@ def test_the_line_fits_the_cause_and_keeps_the_roster(claims, factor, key, caplo
 )
 def test_a_roster_in_a_file_is_not_printed_for_the_run_config(name, text, tmp_path, caplog):
     (file := tmp_path / name).write_text(text, encoding="utf-8")
-    config = {"robustcomp.compressor": "identity", "robustcomp.strategy.roster": str(file)}
+    config = {"robustcomp.compressor": "identity", "robustcomp.strategy.roster": str(file), "robustcomp.strategy.strict": True}
     strategy, rows = Settings.from_run_config(config).make_strategy(), similar(7)
     rows[0] *= 4
     for _ in range(3):
@@ -179,7 +179,7 @@ def test_a_node_that_is_held_back_now_and_then_is_not_named():
 
 @pytest.mark.parametrize(("claim", "trusted"), [(2**53, {"partition-1"}), (3.5, {"partition-0", "partition-1"})])
 def test_the_line_trusts_no_node_whose_size_it_would_hand_the_model_to(claim, trusted, caplog):
-    strategy, rows = strategy_of(), similar(10)
+    strategy, rows = strategy_of(strict=True), similar(10)
     rows[:2] *= 4.5
     for _ in range(3):
         replies = replies_of(strategy, rows)

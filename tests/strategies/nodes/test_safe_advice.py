@@ -62,7 +62,7 @@ ADVICE = {
 
 SLOW = Sites(seconds=(90, *[8] * 5))
 SITUATIONS = {
-    "trust": (Sites(rate=0.03, sizes=(200,) * 6), "fourfold rate"),
+    "trust": (Sites(rate=0.03, sizes=(200,) * 6, table={"strategy": {"strict": True}}), "fourfold rate"),
     "sizes": (Sites(sizes=(800, *[48] * 6), rounds=24), "no bug"),
     "root": (Sites(), "rare images"),
     "root for sizes": (Sites(sizes=(800, *[48] * 6)), "no bug"),
@@ -83,7 +83,7 @@ SITUATIONS = {
 SETUP = ("reply", "reply of the root", "begin", "state folder")
 """These lines mend the run's set-up."""
 
-EARLY = ("trust", "remove trust", "more nodes", "set trim", "wait", "asynchronous", *SETUP)
+EARLY = ("trust", "remove trust", "more nodes", "set trim", "asynchronous", *SETUP)
 """These lines come soon enough for a short run."""
 
 PAIRS = [(line, site) for line in SITUATIONS for site in SITES]

@@ -1,0 +1,200 @@
+"""The default relaxes its limits where most nodes agree at first, and `strict` does not."""
+
+import numpy as np
+import pytest
+from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
+
+from flwr_robustcomp import Aggregator, ConfigurationError, Identity, RobustCompressed, TopK, configured_strategy
+from flwr_robustcomp.filters.weights import MOST_SHARE
+from flwr_robustcomp.strategies import Stage, default_defence
+from flwr_robustcomp.strategies.robust_compressed import DEFENCE, default_filters
+from tests.strategies.defence.test_default import D, Run, iid, survivors_of
+from tests.strategies.defence.test_sizes_and_lengths import TRIMS
+from tests.support.effort import effort
+from tests.support.federation import Federation, noise
+
+STRICT = DEFENCE.replace("+leniency", "")
+
+
+def with_agreement(cosine, round_=0, m=10):
+    return np.sqrt(cosine) + np.sqrt(1 - cosine) * noise(round_, shape=(m, D))
+
+
+def spied():
+    """Return the default with a stage that notes in each round whether it is lenient, and these notes."""
+    seen = []
+
+    class Spy(Stage):
+        name = "spy"
+
+        def __call__(self, survivors, state):
+            seen.append(survivors.lenient)
+            return survivors, state
+
+    return [*default_defence(), Spy()], seen
+
+
+def test_coordinates_are_clipped_only_where_the_updates_hardly_agree():
+    assert survivors_of(np.tile(with_agreement(0.1), 9)).coordinate_clipping is not None
+    assert survivors_of(np.tile(with_agreement(0.3), 9)).coordinate_clipping is None
+
+
+@pytest.mark.parametrize(("cosine", "lines"), [(0.1, 0), (0.3, 1)])
+def test_the_log_says_once_that_a_run_is_lenient(cosine, lines, caplog):
+    run = Run()
+    for round_ in range(2):
+        run.play(with_agreement(cosine, round_))
+    assert caplog.text.count("lenient") == lines
+
+
+@pytest.mark.parametrize("seed", range(effort(4, 100)))
+def test_where_they_hardly_agree_the_default_takes_the_strict_steps(seed):
+    default, strict = Aggregator(seed=0), Aggregator(strict=True, seed=0)
+    for round_ in range(3):
+        rows = np.tile(with_agreement(0.05 + 0.4 * round_, 10 * seed + round_), 9)
+        rows[:2] *= np.random.default_rng(seed).uniform(-3, 3, (2, 1))
+        np.testing.assert_array_equal(default(rows), strict(rows))
+
+
+@pytest.mark.parametrize(("first", "later"), [(0.6, 0.0), (0.1, 0.9)])
+def test_the_first_round_decides_even_across_checkpoints(first, later):
+    filters, seen = spied()
+    run = Run(filters=filters)
+    for round_, cosine in enumerate([first, later, later, later]):
+        run.play(with_agreement(cosine, round_))
+        run.resume()
+    assert seen == [first > later] * 4
+
+
+@pytest.mark.parametrize(("first", "later"), [(0.9, 0.0), (0.0, 0.9)])
+def test_one_bad_sample_does_not_decide(first, later):
+    filters, seen = spied()
+    run = Run(filters=filters, connected=40)
+    for round_, cosine in enumerate([first, later, later, first, first]):
+        run.play(with_agreement(cosine, round_))
+    assert seen[2:] == [later > first] * 3
+
+
+@pytest.mark.parametrize(
+    ("array", "cosine", "lenient"), [("", 0.3, True), ("running_var", 0.3, False), ("running_var", 0.5, True)]
+)
+def test_running_statistics_need_more_agreement(array, cosine, lenient):
+    def fit(model, node, round_):
+        return {name: w + (with_agreement(cosine)[node] if name == "w" else 1) for name, w in model.items()}
+
+    filters, seen = spied()
+    strategy = configured_strategy(FedAvg(fraction_evaluate=0.0), {"robustcomp.strategy.filters": filters})
+    model = {"w": np.ones(D, np.float32)}
+    if array:
+        model[f"bn.{array}"] = np.ones(4, np.float32)
+    Federation(fit, nodes=10).run(model, 1, strategy=strategy)
+    assert seen == [lenient]
+
+
+@pytest.mark.parametrize(("length", "options", "share"), [(1.5, {}, 1), (4, {}, 0.75), (4, {"strict": True}, 0.25)])
+def test_a_clipped_update_regains_up_to_three_times_its_weight(length, options, share):
+    rows = iid(0, 5)
+    rows /= np.linalg.norm(rows, axis=1, keepdims=True)
+    rows[0] *= length
+    run = Run(**options)
+    run.play(rows)
+    assert run.shares[0] == pytest.approx(share, rel=1e-4)
+    assert (1000 in run.report.filtered) == (share < 0.5)
+
+
+@pytest.mark.parametrize("seed", range(effort(10, 300)))
+def test_long_attackers_stay_within_the_bounds_on_weight_and_norm(seed):
+    rng = np.random.default_rng(seed)
+    m = int(rng.choice([*TRIMS][:-1]))
+    t = TRIMS[m]
+    rows = with_agreement(0.9, seed, m)
+    longest = np.linalg.norm(rows[t:], axis=1).max()
+    rows[:t] *= rng.choice([2, 4, 50], (t, 1))
+    run = Run()
+    assert np.linalg.norm(run.play(rows)) <= longest * (1 + 1e-4)
+    assert t / m < sum(run.report.weights[1000 + node] for node in range(t)) <= MOST_SHARE + 1e-6
+
+
+@pytest.mark.parametrize(
+    ("factor", "own_way", "options", "stage"),
+    [
+        (12, False, {}, "norm-limit"),
+        (12, True, {}, "length-screen"),
+        (-12, False, {}, "length-screen"),
+        (200, False, {}, "length-screen"),
+        (12, False, {"strict": True}, "length-screen"),
+        (12, False, {"length_screen": 5}, "length-screen"),
+        (12, False, {"filters": "leniency"}, "length-screen"),
+    ],
+)
+def test_a_site_with_more_epochs_is_clipped_and_other_long_updates_are_dropped(factor, own_way, options, stage):
+    rows = iid(0, 4)
+    rows[0] = factor * (rows[0] - 0.7 * own_way)
+    run = Run(**options)
+    run.play(rows)
+    assert run.report.filtered[1000].filter == stage
+    assert (run.shares[0] > 0) == (stage == "norm-limit")
+
+
+def converging(opposition, round_):
+    """Return the updates of five sites whose agreement fades. From round 5 on, the first opposes the others."""
+    rows = noise(round_, shape=(5, D))
+    rows[1:] += 3 if round_ < 5 else 0.7
+    rows[0] += 1 if round_ < 5 else -opposition
+    return rows
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("opposition", "options", "kept"), [(0.5, {}, True), (3, {}, False), (0.5, {"strict": True}, False)])
+def test_a_site_keeps_its_weight_while_convergence_explains_its_opposition(opposition, options, kept):
+    run = Run(**options)
+    for round_ in range(25):
+        run.play(converging(opposition, round_))
+    assert (run.shares[0] > 0.5) == kept
+
+
+@pytest.mark.slow
+def test_mild_opposition_does_not_repair_a_standing():
+    run = Run()
+    for round_ in range(60):
+        rows = converging(0.5, round_)
+        if round_ < 5:
+            rows[0] -= 4
+        run.play(rows)
+    assert run.shares[0] == 0
+
+
+@pytest.mark.parametrize(("compressor", "root"), [(Identity(), None), (TopK(ratio=0.01), None), (Identity(), print)])
+def test_strict_is_the_default_without_leniency(compressor, root):
+    strategy = RobustCompressed(compressor=compressor, root=root, strict=True)
+    default = default_filters([compressor], rooted=root is not None).split("+")
+    assert "leniency" in default
+    assert [stage.name for stage in strategy.clipping] == [name for name in default if name != "leniency"]
+
+
+@pytest.mark.parametrize(("before", "after", "chain"), [(False, False, DEFENCE), (False, True, STRICT), (True, False, STRICT)])
+def test_a_resumed_run_can_become_strict_and_then_stays_so(before, after, chain):
+    run = Run(strict=before)
+    run.play(iid(0))
+    run.options["strict"] = after
+    run.resume()
+    assert "+".join(stage.name for stage in run.strategy.clipping) == chain
+
+
+@pytest.mark.parametrize("table", [{"filters": DEFENCE}, {"filters": "multi-krum"}, {"rule": "median"}, {"name": "byz-ef21"}])
+def test_strict_is_refused_where_it_would_do_nothing(table):
+    config = {f"robustcomp.strategy.{key}": value for key, value in (table | {"strict": True}).items()}
+    with pytest.raises(ConfigurationError, match="strict"):
+        configured_strategy(FedAvg(), config)
+
+
+def test_strict_is_refused_under_differential_privacy():
+    private = DifferentialPrivacyServerSideFixedClipping(FedAvg(), 1.0, 1.0, 5)
+    with pytest.raises(ConfigurationError, match="strict"):
+        configured_strategy(private, {"robustcomp.strategy.strict": True})
+
+
+@pytest.mark.parametrize("value", ["false", 1, None])
+def test_strict_must_be_a_boolean(value):
+    with pytest.raises(ConfigurationError, match=f"strict must be true or false, got {value!r}"):
+        RobustCompressed(compressor=Identity(), strict=value)
