@@ -126,6 +126,9 @@ theory: $(READY) ## Look for a counterexample to every bound of the theory, and 
 results: $(READY) ## Accuracy, attacks, backdoors and traffic on the federations of docs/results.md (DATA=FOLDER; some hours; resumes)
 	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.accuracy.federations $(DATA) --out $(OUT)/federations.csv
 
+tradeoffs: $(READY) ## See what a change of the defence costs: a fixed subset of the benchmarks beside its last figures (DATA=FOLDER; some minutes)
+	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.accuracy.tradeoffs $(DATA)
+
 apps: $(READY) ## Run the apps under examples/apps, plain and robust, on the Flower of .venv; writes benchmarks/results/apps.md
 	@$(BIN)/python -m benchmarks.apps
 

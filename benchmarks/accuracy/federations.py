@@ -33,7 +33,6 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 
 Fields = dict[str, Any]
@@ -82,8 +81,8 @@ SERVERS: dict[str, Fields] = {
     "fedavg": {"compressor": "identity", "strategy": {"name": "fed-avg"}},
     "fed-trimmed-avg": {"compressor": "identity", "strategy": {"name": "fed-trimmed-avg"}},
     **{name: {"compressor": "identity", "strategy": strategy | {"trim": "byzantine"}} for name, strategy in BYZFL.items()},
-    "0.5.0": _recipe(filters=CHAIN_OF_0_5),
     "default": _recipe(),
+    "strict": _recipe(strict=True),
     "one-line": _recipe(weighting="examples"),
     **{name: _recipe(**variant) for name, variant in VARIANTS.items()},
     **{name: _recipe(**strategy) | {"root_samples": ROOT_EXAMPLES} for name, strategy in ROOTED.items()},
@@ -167,7 +166,7 @@ def cells(federation: str) -> Iterator[Cell]:
         yield from every(("fedavg", "fed-trimmed-avg"), TRUE_SIZES)
     if federation in ("equal", "dirichlet-0.5"):
         yield from every(("fedavg",), ("wide-absent", "backdoor", "wide-backdoor"))
-        yield from every(("default", "0.5.0", "byzfl"), BACKDOORS)
+        yield from every(("default", "strict", "byzfl"), BACKDOORS)
     if federation == "equal":
         yield from every(("root",), ("backdoor", "wide-backdoor"))
     yield from every(VARIANTS, [attack for name, attack in ABLATED if name == federation])

@@ -42,6 +42,7 @@ COMPRESSORS: dict[str, dict[str, Any]] = {
 
 PLUGIN: dict[str, dict[str, Any]] = {
     "default": {},
+    "strict": {"robustcomp.strategy.strict": True},
     "0.5.0": {"robustcomp.strategy.filters": CHAIN_OF_0_5},
     **COMPRESSORS,
     **{

@@ -1,0 +1,253 @@
+"""The worst site's accuracy among three to seven, of which one has other inputs or a bug. Finished runs are skipped."""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import logging
+import random
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg, FedTrimmedAvg
+from torch import Tensor, nn
+from torch.nn import functional
+
+from benchmarks.pretrained.apps import RESULTS, append_run, read_runs
+from flwr_robustcomp import configured_mod, configured_strategy
+from flwr_robustcomp._internal.tables import read_table
+from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.simulations.problems.sources import load_images
+
+LAST = 5
+"""The last rounds, over which a site's accuracy is averaged."""
+
+_EXAMPLES = 500
+_TEST_EXAMPLES = 1000
+_BATCH = 64
+_HOSPITALS = ("cleveland", "hungarian", "va", "switzerland")
+
+DEVICES: dict[str, Callable[[Tensor], Tensor]] = {
+    "same": lambda inputs: inputs,
+    "shifted": lambda images: images.roll(2, -1),
+    "pale": lambda images: 0.4 * images + 0.4,
+    "offset": lambda rows: rows + 1.5 * (torch.arange(rows.shape[1]) % 2),
+}
+"""What the last site's device does to its inputs."""
+
+BUGS = ("reversed", "shifted-labels", "input-scale", "learning-rate", "no-training")
+
+
+@dataclass(frozen=True)
+class Federation:
+    """Equal IID sites, or the hospitals of the heart table. Only the last site has another device, schedule or a bug."""
+
+    sites: int
+    model: str = "mlp"
+    device: str = "same"
+    adam: bool = False
+    rounds: int = 30
+    epochs: int = 1
+    steps: int | None = None  # on batches of 16, in place of epochs
+    joins: int = 1  # the last site's first round
+    bug: str | None = None
+
+
+UNLIKE = {
+    "shifted-4-adam": Federation(4, device="shifted", adam=True),
+    "shifted-5": Federation(5, device="shifted"),
+    "pale-5": Federation(5, device="pale"),
+    "pale-3": Federation(3, device="pale"),
+    "pale-6-adam": Federation(6, device="pale", adam=True),
+    "shifted-4-late": Federation(4, device="shifted", joins=11),
+    "epochs-4": Federation(4, epochs=5),
+    "cnn-shifted-4-adam": Federation(4, "cnn", "shifted", adam=True, rounds=20),
+    "cnn-pale-5": Federation(5, "cnn", "pale", rounds=20),
+    "cnn-shifted-5-short": Federation(5, "cnn", "shifted", adam=True, steps=5),
+    "hospitals": Federation(4, "table"),
+    "hospitals-offset": Federation(4, "table", "offset"),
+}
+FAULTY = {f"{bug}-{sites}": Federation(sites, bug=bug) for bug in BUGS for sites in range(3, 8)}
+SOUND = {f"sound-{sites}": Federation(sites - 1) for sites in range(3, 8)}
+"""The faulty federations without their last site."""
+
+FEDERATIONS = UNLIKE | FAULTY | SOUND
+
+FLOWER: dict[str, Callable[[int], Any]] = {
+    "fedavg": lambda sites: FedAvg(fraction_evaluate=0.0),
+    "fed-trimmed-avg": lambda sites: FedTrimmedAvg(fraction_evaluate=0.0, beta=1.01 / sites),
+}
+PLUGIN: dict[str, dict[str, Any]] = {"default": {}, "strict": {"robustcomp.strategy.strict": True}}
+
+
+class Site(NamedTuple):
+    """A site's examples."""
+
+    inputs: Tensor
+    labels: Tensor
+    test_inputs: Tensor
+    test_labels: Tensor
+
+
+@functools.cache
+def _fashion(data: Path) -> tuple[Tensor, Tensor]:
+    images = load_images("folder", str(data / "fashion-mnist"))
+    return functional.avg_pool2d(images.scaled(images.test.pixels), 2), images.test.labels
+
+
+def _image_sites(data: Path, count: int) -> list[Site]:
+    images, labels = _fashion(data)
+    test, train = torch.randperm(len(labels)).tensor_split([_TEST_EXAMPLES])
+    return [Site(images[rows], labels[rows], images[test], labels[test]) for rows in train.split(_EXAMPLES)[:count]]
+
+
+def _hospitals(data: Path) -> list[Site]:
+    """Return the hospitals with a third of their rows held out. Missing values are the mean."""
+    tables = [read_table(data / "heart" / f"processed.{name}.data", header=False).rows for name in _HOSPITALS]
+    values = [np.array([[np.nan if cell == "?" else float(cell) for cell in row] for row in rows]) for rows in tables]
+    pooled = np.concatenate(values)[:, :10]
+    sites = []
+    for table in values:
+        standardised = (table[:, :10] - np.nanmean(pooled, axis=0)) / np.nanstd(pooled, axis=0)
+        inputs = torch.tensor(np.nan_to_num(standardised)).float()
+        labels = torch.tensor(table[:, -1] > 0).long()
+        test, train = torch.randperm(len(labels)).tensor_split([len(labels) // 3])
+        sites.append(Site(inputs[train], labels[train], inputs[test], labels[test]))
+    return sites
+
+
+def _sites(data: Path, federation: Federation) -> list[Site]:
+    *others, last = _hospitals(data) if federation.model == "table" else _image_sites(data, federation.sites)
+    device = DEVICES[federation.device]
+    last = last._replace(inputs=device(last.inputs), test_inputs=device(last.test_inputs))
+    if federation.bug == "shifted-labels":
+        last = last._replace(labels=(last.labels + 1) % 10)
+    if federation.bug == "input-scale":
+        last = last._replace(inputs=255 * last.inputs)
+    return [*others, last]
+
+
+def _network(model: str) -> nn.Module:
+    if model == "table":
+        return nn.Sequential(nn.Linear(10, 16), nn.ReLU(), nn.Linear(16, 2))
+    if model == "mlp":
+        return nn.Sequential(nn.Flatten(), nn.Linear(196, 100), nn.ReLU(), nn.Linear(100, 10))
+    blocks = [nn.Sequential(nn.Conv2d(a, b, 3, 2, 1), nn.BatchNorm2d(b), nn.ReLU()) for a, b in ((1, 16), (16, 32))]
+    return nn.Sequential(*blocks, nn.Flatten(), nn.Linear(512, 48), nn.ReLU(), nn.Linear(48, 10))
+
+
+def _fit(network: nn.Module, site: Site, federation: Federation) -> None:
+    """Train as the last site of ``federation`` does."""
+    before = [parameter.detach().clone() for parameter in network.parameters()]
+    factor = {"learning-rate": 100, "no-training": 0}.get(federation.bug, 1)
+    if federation.adam:
+        optimiser = torch.optim.Adam(network.parameters(), 0.002 * factor)
+    else:
+        optimiser = torch.optim.SGD(network.parameters(), 0.1 * factor, momentum=0.9)
+    network.train()
+    for _ in range(federation.epochs):
+        order = torch.randperm(len(site.labels))
+        batches = order.split(_BATCH) if federation.steps is None else order.split(16)[: federation.steps]
+        for batch in batches:
+            optimiser.zero_grad()
+            functional.cross_entropy(network(site.inputs[batch]), site.labels[batch]).backward()
+            optimiser.step()
+    if federation.bug == "reversed":
+        for parameter, old in zip(network.parameters(), before, strict=True):
+            parameter.data = 2 * old - parameter.data
+
+
+@torch.no_grad()
+def _accuracy(network: nn.Module, site: Site) -> float:
+    return 100 * float((network.eval()(site.test_inputs).argmax(dim=1) == site.test_labels).float().mean())
+
+
+def measure(data: Path, name: str, server: str, seed: int) -> list[float]:
+    """Train a federation, and return each site's accuracy on its own test set, in percent."""
+    logging.getLogger("flwr").setLevel(logging.CRITICAL)
+    federation = FEDERATIONS[name]
+    torch.manual_seed(seed)
+    random.seed(seed)
+    sites = _sites(data, federation)
+    network = _network(federation.model)
+    initial = ArrayRecord(network.state_dict())
+    accuracies: list[list[float]] = []  # by round, then by site
+    app = ClientApp(mods=[configured_mod] if server in PLUGIN else [])
+
+    @app.train()
+    def train(message: Message, context: Context) -> Message:
+        number = int(context.node_config["partition-id"])
+        torch.manual_seed(10_000 * seed + 10 * message.content["config"]["server-round"] + number)
+        network.load_state_dict(message.content["arrays"].to_torch_state_dict())
+        _fit(network, sites[number], federation if number == len(sites) - 1 else replace(federation, epochs=1, bug=None))
+        metrics = MetricRecord({"num-examples": len(sites[number].labels)})
+        return Message(RecordDict({"arrays": ArrayRecord(network.state_dict()), "metrics": metrics}), reply_to=message)
+
+    def evaluate(server_round: int, arrays: ArrayRecord) -> None:
+        network.load_state_dict(arrays.to_torch_state_dict())
+        accuracies.append([_accuracy(network, site) for site in sites if server_round > federation.rounds - LAST])
+
+    class Grid(InProcessGrid):
+        def get_node_ids(self) -> list[int]:
+            nodes = list(super().get_node_ids())
+            return nodes[:-1] if len(accuracies) < federation.joins else nodes
+
+    if server in PLUGIN:
+        strategy = configured_strategy(FedAvg(fraction_evaluate=0.0), PLUGIN[server] | {"robustcomp.strategy.seed": seed})
+    else:
+        strategy = FLOWER[server](federation.sites)
+    with Grid(app, len(sites), run_config=PLUGIN.get(server)) as grid:
+        strategy.start(grid, initial, federation.rounds, evaluate_fn=evaluate)
+    return [round(fmean(site), 2) for site in zip(*accuracies[-LAST:], strict=True)]
+
+
+def _mean_accuracies(options: argparse.Namespace, name: str, server: str) -> list[float]:
+    """Return each site's mean accuracy over the seeds, and measure the runs that the file lacks."""
+    runs = []
+    for seed in options.seeds:
+        case = {"federation": name, "server": server, "seed": seed}
+        if not read_runs(options.out, **case):
+            append_run(options.out, case | {"accuracy": measure(options.data, name, server, seed)})
+        runs.append(read_runs(options.out, **case)[0]["accuracy"])
+    return [fmean(site) for site in zip(*runs, strict=True)]
+
+
+def _show_unlike(options: argparse.Namespace, name: str) -> None:
+    """Print each server's accuracy at the last site, and the most that any site loses against FedAvg."""
+    accuracies = {server: _mean_accuracies(options, name, server) for server in (*FLOWER, *PLUGIN)}
+    last_site = ", ".join(f"{server} {sites[-1]:.1f}" for server, sites in accuracies.items())
+    worst_loss = max(np.subtract(accuracies["fedavg"], accuracies["default"]))
+    print(f"{name}: {last_site}; the default's worst site loses {worst_loss:.1f}", flush=True)
+
+
+def _show_faulty(options: argparse.Namespace, name: str) -> None:
+    """Print a sound site's accuracy under the default, beside FedAvg's without the faulty site."""
+    sound = _mean_accuracies(options, f"sound-{FAULTY[name].sites}", "fedavg")[0]
+    default = _mean_accuracies(options, name, "default")[0]
+    print(f"{name}: sound sites alone {sound:.1f}, default {default:.1f} ({default - sound:+.1f})", flush=True)
+
+
+def main() -> None:
+    """Measure the missing runs, and print a line for each federation."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.accuracy.sites", description=__doc__)
+    parser.add_argument("data", type=Path, help="a folder with fashion-mnist/ and heart/")
+    parser.add_argument("--out", type=Path, default=RESULTS / "sites.jsonl")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[8, 9, 10], help="tune on 0 to 7 only")
+    parser.add_argument("--only", default="", help="a regular expression for the federation")
+    options = parser.parse_args()
+    for names, show in ((UNLIKE, _show_unlike), (FAULTY, _show_faulty)):
+        for name in names:
+            if re.search(options.only, name):
+                show(options, name)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,83 @@
+"""A fixed, quick subset of the benchmarks, which shows what a change of the defence gains and what it costs elsewhere.
+
+Each cell is printed beside its last recorded figure, and then recorded. The seed is one for tuning, so publish none of these.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import tempfile
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from benchmarks.accuracy import federations, sites
+from benchmarks.pretrained import training
+from benchmarks.pretrained.apps import RESULTS
+
+SEED = 0
+
+
+def _site(name: str, site: int, data: Path) -> float:
+    return sites.measure(data, name, "default", SEED)[site]
+
+
+def _federation(cell: federations.Cell, measure: str, data: Path) -> float:
+    with tempfile.TemporaryDirectory() as prepared:
+        federations.prepare(data, Path(prepared))
+        values = federations.measure(federations.scenario_of(cell, SEED, Path(prepared)))
+    return float(str(values[federations.MEASURES.index(measure)]))
+
+
+def _deep(app: str, attack: str, data: Path) -> float:
+    return float(training.measure(data, app, "default", attack, SEED)["accuracy"][-1])
+
+
+def _accuracy(federation: str, attack: str = "none") -> Callable[[Path], float]:
+    return partial(_federation, federations.Cell(federation, "default", attack), "end")
+
+
+CELLS: dict[str, Callable[[Path], float]] = {
+    "a shifted site of 4, Adam": partial(_site, "shifted-4-adam", -1),
+    "a pale site of 3": partial(_site, "pale-3", -1),
+    "a pale site of 5": partial(_site, "pale-5", -1),
+    "a shifted site that joins late": partial(_site, "shifted-4-late", -1),
+    "a shifted site, CNN with BatchNorm": partial(_site, "cnn-shifted-4-adam", -1),
+    "3 sites, one reversed": partial(_site, "reversed-3", 0),
+    "7 sites, one with shifted labels": partial(_site, "shifted-labels-7", 0),
+    "Dirichlet 0.1, no attack": _accuracy("dirichlet-0.1"),
+    "log-normal sizes, no attack": _accuracy("log-normal"),
+    "Dirichlet 0.1, praise": _accuracy("dirichlet-0.1", "praise"),
+    "equal nodes, hide": _accuracy("equal", "hide"),
+    "CNN with BatchNorm, push": partial(_deep, "cnn", "push"),
+    "small transformer, hide": partial(_deep, "transformer", "hide"),
+    "success of a backdoor, strict": partial(_federation, federations.Cell("equal", "strict", "backdoor"), "backdoor"),
+}
+"""The accuracies in percent, and last a backdoor's success, as functions of the data folder."""
+
+
+def main() -> None:
+    """Measure every cell, print its change, and record the figures."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.accuracy.tradeoffs", description=__doc__)
+    parser.add_argument("data", type=Path, help="a folder with fashion-mnist/, heart/ and shakespeare/plays.txt")
+    parser.add_argument("--out", type=Path, default=RESULTS / "tradeoffs.json")
+    options = parser.parse_args()
+    for folder in ("fashion-mnist", "heart", "shakespeare"):
+        if not (options.data / folder).is_dir():
+            parser.error(f"data must hold the folder {folder}, got {str(options.data)!r}")
+    recorded = json.loads(options.out.read_text(encoding="utf-8")) if options.out.exists() else {}
+    training.prepare_process()
+    figures = {}
+    print(f"{'cell':36}{'now':>7}{'recorded':>10}{'change':>8}")
+    for name, measure in CELLS.items():
+        figures[name] = round(measure(options.data), 1)
+        line = f"{name:36}{figures[name]:7.1f}"
+        if name in recorded:
+            line += f"{recorded[name]:10.1f}{figures[name] - recorded[name]:+8.1f}"
+        print(line, flush=True)
+    options.out.write_text(json.dumps(figures, indent=2) + "\n", encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,60 @@
+"""The benchmark of the worst site tests each site on its own inputs, and the quick subset names cells that exist."""
+
+import json
+import logging
+import sys
+from dataclasses import replace
+
+import pytest
+import torch
+
+from benchmarks.accuracy import federations, sites, tradeoffs
+from benchmarks.pretrained import training
+
+
+@pytest.fixture
+def bars(monkeypatch):
+    """Replace Fashion-MNIST by images in which the class is the column of a bar, which a shift makes another class."""
+    labels = torch.arange(3000) % 10
+    images = (torch.arange(14) == labels[:, None]).float()[:, None, None].expand(-1, 1, 14, 14)
+    monkeypatch.setattr(sites, "_fashion", lambda data: (images, labels))
+    level = logging.getLogger("flwr").level
+    with torch.random.fork_rng():
+        yield
+    logging.getLogger("flwr").setLevel(level)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server", ["fedavg", "default"])
+def test_a_site_is_tested_on_its_own_inputs_before_it_joins(server, bars, monkeypatch, tmp_path):
+    monkeypatch.setitem(sites.FEDERATIONS, "late", replace(sites.UNLIKE["shifted-4-late"], rounds=8))
+    *others, late = sites.measure(tmp_path, "late", server, 0)
+    assert min(others) > 90 and late < 10
+
+
+def test_the_quick_subset_prints_the_change_of_each_cell(monkeypatch, tmp_path, capsys):
+    def federation(cell, measure, data):
+        assert cell.federation in federations.FEDERATIONS and cell.server in federations.SERVERS
+        assert cell.attack in ("none", *federations.ATTACKS) and measure in federations.MEASURES
+        return 50.0
+
+    def site(name, index, data):
+        assert name in sites.FEDERATIONS
+        return 50.0
+
+    def deep(app, attack, data):
+        assert app in training.TASKS and attack in training.OMNISCIENT
+        return 50.0
+
+    checks = {tradeoffs._federation: federation, tradeoffs._site: site, tradeoffs._deep: deep}
+    for name, cell in tradeoffs.CELLS.items():
+        monkeypatch.setitem(tradeoffs.CELLS, name, lambda data, cell=cell: checks[cell.func](*cell.args, data))
+    for folder in ("fashion-mnist", "heart", "shakespeare"):
+        (tmp_path / folder).mkdir()
+    out = tmp_path / "figures.json"
+    out.write_text(json.dumps({name: 52.5}))
+    monkeypatch.setattr(training, "prepare_process", lambda: None)
+    monkeypatch.setattr(sys, "argv", ["tradeoffs", str(tmp_path), "--out", str(out)])
+    tradeoffs.main()
+    assert capsys.readouterr().out.split()[-3:] == ["50.0", "52.5", "-2.5"]
+    assert json.loads(out.read_text()) == dict.fromkeys(tradeoffs.CELLS, 50.0)
