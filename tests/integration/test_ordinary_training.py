@@ -98,7 +98,8 @@ ATTACKS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_changes_pass_the_defence(attack):
-    assert abs(summed(ATTACKS[attack])["c"] - summed()["c"]).max() < 0.1
+    strict = {"strict": True}  # these nodes agree at first, and never undo an attack
+    assert abs(summed(ATTACKS[attack], strategy=strict)["c"] - summed(strategy=strict)["c"]).max() < 0.1
 
 
 def test_a_layer_that_begins_at_zero_is_rounded():

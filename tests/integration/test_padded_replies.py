@@ -80,7 +80,7 @@ def test_one_node_cannot_shrink_the_model_by_padding(others):
 
 
 def test_nor_can_a_minority_that_exceeds_the_trim():
-    _, final = run(training((1, 1, 32, 32, 32, 32)), strategy={"trim": 1})
+    _, final = run(training((1, 1, 32, 32, 32, 32)), strategy={"trim": 1, "strict": True})
     assert abs(final["A"] - START["A"]).max() < 0.1
 
 

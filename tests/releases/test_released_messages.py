@@ -8,6 +8,7 @@ from flwr.app import Array, Message, RecordDict
 from flwr_robustcomp import QSGD, TernGrad, WireError, wire
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from tests.releases import stored
+from tests.releases.conftest import V6
 
 pytestmark = pytest.mark.filterwarnings("ignore:LowRank.vectors:DeprecationWarning")
 
@@ -91,7 +92,9 @@ def test_only_the_former_defaults_of_the_older_version_are_tolerated(server, cli
 def test_a_new_server_makes_the_same_model_of_old_clients(release):
     for name, federation in release.federations.items():
         table = federation["table"]
-        if "strategy" not in table:
+        if "strategy" not in table and release.name == V6:
+            table += "\nstrategy.strict = true"
+        elif "strategy" not in table:
             table += f'\nstrategy.filters = "{CHAIN_OF_0_5}"'
         model, reports = stored.federate(table, replay(federation, range(stored.NODES)))
         assert not any(report.rejected or report.skipped for report in reports), name

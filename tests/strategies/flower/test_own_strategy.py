@@ -260,13 +260,17 @@ def test_an_override_works_with_a_rule_a_step_and_a_root(api, table):
 @pytest.mark.slow
 @pytest.mark.parametrize("compressor", ["arraywise", "drive", "l1-sign", "qsgd", "identity", {"name": "top-k", "ratio": 0.1}])
 @pytest.mark.parametrize("granularity", ["model", "array"])
-@pytest.mark.parametrize("roster", [None, {"partition-0": {"trusted": True}}])
-def test_replies_of_a_deep_model_average_to_the_clipped_sum(compressor, granularity, roster):
+@pytest.mark.parametrize(("roster", "strict"), [(None, True), ({"partition-0": {"trusted": True}}, True), (None, False)])
+def test_replies_of_a_deep_model_average_to_the_clipped_sum(compressor, granularity, roster, strict):
+    """Unless coordinates are clipped, a reply has zeros in its untouched rows, where the packed sum has quantisation noise."""
+
     def moves(w, node):
         rng = np.random.default_rng(node)
+        if not strict:
+            return (0.02 + 0.01 * rng.standard_normal(w.shape)).astype("f4") * (1 + node / 4)
         return ((0.02 + 0.01 * rng.standard_t(2, w.shape)) * (rng.random((len(w), 1)) < 0.8)).astype("f4")
 
-    config = flatten({"robustcomp": {"compressor": compressor, "granularity": granularity}})
+    config = flatten({"robustcomp": {"compressor": compressor, "granularity": granularity, "strategy": {"strict": strict}}})
     start, models = {"a": noise(0, shape=(150, 131)), "b": noise(1, shape=(9, 1)), "c": noise(2, shape=(70, 99))}, []
     for cls in (new.FedAvg, passing_on(new.FedAvg)):
         grid = federation(7, lambda node, number: {"num-examples": 8 + node}, config, moves)
