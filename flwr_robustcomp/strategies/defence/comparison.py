@@ -144,9 +144,9 @@ class Comparison(Stage):
         novelty = np.clip(cosines.change() / self.fresh_change, self.least_novelty, 1)
         scores = math.sqrt(novelty) * cosines.scores(last.conformity, last.lead, leeway)
         hindsight = dict(zip(last.nodes, scores.tolist(), strict=True))
-        mild = set(compress(last.nodes, cosines.oppose_mildly(directions.agreement)))
-        differing = mild.intersection(compress(directions.nodes, directions.cosines.support < 0))
-        return replace(directions, hindsight=hindsight, differing=differing)
+        mild_before = set(compress(last.nodes, cosines.oppose_mildly(directions.agreement)))
+        mild_now = set(compress(directions.nodes, directions.cosines.oppose_mildly(directions.agreement)))
+        return replace(directions, hindsight=hindsight, differing=mild_before & mild_now)
 
     def save(self, state: _State) -> RecordDict:
         """Serialise the spread, the agreements, and the last round's updates in their wire format."""

@@ -153,6 +153,13 @@ def test_a_site_keeps_its_weight_while_convergence_explains_its_opposition(oppos
     assert (run.shares[0] > 0.5) == kept
 
 
+def test_a_mild_past_excuses_no_strike():
+    run = Run()
+    for round_ in range(8):
+        run.play(converging(0.5 if round_ < 7 else 5, round_))
+    assert run.shares[0] == 0
+
+
 @pytest.mark.slow
 def test_mild_opposition_does_not_repair_a_standing():
     run = Run()
