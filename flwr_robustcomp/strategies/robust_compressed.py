@@ -48,7 +48,8 @@ from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.default import Chain, default_defence, parse_chain
 from flwr_robustcomp.strategies.defence.filter_chain import Sketch
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
-from flwr_robustcomp.strategies.defence.notices import log_settings, setup_warnings
+from flwr_robustcomp.strategies.defence.leniency import Leniency
+from flwr_robustcomp.strategies.defence.notices import leniency_notice, log_settings, setup_warnings
 from flwr_robustcomp.strategies.defence.outcome import compute_step, note_evidence, outcome_of, skipped_round, with_sizes
 from flwr_robustcomp.strategies.defence.pipeline import Pipeline, has_learnt_weights, root_stage
 from flwr_robustcomp.strategies.defence.recorded_chain import (
@@ -80,11 +81,6 @@ _WANTED_NODES = 5
 """The first round waits briefly for this many nodes to connect, so that early Byzantine nodes are not a majority."""
 
 _MOMENTUM = "catch-up begins to add momentum, because the nodes differ in their data or sizes. Early rounds can overshoot"
-
-_LENIENT = (
-    "The run is lenient, because most nodes agree. It keeps a site whose inputs differ, but stops no backdoor "
-    "(docs/aggregation.md#strict-limits)"
-)
 
 _UNDEFENDED = (
     f"none, because it takes {FEWEST_DEFENDED} nodes to outvote a Byzantine one. Updates are still compressed and screened. "
@@ -248,7 +244,8 @@ class RobustCompressed(CompressedStrategy):
             filters = self._default_chain(rooted=root is not None)
         self._set_chain(filters)
         if strict:
-            require(is_strict(self._chain), "strict", strict, f"false with the filters {self._chain!r}")
+            allowed = "false without the default stages, as beside other filters, a robust rule or a DP wrapper"
+            require(is_strict(self._chain), "strict", strict, allowed)
         self.root = checked_root(root, self.filters, learns=self._root_stage is not None and self._root_stage.name)
         self.memory = checked_memory(memory, self.filters)
         check_served(self.rule, self.packing, trim, dense=self.sees_dense)
@@ -507,8 +504,8 @@ class RobustCompressed(CompressedStrategy):
         return survivors
 
     def _log_notices(self, survivors: Survivors) -> None:
-        if survivors.lenient:
-            self._log_once("lenient", _LENIENT, logging.INFO)
+        if survivors.directions is not None and any(isinstance(stage, Leniency) for stage in self.clipping):
+            self._log_once(*leniency_notice(survivors.directions.agreement, lenient=survivors.lenient), logging.INFO)
         if survivors.learnt is not None:
             for topic, warning in survivors.learnt.warnings.items():
                 self._log_once(topic, warning)

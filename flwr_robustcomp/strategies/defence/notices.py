@@ -14,7 +14,7 @@ from flwr_robustcomp.strategies.defence.pipeline import Pipeline, root_stage
 from flwr_robustcomp.strategies.defence.sizes import Sizes
 from flwr_robustcomp.strategies.trusted_root import TrustedRoot
 
-__all__ = ["log_settings", "setup_warnings"]
+__all__ = ["leniency_notice", "log_settings", "setup_warnings"]
 
 
 def log_settings(pipeline: Pipeline, rule: Rule, memory: Memory | None, *, omits_coordinates: bool) -> None:
@@ -46,6 +46,17 @@ def _weights_in_words(sizes: Sizes) -> str:
     if sizes.weighting == "equal":
         return "equal, whatever 'num-examples' says"
     return "as reported, as far as others vouch"
+
+
+def leniency_notice(agreement: float, *, lenient: bool) -> tuple[str, str]:
+    """Return the topic and the line that say whether a run is lenient, and what that costs."""
+    if lenient:
+        topic = "lenient"
+        cost = "It keeps a site whose inputs differ, but lets backdoors in"
+    else:
+        topic = "not lenient"
+        cost = "It may hold back a site whose inputs differ"
+    return topic, f"The run is {topic}, at an agreement of {agreement:.2f}. {cost} (docs/aggregation.md#sites-that-differ)"
 
 
 def setup_warnings(pipeline: Pipeline, trims: Sequence[int | float], sampled: int) -> Iterator[tuple[str, str | None]]:

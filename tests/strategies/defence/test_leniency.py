@@ -39,12 +39,13 @@ def test_coordinates_are_clipped_only_where_the_updates_hardly_agree():
     assert survivors_of(np.tile(with_agreement(0.3), 9)).coordinate_clipping is None
 
 
-@pytest.mark.parametrize(("cosine", "lines"), [(0.1, 0), (0.3, 1)])
-def test_the_log_says_once_that_a_run_is_lenient(cosine, lines, caplog):
+@pytest.mark.parametrize(("cosine", "lenient"), [(0.1, False), (0.3, True)])
+def test_the_log_says_once_whether_a_run_is_lenient(cosine, lenient, caplog):
     run = Run()
     for round_ in range(2):
         run.play(with_agreement(cosine, round_))
-    assert caplog.text.count("lenient") == lines
+    assert caplog.text.count("lenient") == 1
+    assert ("not lenient" in caplog.text) != lenient
 
 
 @pytest.mark.parametrize("seed", range(effort(4, 100)))
