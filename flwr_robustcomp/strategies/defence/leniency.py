@@ -21,7 +21,7 @@ class Leniency(Stage):
 
     A site with another scanner moves other weights than the rest, and its update stays long while theirs shrink. Limits that
     follow the majority take nearly all of it. Where the updates agree, honest nodes push back against harm, so `Reputation` can
-    do those limits' work. `CoordinateLimit` and `Overreach` then rest, `Reputation` excuses mild opposition, and a clipped
+    do those limits' work. `CoordinateLimit` and `Overreach` are then off, `Reputation` excuses mild opposition, and a clipped
     update regains in weight what it lost in length. The mean keeps all its bounds on norms, and the cap on weights still holds.
 
     In any run, this stage drops the updates beyond the length screen's limit, unless they point the majority's way. So a site
@@ -36,7 +36,7 @@ class Leniency(Stage):
         the clipping radius already allows for a site that differs.
     """
 
-    agreement: float = tuned(0.2, least=-1, most=1)
+    agreement: float = tuned(0.2, least=0, most=1)
     most_gain: float = tuned(3.0, least=1)
 
     name: ClassVar[str] = "leniency"

@@ -197,7 +197,7 @@ class Overreach(Stage):
 
     Even when clipped, it would sit at the edge of the same ranges in every round, which is enough for a backdoor. It is dropped
     if its arrays' mean squared relative error exceeds the (t + 1)-th largest by ``share``. That mean weights an array by its
-    norm and not by the square, because short arrays can be the most sensitive. It rests under `Leniency`.
+    norm and not by the square, because short arrays can be the most sensitive. `Leniency` switches it off.
     """
 
     share: float = tuned(0.15, least=0, most=1)

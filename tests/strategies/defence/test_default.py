@@ -181,7 +181,7 @@ def test_the_advice_on_sizes_leaves_out_the_weight_that_a_stage_takes():
     assert advice([*default_defence(), Lowering()]) == advice(default_defence()) != []
 
 
-@pytest.mark.parametrize("value", [-2, np.nan, np.inf, "1"])
+@pytest.mark.parametrize("value", [-1, np.nan, np.inf, "1"])
 def test_every_parameter_of_a_stage_is_validated(value):
     for stage in default_defence():
         for parameter in fields(stage)[1:]:
