@@ -35,8 +35,8 @@ Status = Literal["completed", "failed", "stopped", "rejected", "timeout", "unkno
 _TOKEN_VARIABLE: Final = "FLWR_RUN_OWNER_TOKEN"
 _ANSI: Final = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 _RUN_ID: Final = re.compile(r"Successfully started run (\d+)")
-_RAY_DID_NOT_START: Final = re.compile("node timed out during startup|in start_(head|ray)_processes")
-"""Ray gives each of its processes a fixed time to start, however busy the machine is. No code of the app has run by then."""
+_DID_NOT_START: Final = re.compile("start local SuperLink within|node timed out during startup|in start_(head|ray)_processes")
+"""Flower and Ray give a process a fixed time to start, however busy the machine is. No code of the app has run by then."""
 _FOREIGN_PREFIXES: Final = ("FLWR_", "RAY_")
 _PROXY_VARIABLES: Final = frozenset({"http_proxy", "https_proxy", "all_proxy", "ftp_proxy"})
 
@@ -147,7 +147,7 @@ class LocalFlower:
         """
         for _ in range(3):
             run = self._run_once(app_dir, num_supernodes, run_config, timeout, backend)
-            if not _RAY_DID_NOT_START.search(run.log):
+            if not _DID_NOT_START.search(run.log):
                 break
         return run
 

@@ -57,9 +57,14 @@ def test_flwr_run_gives_the_curve_of_our_engines(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "log", ["The current node timed out during startup.", 'File "ray/_private/node.py", line 1338, in start_head_processes']
+    "log",
+    [
+        "│ Failed to start local SuperLink within 15s. See logs at │",
+        "The current node timed out during startup.",
+        'File "ray/_private/node.py", line 1338, in start_head_processes',
+    ],
 )
-def test_a_run_whose_ray_did_not_start_is_run_again(log: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_whose_processes_did_not_start_is_run_again(log: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     logs = iter([log, "Round 1", "never asked for"])
     monkeypatch.setattr(
         LocalFlower, "_run_once", lambda *args: CompletedRun("completed", 0, 1, "", next(logs), superlink_log="", seconds=1.0)
