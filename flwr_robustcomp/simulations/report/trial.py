@@ -109,18 +109,24 @@ def _refusal(results: Results, best: Recipe, faster: bool) -> str | None:
     if weaker := [attack for attack in results.attacks if results.compared(best, stock, attack) == "worse"]:
         return f"Keep {stock.name}: {name} does worse under {join(weaker)}."
     if not faster and not results.withstood(best):
-        better = [attack for attack in results.attacks if results.compared(best, stock, attack) == "better"]
-        pairs = {attack: [shown(row.final(results.metrics[0], attack)) for row in (best, stock)] for attack in better}
-        limited = [f"{attack} ({ours} against {theirs})" for attack, (ours, theirs) in pairs.items()]
-        limits = f" It does limit the damage of {join(limited)}." if better else ""
+        limits = _limited_damage(results, best)
         return f"No clear gain: {name} saves no noticeable time, and withstands no attack that harms {stock.name}.{limits}"
     return None
+
+
+def _limited_damage(results: Results, best: Recipe) -> str:
+    """Return a sentence to append, on the attacks that harm the recipe clearly less than the app; empty if there are none."""
+    stock = results.stock
+    better = [attack for attack in results.attacks if results.compared(best, stock, attack) == "better"]
+    pairs = {attack: [shown(row.final(results.metrics[0], attack)) for row in (best, stock)] for attack in better}
+    limited = [f"{attack} ({ours} against {theirs})" for attack, (ours, theirs) in pairs.items()]
+    return f" It does limit the damage of {join(limited)}." if limited else ""
 
 
 def _advice(results: Results, best: Recipe, trade: Saving, faster: bool) -> str:
     held, lost = results.withstood(best), results.lost(best)
     if not held:
-        defence = "The runs show no attack that it withstands and yours does not."
+        defence = "The runs show no attack that it withstands and yours does not." + _limited_damage(results, best)
     else:
         defence = f"It withstands {join(held)}" + (f", but not {join(lost)}." if lost else ".")
     if held and best.runs[0].cell.scenario.strategy.params.get("roster"):

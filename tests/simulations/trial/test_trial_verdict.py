@@ -57,6 +57,7 @@ def test_the_default_is_chosen_unless_another_is_clearly_better(tmp_path, defaul
         (STOCK, (LEVEL, 0.9, 10), "below 800 Mbit/s", True),
         (STOCK, (LEVEL, 0.9, 10**8), "for its defence", True),
         (STOCK, (LEVEL, 0.6, 10), "no attack that it withstands", True),
+        (STOCK, (LEVEL, 0.6, 10), "limit the damage", True),
         (STOCK, (LEVEL, 0.6, 10**8), "No clear gain", False),
         (STOCK, STOCK, "No clear gain", False),
         ((LEVEL, 0.9, 10**8), (LEVEL, 0.9, 10**8), "No clear gain", False),
