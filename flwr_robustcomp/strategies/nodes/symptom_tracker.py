@@ -42,7 +42,7 @@ KINDS = {
     "statistics": _Kind("broken", "its running statistic {array} is {ratio} times the others'", (_SCALE, _RATE)),
     "unchanged": _Kind("broken", "it returns the weights unchanged", ("no training",)),
     "opposed": _Kind(
-        "unusual", "its update points away from the others' ({ratio} x their length)", (_LABELS, _STALE, _SCALE), replies=2
+        "unusual", "its update disagrees with the others' ({ratio} x their length)", (_LABELS, _STALE, _SCALE), replies=2
     ),
     "aligned": _Kind("unusual", f"{_LENGTH}, points their way, and is clipped", (_RATE, _SCALE)),
     "long": _Kind("unusual", _LENGTH, (_LABELS, _STALE, _RATE)),
