@@ -41,6 +41,7 @@ from flwr_robustcomp.strategies.core.filtering import (
 )
 from flwr_robustcomp.strategies.core.finish import NextModel
 from flwr_robustcomp.strategies.core.memory import Memory, checked_memory, memory_in
+from flwr_robustcomp.strategies.core.next_model import new_buffers
 from flwr_robustcomp.strategies.core.order import in_content_order
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.checks import check_filters, check_round_size
@@ -466,6 +467,9 @@ class RobustCompressed(CompressedStrategy):
         outcome = replace(outcome_of(survivors, step, norms, self.filters), after_step=after_step)
         if self.weighting != "equal" or self.roster.smallest or survivors.learnt or survivors.verdict:
             outcome = with_sizes(outcome, survivors, sizes | survivors.by_node(survivors.updates.sizes))
+        if survivors.lenient and outcome.buffers is None and round_.has_statistics:  # a median ignores a site that differs
+            buffers = new_buffers(round_.updates, round_.layout, round_.model, outcome.weights, trim=max(attackers, 1))
+            outcome = replace(outcome, buffers=buffers)
         if self._trims and survivors.asked < FEWEST_DEFENDED and self.root is None:
             outcome = replace(outcome, weakened=_UNDEFENDED)
         note_evidence(self.history.evidence, survivors, outcome, self.filters)

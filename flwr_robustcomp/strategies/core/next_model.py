@@ -62,21 +62,30 @@ class PackedSum:
 
 
 def new_buffers(
-    updates: Sequence[Update], layout: Layout, model: Mapping[str, Tensor], weights: Sequence[float] | None = None
+    updates: Sequence[Update],
+    layout: Layout,
+    model: Mapping[str, Tensor],
+    weights: Sequence[float] | None = None,
+    trim: int = 0,
 ) -> dict[str, Tensor]:
     """Aggregate the uncompressed arrays, such as BatchNorm statistics, and any array that most nodes sent losslessly.
 
     The result is the element-wise lower median, which keeps the dtype and lies in the honest range; with ``weights`` it is the
-    weighted mean. Pass all accepted updates: if a filter drops honest ones, Byzantine clients can be a majority of the rest.
+    weighted mean. With a ``trim`` too, that mean is clamped near the median, so that it lies in the honest range again.
+
+    Pass all accepted updates: if a filter drops honest ones, Byzantine clients can be a majority of the rest.
     For the same reason, a node that did not send an array losslessly counts as leaving it unchanged.
     """
     columns = {slot.name: [update.buffers[slot.name] for update in updates] for slot in layout.uncompressed}
     for name, senders in Counter(name for update in updates for name in update.exact).items():
         if 2 * senders > len(updates):
             columns[name] = [update.exact.get(name, model[name]) for update in updates]
-    if weights is not None:
+    if weights is not None and not trim:
         return {name: weighted_mean(values, weights) for name, values in columns.items()}
-    return {name: _median(values, model.get(name)) for name, values in columns.items()}
+    medians = {name: _median(values, model.get(name)) for name, values in columns.items()}
+    if weights is None or 2 * trim >= len(updates):
+        return medians
+    return {name: _clamped_mean(values, weights, medians[name], trim) for name, values in columns.items()}
 
 
 def agreed_ties(updates: Sequence[Update]) -> dict[str, str]:
@@ -93,6 +102,22 @@ def _median(values: list[Tensor], before: Tensor | None) -> Tensor:
     upper = -stacked.neg_().median(dim=0).values
     nearer = torch.where((upper - before).abs() < (lower - before).abs(), upper, lower)
     return nearer if 10 * nearer.dist(before) < jump else lower
+
+
+def _clamped_mean(values: list[Tensor], weights: Sequence[float], median: Tensor, trim: int) -> Tensor:
+    """Return the weighted mean, clamped to the range that is left without the ``trim`` lowest and highest values.
+
+    A larger minority can widen that range. So the mean also stays within the median absolute deviation of the ``median``, and
+    within half of its magnitude, which keeps a variance away from zero. Counters and infinite constants are the median.
+    """
+    if not median.is_floating_point():
+        return median
+    ascending = torch.stack(values).sort(dim=0).values  # (m, ...)
+    deviation = (ascending - median).abs().sort(dim=0).values[len(values) // 2]
+    radius = torch.minimum(deviation, median.abs() / 2)
+    mean = weighted_mean(values, weights).clamp(ascending[trim], ascending[-1 - trim])
+    mean = mean.clamp(median - radius, median + radius)
+    return torch.where(mean.isfinite(), mean, median)
 
 
 def weighted_mean(values: Sequence[Tensor], weights: Sequence[float]) -> Tensor:

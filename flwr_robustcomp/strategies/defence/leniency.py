@@ -23,9 +23,10 @@ class Leniency(Stage):
     follow the majority take nearly all of it. Where the updates agree, honest nodes push back against harm, so `Reputation` can
     do those limits' work. `CoordinateLimit` and `Overreach` are then off, `Reputation` excuses mild opposition, and a clipped
     update regains in weight what it lost in length. The mean keeps all its bounds on norms, and the cap on weights still holds.
+    Running statistics move from the nodes' median towards their mean, within the honest range.
 
     In any run, this stage drops the updates beyond the length screen's limit, unless they point the majority's way. So a site
-    that trains for more epochs is only clipped.
+    that trains for more epochs is only clipped. It also lowers the weight of up to t nodes that return the model unchanged.
 
     Parameters
     ----------
@@ -33,7 +34,7 @@ class Leniency(Stage):
         The least `Directions.agreement`. It doubles under running statistics, which hide some harm from the honest nodes.
     most_gain : float
         The largest factor on the weight of a clipped update. It is divided by the heterogeneity, because among non-IID nodes
-        the clipping radius already allows for a site that differs.
+        the clipping radius already allows for a site that differs. An unchanged model's weight is divided by it.
     """
 
     agreement: float = tuned(0.2, least=0, most=1)
@@ -46,6 +47,7 @@ class Leniency(Stage):
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Drop the overlong updates that go their own way, and relax the limits for the others."""
         survivors = _without_overlong(survivors)
+        survivors = self._discount_idle(survivors)
         needed = self.agreement
         if survivors.round_.has_statistics:
             needed *= 2
@@ -54,6 +56,18 @@ class Leniency(Stage):
             return survivors, state
         gain = max(1.0, self.most_gain / directions.heterogeneity)
         return replace(survivors.restored(gain), lenient=True), state
+
+    def _discount_idle(self, survivors: Survivors) -> Survivors:
+        """Lower the weight of a few zero updates, which only slow the others down. Believed sizes stay.
+
+        Dropping them would use up the t drops of the later stages, and so shield an attacker. More than t include an honest
+        node that has stopped, and then the nodes that still move may be the attackers.
+        """
+        idle = survivors.full_norms == 0
+        if np.count_nonzero(idle) > survivors.expected(self.trim):
+            return survivors
+        nodes = compress(survivors.round_.nodes, idle & ~survivors.updates.believed)
+        return survivors.weighted(dict.fromkeys(nodes, 1 / self.most_gain), self.name)
 
 
 def _without_overlong(survivors: Survivors) -> Survivors:

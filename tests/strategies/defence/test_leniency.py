@@ -137,6 +137,70 @@ def test_a_site_with_more_epochs_is_clipped_and_other_long_updates_are_dropped(f
     assert (run.shares[0] > 0) == (stage == "norm-limit")
 
 
+@pytest.mark.parametrize(
+    ("m", "idle", "options", "weight"),
+    [
+        (3, 1, {}, 1 / 7),
+        (10, 2, {}, 1 / 26),
+        (10, 3, {}, 1 / 10),
+        (3, 1, {"strict": True}, 1 / 3),
+        (3, 1, {"weighting": "examples"}, 1 / 3),
+    ],
+)
+def test_up_to_t_sites_that_do_not_train_keep_a_third_of_their_weight(m, idle, options, weight):
+    rows = np.ones((m, D))
+    rows[:idle] = 0
+    assert Run(**options).play(rows) == pytest.approx(1 - idle * weight, rel=1e-4)
+
+
+def test_a_site_that_does_not_train_shields_no_attacker():
+    rows = iid(0, 6)
+    rows[0] = 0
+    rows[1] *= -1
+    run = Run()
+    run.play(rows)
+    assert run.shares[1] == 0
+
+
+def variance_after(variances, reversing=(), **options):
+    """Return the running variance after one round of agreeing sites, which each send a row of ``variances``."""
+    variances = np.array(variances, np.float32).reshape(len(variances), -1)
+    rows = with_agreement(0.9, m=len(variances)).astype(np.float32)
+    rows[[*reversing]] *= -1
+    mask = np.array([0, -np.inf], np.float32)
+
+    def fit(model, node, round_):
+        return {**model, "w": model["w"] + rows[node], "bn.running_var": variances[node]}
+
+    config = {f"robustcomp.strategy.{key}": value for key, value in options.items()}
+    strategy = configured_strategy(FedAvg(fraction_evaluate=0.0), config)
+    model = {"w": np.ones(D, np.float32), "bn.running_var": np.ones_like(variances[0]), "mask.running_mean": mask}
+    model = Federation(fit, nodes=len(variances)).run(model, 1, strategy=strategy)
+    np.testing.assert_array_equal(model["mask.running_mean"], mask)
+    return model["bn.running_var"]
+
+
+@pytest.mark.parametrize(
+    ("last", "options", "variance"), [(16, {}, 12.4), (90, {}, 13), (90, {"strict": True}, 12), (90, {"reversing": [4]}, 11.5)]
+)
+def test_running_statistics_move_towards_the_mean_of_the_kept_sites(last, options, variance):
+    assert variance_after([10, 11, 12, 13, last], **options) == pytest.approx(variance, abs=0.01)
+
+
+@pytest.mark.parametrize("seed", range(effort(8, 200)))
+def test_t_attackers_leave_statistics_in_the_honest_range_and_any_minority_near_it(seed):
+    rng = np.random.default_rng(seed)
+    m = int(rng.choice([*TRIMS][:-1]))
+    for attackers, factor in ((TRIMS[m], 1.0), ((m - 1) // 2, 2.0)):
+        variances = rng.lognormal(0, rng.uniform(0.01, 2, 200), (m, 200))
+        variances[:attackers] *= rng.choice([-1e6, 0, 0.5, 2, 1e6], 200)
+        lowest = variances[attackers:].min(axis=0)
+        highest = variances[attackers:].max(axis=0)
+        after = variance_after(variances)
+        assert (after >= np.maximum(lowest / factor, 2 * lowest - highest) * (1 - 1e-5)).all()
+        assert (after <= np.minimum(highest * factor, 2 * highest - lowest) * (1 + 1e-5)).all()
+
+
 def converging(opposition, round_):
     """Return the updates of five sites whose agreement fades. From round 5 on, the first opposes the others."""
     rows = noise(round_, shape=(5, D))
