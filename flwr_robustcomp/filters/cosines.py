@@ -137,11 +137,11 @@ class Cosines:
         """Mark the updates whose `support` is negative, but no more so than convergence explains; shape (m,).
 
         As a model converges, the updates come to cancel. A site that needs other weights than the rest then has to oppose them,
-        by at most what the median support has lost since it was ``agreement``. If k others just balance an update of twice
-        their length, its mean cosine with them is -2 / k, so that is a limit too.
+        by at most what the median support has lost since it was ``agreement``. If k others just balance an update of three
+        times their length, its mean cosine with them is -3 / k, so that is a limit too.
         """
         lost = agreement - np.median(self.support)
-        tolerated = min(lost, 2 / (len(self.values) - 1))
+        tolerated = min(lost, 3 / (len(self.values) - 1))
         return np.asarray((-tolerated <= self.support) & (self.support < 0))
 
     def are_opposed(self) -> bool:

@@ -50,6 +50,7 @@ class _State(NamedTuple):
     spread: EarlyMean = EarlyMean()
     last: _LastRound | None = None
     agreements: tuple[float, ...] = ()  # of the first rounds; none in a run that release 0.6.0 began
+    typical: frozenset[int] = frozenset()  # the nodes that had over half of the median support in these rounds
 
 
 @dataclass(frozen=True)
@@ -60,7 +61,8 @@ class Comparison(Stage):
     one that reads its `Directions`. Its state is one round of packed updates.
 
     The run's agreement is that of its first round, or the median of the first three if nodes are sampled. Later rounds would
-    not do: honest nodes agree less as the model converges, and more while they undo an attack.
+    not do: honest nodes agree less as the model converges, and more while they undo an attack. These rounds also show which
+    nodes are typical. Near the optimum, only that tells a node that reverses its update from a site with another scanner.
 
     Parameters
     ----------
@@ -123,9 +125,11 @@ class Comparison(Stage):
 
         cosines = cosines_of(nodes, present)
         agreements = state.agreements
+        typical = state.typical
         first_rounds = 3 if survivors.context.sampled else 1  # three outvote one sample that is full of attackers
         if state.spread.rounds < first_rounds:
             agreements = (*agreements, cosines.agreement())
+            typical = typical.union(compress(nodes, cosines.conformity > 1 / 2))
         agreement = statistics.median_low(agreements or [0.0])
         least_deviation = self.iid_spread * agreement
         cosines = replace(cosines, least_deviation=least_deviation)
@@ -134,11 +138,13 @@ class Comparison(Stage):
         directions = Directions(nodes, cosines, {}, heterogeneity, agreement)
         if last is not None and past:
             past_cosines = replace(cosines_of(last.nodes, past[0]), least_deviation=least_deviation)
-            directions = self._with_hindsight(directions, last, past_cosines)
+            directions = self._with_hindsight(directions, last, past_cosines, typical)
         this_round = _LastRound(round_.number, nodes, updates, cosines.conformity, cosines.lead(attackers))
-        return replace(survivors, directions=directions), _State(spread, this_round, agreements)
+        return replace(survivors, directions=directions), _State(spread, this_round, agreements, typical)
 
-    def _with_hindsight(self, directions: Directions, last: _LastRound, cosines: Cosines) -> Directions:
+    def _with_hindsight(
+        self, directions: Directions, last: _LastRound, cosines: Cosines, typical: frozenset[int]
+    ) -> Directions:
         """Score the last round's updates by their ``cosines`` with this round's witnesses."""
         leeway = max(1.0, self.iid_leeway / directions.heterogeneity)
         novelty = np.clip(cosines.change() / self.fresh_change, self.least_novelty, 1)
@@ -146,11 +152,15 @@ class Comparison(Stage):
         hindsight = dict(zip(last.nodes, scores.tolist(), strict=True))
         mild_before = set(compress(last.nodes, cosines.oppose_mildly(directions.agreement)))
         mild_now = set(compress(directions.nodes, directions.cosines.oppose_mildly(directions.agreement)))
-        return replace(directions, hindsight=hindsight, differing=mild_before & mild_now)
+        return replace(directions, hindsight=hindsight, differing=(mild_before & mild_now) - typical)
 
     def save(self, state: _State) -> RecordDict:
-        """Serialise the spread, the agreements, and the last round's updates in their wire format."""
-        arrays: dict[str, npt.ArrayLike] = {"spread": state.spread, "agreements": np.array(state.agreements, float)}
+        """Serialise the spread, the agreements, the typical nodes, and the last round's updates in their wire format."""
+        arrays: dict[str, npt.ArrayLike] = {
+            "spread": state.spread,
+            "agreements": np.array(state.agreements, float),
+            "typical": ids_to_bytes(sorted(state.typical)),
+        }
         last = state.last
         if last is None:
             return super().save(arrays)
@@ -170,19 +180,22 @@ class Comparison(Stage):
         state = super().load(records)
         if not state:
             return _State()
-        stored = state.pop("agreements", np.zeros(0))  # since checkpoint format 8
-        self.finite({"agreements": stored}, signed=["agreements"], agreements=(stored.size,))
-        agreements = tuple(stored.tolist())
+        values = state.pop("agreements", np.zeros(0))  # both since checkpoint format 8
+        ids = state.pop("typical", ids_to_bytes([]))
+        first_rounds = {"agreements": values, "typical": ids}
+        self.finite(first_rounds, signed=["agreements"], agreements=(values.size,), typical=(ids.size // 8, 8))
+        agreements = tuple(values.tolist())
+        typical = frozenset(ids_from_bytes(ids))
         packed = records.array_records.get(f"{self.record}.updates")
         if packed is None:
-            return _State(EarlyMean(*self.finite(state, spread=(3,))["spread"].tolist()), None, agreements)
+            return _State(EarlyMean(*self.finite(state, spread=(3,))["spread"].tolist()), None, agreements, typical)
         m = max(1, np.size(state.get("conformity")))
         arrays = np.size(state.get("factors")) // m
         self.finite(state, spread=(3,), round=(), nodes=(m, 8), factors=(m, arrays), conformity=(m,), lead=(m,))
         require(len(packed) in (m, m * arrays), f"updates of {self.name!r}", len(packed), f"those of {m} nodes")
         updates = _Stored([*packed.values()], state["factors"])
         last = _LastRound(int(state["round"]), ids_from_bytes(state["nodes"]), updates, state["conformity"], state["lead"])
-        return _State(EarlyMean(*state["spread"].tolist()), last, agreements)
+        return _State(EarlyMean(*state["spread"].tolist()), last, agreements, typical)
 
 
 def _unit_updates(survivors: Survivors) -> tuple[list[int], PackedUpdates]:

@@ -34,7 +34,7 @@ class Directions:
     hindsight: Mapping[int, float]  # by node id, this round's support for its last update, in standard deviations
     heterogeneity: float  # over the run so far: 1 for IID nodes, and more for others
     agreement: float = 0.0  # the `Cosines.agreement` when the run began
-    differing: Collection[int] = ()  # the nodes whose last and present updates both oppose this round mildly
+    differing: Collection[int] = ()  # the atypical nodes whose last and present updates both oppose this round mildly
 
 
 @dataclass(frozen=True)

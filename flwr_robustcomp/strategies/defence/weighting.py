@@ -102,7 +102,8 @@ class Reputation(Stage):
     a score from those (`Cosines.scores`), and from the root if there is one. A node's standing sums its scores up. All
     parameters but ``memory`` are in standard deviations.
 
-    Under `Leniency`, mild opposition (`Directions.differing`) is no evidence. It neither lowers a standing nor repairs it.
+    Under `Leniency`, mild opposition by a site that has always differed (`Directions.differing`) is no evidence.
+    It neither lowers a standing nor repairs it.
 
     Parameters
     ----------

@@ -54,7 +54,7 @@ def test_chance_costs_none_of_three_sites_its_weight(seed):
 @pytest.mark.parametrize("count", [4, 5, 6])
 def test_a_site_with_other_inputs_keeps_its_accuracy_unless_the_defence_is_strict(count):
     def own_accuracy(aggregate):
-        model, _ = train([*[HONEST] * (count - 1), unlike], 0, aggregate, width=256, rounds=15)
+        model, _ = train([*[HONEST] * (count - 1), unlike], 0, aggregate, width=256, rounds=30)
         return accuracy(model, unlike)
 
     unlike = Site(turned=True)
