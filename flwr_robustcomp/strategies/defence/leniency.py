@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from itertools import compress
 from typing import Any, ClassVar
@@ -31,7 +32,8 @@ class Leniency(Stage):
     Parameters
     ----------
     agreement : float
-        The least `Directions.agreement`. It doubles under running statistics, which hide some harm from the honest nodes.
+        The least `Directions.agreement` among IID nodes. It grows to twice that with the root of the heterogeneity, because
+        scattered cosines blunt `Reputation`. It is twice that under running statistics, which hide harm from the honest nodes.
     most_gain : float
         The largest factor on the weight of a clipped update. It is divided by the heterogeneity, because among non-IID nodes
         the clipping radius already allows for a site that differs. An unchanged model's weight is divided by it.
@@ -48,11 +50,14 @@ class Leniency(Stage):
         """Drop the overlong updates that go their own way, and relax the limits for the others."""
         survivors = _without_overlong(survivors)
         survivors = self._discount_idle(survivors)
-        needed = self.agreement
-        if survivors.round_.has_statistics:
-            needed *= 2
         directions = survivors.directions
-        if directions is None or directions.agreement < needed:
+        if directions is None:
+            return survivors, state
+        if survivors.round_.has_statistics:
+            needed = 2 * self.agreement
+        else:
+            needed = math.sqrt(directions.heterogeneity) * self.agreement
+        if directions.agreement < needed:
             return survivors, state
         gain = max(1.0, self.most_gain / directions.heterogeneity)
         return replace(survivors.restored(gain), lenient=True), state

@@ -92,6 +92,16 @@ def test_running_statistics_need_more_agreement(array, cosine, lenient):
     assert seen == [lenient]
 
 
+@pytest.mark.parametrize(("cosine", "scatter", "lenient"), [(0.3, 0.0, True), (0.3, 0.6, False), (0.55, 0.4, True)])
+def test_scattered_cosines_need_more_agreement(cosine, scatter, lenient):
+    angles = np.linspace(0, 2 * np.pi, 20, endpoint=False)
+    circle = np.c_[np.cos(angles), np.sin(angles)] @ noise(1, shape=(2, D))
+    rows = np.sqrt(cosine) + np.sqrt(scatter) * circle + np.sqrt(1 - cosine - scatter) * noise(0, shape=(20, D))
+    survivors = survivors_of(np.tile(rows, 9))
+    assert survivors.directions.agreement > 0.2
+    assert survivors.lenient == lenient
+
+
 @pytest.mark.parametrize(("length", "options", "share"), [(1.5, {}, 1), (4, {}, 0.75), (4, {"strict": True}, 0.25)])
 def test_a_clipped_update_regains_up_to_three_times_its_weight(length, options, share):
     rows = iid(0, 5)
