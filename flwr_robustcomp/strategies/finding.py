@@ -16,8 +16,11 @@ ROOT = -1
 _MOST_ROWS = 20
 _MOST_NODES = 5
 
-_OF_ATTACKS = ("huge", "statistics", "opposed", "long", "held back", "size")
-"""The kinds of findings that attackers typically get."""
+_OF_UNUSUAL_DATA = ("opposed", "long", "held back")
+"""The kinds of findings that both attackers and sound sites with other data typically get."""
+
+_OF_ATTACKS = ("huge", "statistics", "size")
+"""The other kinds of findings that attackers typically get."""
 
 
 @dataclass(frozen=True)
@@ -71,8 +74,10 @@ class Finding:
 
     @property
     def likely(self) -> str:
-        """The likely causes in words: the bugs, and an attack if it would look the same."""
+        """The likely causes in words: the bugs, and unusual data or an attack if these would look the same."""
         bugs = ", ".join(self.causes)
+        if self.kind in _OF_UNUSUAL_DATA:
+            return f"unusual data, an attack, or a bug ({bugs})"
         return f"an attack, or a bug ({bugs})" if self.kind in _OF_ATTACKS else bugs
 
     def sentence(self, label: str) -> str:

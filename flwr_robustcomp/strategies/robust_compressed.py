@@ -508,8 +508,10 @@ class RobustCompressed(CompressedStrategy):
         return survivors
 
     def _log_notices(self, survivors: Survivors) -> None:
-        if survivors.directions is not None and any(isinstance(stage, Leniency) for stage in self.clipping):
-            self._log_once(*leniency_notice(survivors.directions.agreement, lenient=survivors.lenient), logging.INFO)
+        leniency = next((stage for stage in self.clipping if isinstance(stage, Leniency)), None)
+        if survivors.directions is not None and leniency is not None:
+            needed = leniency.needed_agreement(survivors.round_, survivors.directions)
+            self._log_once(*leniency_notice(survivors.directions.agreement, needed, lenient=survivors.lenient), logging.INFO)
         if survivors.learnt is not None:
             for topic, warning in survivors.learnt.warnings.items():
                 self._log_once(topic, warning)

@@ -9,6 +9,8 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from flwr_robustcomp.strategies.core.round import Round
+from flwr_robustcomp.strategies.defence.context import Directions
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen, overlong
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
@@ -51,16 +53,16 @@ class Leniency(Stage):
         survivors = _without_overlong(survivors)
         survivors = self._discount_idle(survivors)
         directions = survivors.directions
-        if directions is None:
-            return survivors, state
-        if survivors.round_.has_statistics:
-            needed = 2 * self.agreement
-        else:
-            needed = math.sqrt(directions.heterogeneity) * self.agreement
-        if directions.agreement < needed:
+        if directions is None or directions.agreement < self.needed_agreement(survivors.round_, directions):
             return survivors, state
         gain = max(1.0, self.most_gain / directions.heterogeneity)
         return replace(survivors.restored(gain), lenient=True), state
+
+    def needed_agreement(self, round_: Round, directions: Directions) -> float:
+        """Return the least agreement at which a round is lenient."""
+        if round_.has_statistics:
+            return 2 * self.agreement
+        return math.sqrt(directions.heterogeneity) * self.agreement
 
     def _discount_idle(self, survivors: Survivors) -> Survivors:
         """Lower the weight of a few zero updates, which only slow the others down. Believed sizes stay.

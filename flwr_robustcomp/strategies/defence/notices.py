@@ -48,7 +48,7 @@ def _weights_in_words(sizes: Sizes) -> str:
     return "as reported, as far as others vouch"
 
 
-def leniency_notice(agreement: float, *, lenient: bool) -> tuple[str, str]:
+def leniency_notice(agreement: float, needed: float, *, lenient: bool) -> tuple[str, str]:
     """Return the topic and the line that say whether a run is lenient, and what that costs."""
     if lenient:
         topic = "lenient"
@@ -56,7 +56,8 @@ def leniency_notice(agreement: float, *, lenient: bool) -> tuple[str, str]:
     else:
         topic = "not lenient"
         cost = "It may hold back a site whose inputs differ"
-    return topic, f"The run is {topic}, at an agreement of {agreement:.2f}. {cost} (docs/aggregation.md#sites-that-differ)"
+    reason = f"its agreement is {agreement:.2f}, and {needed:.2f} is needed"
+    return topic, f"The run is {topic}: {reason}. {cost} (docs/aggregation.md#sites-that-differ)"
 
 
 def setup_warnings(pipeline: Pipeline, trims: Sequence[int | float], sampled: int) -> Iterator[tuple[str, str | None]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, NamedTuple
 
@@ -133,7 +133,7 @@ class Reputation(Stage):
             return survivors, state
         excused = directions.differing if survivors.lenient else ()
         hindsight = {node: score for node, score in directions.hindsight.items() if node not in excused}
-        state = self._add_scores(state, self._with_root(hindsight, survivors.verdict))
+        state = self._add_scores(state, self._with_root(hindsight, survivors.verdict, excused))
         standings = np.array([state.get(node, _Scores()).standing for node in directions.nodes])
         judged = np.array([node not in excused for node in directions.nodes])
         standings[judged] += np.minimum(0, directions.cosines.scores(conformity=0) + self.chance)[judged]
@@ -151,10 +151,13 @@ class Reputation(Stage):
         factors = {node: math.exp(-doubt) if doubt < self.exclusion else 0.0 for node, doubt in suspects.items()}
         return survivors.weighted(factors, self.name), state
 
-    def _with_root(self, hindsight: Mapping[int, float], verdict: RootVerdict | None) -> Mapping[int, float]:
-        """Add the root's blame beyond chance to the scores."""
+    def _with_root(
+        self, hindsight: Mapping[int, float], verdict: RootVerdict | None, excused: Collection[int]
+    ) -> Mapping[int, float]:
+        """Add the root's blame beyond chance to the scores. The root alone scores the ``excused`` nodes, so its blame fades."""
         if verdict is None:
             return hindsight
+        hindsight = {**hindsight, **{node: 0.0 for node in verdict.scores if node in excused}}
         blame = {node: score + self.chance for node, score in verdict.scores.items() if score < -self.chance}
         return {**hindsight, **{node: hindsight.get(node, 0.0) + score for node, score in blame.items()}}
 
