@@ -70,14 +70,13 @@ class InputWatch(Stage):
     notable : float
         The `novelty` above which a look adds to the evidence, and below which it takes some away, as in a CUSUM test. It is
         higher for a node with fewer examples than most, because a few examples always have something of their own.
-    lasting, fading : float
-        A novelty above ``lasting`` in two looks running is remembered, and shrinks by ``fading`` with each look, down to 1.
+    fading : float
+        A novelty above 1 in two looks running is remembered, and shrinks by this factor with each look, down to 1.
         A trigger shows best early: later, the model has learnt it, or each node's own hard examples hide it.
     """
 
     memory: float = tuned(0.9, least=0, most=1)
     notable: float = tuned(4.0, least=1)
-    lasting: float = tuned(2.0, least=1)
     fading: float = tuned(0.99, least=0, most=1)
 
     name: ClassVar[str] = "input-watch"
@@ -145,7 +144,7 @@ class InputWatch(Stage):
         array = past.array
         if seen.novelty > peak:
             array = seen.array
-        if min(seen.novelty, past.novelty) > self.lasting:
+        if min(seen.novelty, past.novelty) > 1:
             peak = max(peak, seen.novelty)
         calm = past.calm
         if seen.novelty > _JUMP * past.novelty and not past.evidence:

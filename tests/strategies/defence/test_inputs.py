@@ -129,6 +129,15 @@ def test_a_dropped_node_returns_only_once_its_peak_has_faded():
     assert not named(run)
 
 
+@pytest.mark.parametrize(("early", "remembered"), [([1.5, 1.5], True), ([0.5, 1.5], False)])
+def test_a_faint_trigger_that_shows_twice_running_is_remembered_once_it_hides(early, remembered, monkeypatch):
+    course = iter([*early, *[0.5] * 3])
+    monkeypatch.setattr(inputs, "novelty", lambda profiles, trim: next(course) * (profiles[:, -1] == profiles[:, -1].max()))
+    run = Run(strict=True)
+    play(run, 5, [2])
+    assert (run.shares[2] == 0) == remembered
+
+
 def test_a_run_that_resumes_as_strict_knows_the_node_until_it_is_trusted():
     run = Run()
     play(run, 3, [2])
