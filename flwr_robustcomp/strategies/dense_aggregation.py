@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -64,14 +64,17 @@ class DenseAggregation:
             suspect = self._outliers(decoded, trim)
             clipped = [outlier for outlier in suspect if labels or not outlier.label]
             odd = self._odd_ones(decoded, trim)
-            undo = self.host.undoing(decoded.expected.layout.dim, needed=bool(odd or len(clipped) < len(suspect)))
-            combined = self.host.attempt(functools.partial(self._combine_once, decoded, clipped))
+            unclipped = len(clipped) < len(suspect)
+            has_suspects = bool(odd) or unclipped
+            undo = self.host.undoing(decoded.expected.layout.dim, needed=has_suspects)
+            combine = functools.partial(self._combine_once, decoded, clipped)
+            combined = self.host.attempt(combine, may_retry=has_suspects and retries > 0)
             if combined.failed:
                 undo()
-            if combined.error is None:
+            if not combined.raised:
                 odd = {}
-            if not (combined.failed and retries and (odd or len(clipped) < len(suspect))):
-                return replace(combined, suspects=bool(odd), outliers=bool(suspect))
+            if not (combined.failed and retries and (odd or unclipped)):
+                return combined
             why = combined.skipped
             reject(screened, {node: f"its records differ from most, it {how}, and {why}" for node, how in odd.items()})
             if (shortfall := decoded.finish.round_.policy.shortfall(len(screened.accepted), screened.voters)) is not None:

@@ -13,7 +13,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.errors import ConfigurationError, in_words, printable
+from flwr_robustcomp.errors import in_words, printable, where
 from flwr_robustcomp.flower import LOG, private_copy
 from flwr_robustcomp.strategies.core.finish import NextModel
 from flwr_robustcomp.strategies.core.round import SkippedRound
@@ -38,7 +38,7 @@ from flwr_robustcomp.strategies.flower.handing_over import (
 )
 from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further, with_names_of
 from flwr_robustcomp.strategies.flower.private import check_model, is_private, leave_out
-from flwr_robustcomp.strategies.flower.stopping import means_to_stop
+from flwr_robustcomp.strategies.flower.stopping import ends_run
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
@@ -61,8 +61,8 @@ class Combined:
     """The result of aggregation: the next model, or the reason why the round is skipped.
 
     ``quorum`` is false if the skipped round counts towards the limit of consecutive failures that aborts the run. ``counted``
-    is false if the round's report should list no update as kept. ``failed`` is set if the app's strategy raised
-    (``error``), or computed values that are not finite. ``suspects`` says that some replies differed from the majority.
+    is false if the round's report should list no update as kept. ``failed`` is set if the app's strategy has ``raised``, or
+    computed values that are not finite.
     """
 
     model: NextModel | None = None
@@ -71,9 +71,10 @@ class Combined:
     quorum: bool = True
     counted: bool = True
     failed: bool = False
-    error: Exception | None = None
+    raised: bool = False
+    error: Exception | None = None  # never set, like the next two: only `Server` still reads them
     suspects: bool = False
-    outliers: bool = False  # whether a metric was far from the others
+    outliers: bool = False
 
 
 class Host:
@@ -105,7 +106,6 @@ class Host:
         self.replaced = False
         self.call: dict[str, Any] = {}
         self._ledger = ledger
-        self._evaluated = False  # whether its aggregate_evaluate has ever worked
         self._nodes = 0
         self._warned: set[str] = set()
         self.adopt(strategy)
@@ -225,24 +225,33 @@ class Host:
             reject(screened, {screened.accepted[index].node_id: why for index, why in faulty.items()})
             self.warn_once("further records", changed)
 
-    def attempt(self, combine: Callable[[], Combined]) -> Combined:
-        """Aggregate once, and restore the strategy's attributes if that fails."""
+    def attempt(self, combine: Callable[[], Combined], *, may_retry: bool = False) -> Combined:
+        """Aggregate once, and restore the strategy's attributes if that fails.
+
+        An exception that `ends_run` is raised, unless the caller ``may_retry`` without the replies that may have caused it.
+        """
         before = [(layer, attributes_of(layer)) for layer in layers_of(self.strategy)]
         try:
             with np.errstate(over="ignore", invalid="ignore"):  # overflow is detected afterwards
                 combined = combine()
-        except ConfigurationError:
-            raise
         except SkippedRound as skipped:
             combined = Combined(skipped=str(skipped), counted=False)
         except Exception as error:  # noqa: BLE001 - the app's code, on what clients chose to send
+            if not may_retry:
+                self._raise_or_log(error)
             why = f"the inner strategy raised {in_words(error)}"
-            combined = Combined(skipped=why, quorum=False, counted=False, failed=True, error=error)
+            combined = Combined(skipped=why, quorum=False, counted=False, failed=True, raised=True)
         if combined.failed:
             for layer, attributes in before:
                 vars(layer).clear()
                 vars(layer).update(attributes)
         return combined
+
+    def _raise_or_log(self, error: Exception) -> None:
+        """Raise the exception of the strategy's last attempt if it `ends_run`; otherwise log its traceback."""
+        if ends_run(error, layers_of(self.strategy)):
+            raise error
+        LOG.warning("Where the inner strategy raised:\n%s", where(error))
 
     def undoing(self, largest: int, *, needed: bool) -> Callable[[], None]:
         """Return a function that undoes what the app's code changes in place from now on, in arrays up to ``largest`` entries.
@@ -256,8 +265,8 @@ class Host:
         return Variables([vars(layer) for layer in layers_of(self.strategy)], largest).restore
 
     def means_to_stop(self, error: Exception, *, faultless: bool, trusting: bool) -> bool:
-        """Whether the strategy has raised in order to stop the run; see `stopping.means_to_stop`."""
-        return means_to_stop(error, layers_of(self.strategy), faultless=faultless, trusting=trusting and self.wrapper is None)
+        """Whether an exception `ends_run`. `attempt` has raised any such one before `Server` asks."""
+        return ends_run(error, layers_of(self.strategy))
 
     def combine_packed(self, defended: KeptUpdates) -> Combined:
         """Do what a stock mean or optimiser does, from the defence's mean."""
@@ -332,8 +341,7 @@ class Host:
     ) -> MetricRecord:
         """Call the strategy's ``aggregate_evaluate``; if it raises, retry without the replies that differ from the majority.
 
-        If that fails too, return the metrics' medians. Re-raise if the method has never succeeded and no reply differs, or
-        if it `means_to_stop`. ``complete`` says that every node that was asked is among the ``accepted``.
+        If that fails too, return the metrics' medians, unless the exception `ends_run`.
         """
         odd = odd_ones([reply.message.content for reply in accepted])
         usual = [reply for index, reply in enumerate(accepted) if index not in odd]
@@ -346,17 +354,12 @@ class Host:
             may_retry = replies is not attempts[-1]
             undo = self.undoing(0, needed=may_retry)
             try:
-                summary = self._evaluate(server_round, replies)
-            except Exception as error:
-                if not odd and not self._evaluated:
-                    raise
-                if not may_retry and self.means_to_stop(error, faultless=complete and not odd, trusting=trusting):
-                    raise
+                return self._evaluate(server_round, replies)
+            except Exception as error:  # noqa: BLE001 - the app's code, on what clients chose to send
+                if not may_retry:
+                    self._raise_or_log(error)
                 undo()
                 LOG.warning("aggregate_evaluate raised %s on %d of %d replies", in_words(error), len(replies), len(accepted))
-            else:
-                self._evaluated = True
-                return summary
         if accepted:
             LOG.warning("The medians stand in for aggregate_evaluate in this round")
         return medians([reply.metrics for reply in accepted], self.sampling().get("weighted_by_key", "num-examples"))

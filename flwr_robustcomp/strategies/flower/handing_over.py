@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from typing import Any
 
 from flwr.app import Array, Message, MetricRecord, RecordDict
@@ -13,7 +12,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp.errors import in_words, printable
 from flwr_robustcomp.flower import LOG, private_copy, warn_once
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
-from flwr_robustcomp.strategies.flower.stopping import means_to_stop
+from flwr_robustcomp.strategies.flower.stopping import ends_run
 from flwr_robustcomp.strategies.replies.common import common_to_most, shown
 from flwr_robustcomp.strategies.replies.metrics import all_finite, filled_contents, finite_metrics, median_metrics
 
@@ -33,6 +32,7 @@ def aggregate_metrics(
 
     If the function raises, it is retried without the replies whose structure differs from the majority's, and then replaced by
     medians. If a minority makes its result non-finite, it is retried without that minority. The log calls it ``name``.
+    An exception that `ends_run` is raised, unless leaving out those replies avoids it.
     """
     if not contents:
         return MetricRecord()
@@ -49,31 +49,40 @@ def aggregate_metrics(
     try:
         result = call(contents)
     except Exception as error:  # the user's function, on what clients chose to send
-        if means_to_stop(error, [function]):
-            raise
         problem = f"raised {in_words(error)}"
         odd = odd_ones(contents)
         usual = [content for index, content in enumerate(contents) if index not in odd]
+        if not _is_majority(usual, contents) and ends_run(error, [function]):
+            raise
     else:
         if all_finite(result):
             return result
         problem = "returned NaN or infinity"
         usual = [content for content in contents if all(map(all_finite, content.metric_records.values()))]
     retries = {}
-    if len(contents) / 2 < len(usual) < len(contents):
+    if _is_majority(usual, contents):
         retries[f"without the {len(contents) - len(usual)} replies that differ from most"] = usual
     if result is None and not any("metrics" in content for content in contents):  # a function may rely on this name
         renamed = [RecordDict({"metrics": record}) for content in contents for record in content.metric_records.values()]
         retries["with each MetricRecord named 'metrics'"] = renamed
     for remedy, replies in retries.items():
-        with suppress(Exception):
+        try:
             result = call(replies)
+        except Exception as error:  # as above
+            if ends_run(error, [function]):
+                raise
+        else:
             LOG.warning("%s %s: called again %s", name, problem, remedy)
             break
     if result is not None:
         return result
     LOG.warning("%s %s: the medians stand in for it in this round", name, problem)
     return median_metrics(contents, weight_key)
+
+
+def _is_majority(some: Sequence[RecordDict], contents: Sequence[RecordDict]) -> bool:
+    """Whether ``some`` are most of the contents, but not all."""
+    return len(contents) / 2 < len(some) < len(contents)
 
 
 def conform(replies: Sequence[Message], weight_key: str) -> bool:

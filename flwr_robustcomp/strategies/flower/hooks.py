@@ -91,7 +91,7 @@ def with_further(function: Any, args: tuple[Any, ...], options: Mapping[str, Any
     """Return ``function`` with these arguments after those of each call; the function itself if there are none."""
     if not args and not options:
         return function
-    return lambda *first: function(*first, *args, **options)
+    return functools.wraps(function)(lambda *first: function(*first, *args, **options))
 
 
 def _reduced(target: object, protocol: int) -> Any:

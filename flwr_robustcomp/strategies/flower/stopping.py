@@ -1,42 +1,62 @@
-"""Tells an exception by which the app means to stop the run from one that a client's reply may have caused."""
+"""The exceptions by which an app's aggregation code ends its run.
+
+Only the class decides. The replies cannot: however sound they look, one value of one node may be the cause of an exception.
+"""
 
 from __future__ import annotations
 
-import dis
+import functools
+import inspect
 import sys
 from collections.abc import Iterable
 
+from flwr.serverapp import exception as flower_exceptions
+
+from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.flower.builtin import is_user_code
 
-__all__ = ["means_to_stop"]
+__all__ = ["ends_run"]
 
-_ABOUT_DATA = (ValueError, TypeError, LookupError, ArithmeticError, AttributeError, AssertionError)
+_ALWAYS = (ConfigurationError, getattr(flower_exceptions, "PrivacyBudgetExhausted", ConfigurationError))  # not in older Flowers
 
 
-def means_to_stop(error: Exception, owners: Iterable[object], *, faultless: bool = False, trusting: bool = False) -> bool:
-    """Whether an exception should reach the app. It must come from a ``raise`` in the app, whose objects are ``owners``.
+def ends_run(error: Exception, owners: Iterable[object]) -> bool:
+    """Whether an exception should reach the app, whose strategies or functions are ``owners``.
 
-    A built-in class may be a complaint about a client, so it counts only if all replies were ``faultless``. A single odd value
-    can be behind a ValueError and its like, so these also need a server that is ``trusting``: one that expects no attacker.
+    Its class must be the app's own, and so must all its bases below `Exception`: a kind of ValueError, or any class of a
+    library, may be a complaint about a reply. `ConfigurationError` and Flower's ``PrivacyBudgetExhausted`` count too.
     """
-    if not _is_raised_by_app(error, owners):
-        return False
-    if isinstance(error, _ABOUT_DATA):
-        return faultless and trusting
-    return faultless or type(error).__module__ != "builtins"
+    if isinstance(error, _ALWAYS):
+        return True
+    classes = [cls for cls in type(error).__mro__ if issubclass(cls, Exception) and cls is not Exception]
+    packages = {_package_of(code) for owner in owners for code in _code_of(owner)}
+    return bool(classes) and all(_is_of_app(cls, packages) for cls in classes)
 
 
-def _is_raised_by_app(error: Exception, owners: Iterable[object]) -> bool:
+def _code_of(owner: object) -> list[object]:
+    """Return a strategy and its metrics functions, or a function, without their wrappers."""
+    functions = [value for name, value in getattr(owner, "__dict__", {}).items() if "_metrics_aggr" in name]
+    return [_unwrapped(code) for code in (owner, *functions)]
+
+
+def _unwrapped(code: object) -> object:
+    if isinstance(code, functools.partial):
+        return _unwrapped(code.func)
+    if inspect.isfunction(code) and "__wrapped__" in vars(code):
+        return _unwrapped(vars(code)["__wrapped__"])
+    return code
+
+
+def _package_of(code: object) -> str:
+    return str(getattr(code, "__module__", "")).partition(".")[0]
+
+
+def _is_of_app(cls: type, packages: set[str]) -> bool:
+    """Whether a class comes from one of the app's ``packages``, which may be installed, or from a file outside any library."""
     from flwr_robustcomp.strategies.flower.variables import is_local  # noqa: PLC0415 - only after an exception
 
-    origin = error.__traceback__
-    while origin is not None and origin.tb_next is not None:
-        origin = origin.tb_next
-    if origin is None or origin.tb_frame.f_code.co_code[origin.tb_lasti] != dis.opmap["RAISE_VARARGS"]:
+    package = _package_of(cls)
+    if not is_user_code(cls) or package in sys.stdlib_module_names:
         return False
-    name = str(origin.tb_frame.f_globals.get("__name__"))
-    package = name.partition(".")[0]
-    if package in ("flwr", "flwr_robustcomp"):
-        return False
-    packages = {str(getattr(owner, "__module__", "")).partition(".")[0] for owner in owners if is_user_code(owner)}
-    return package in packages or name not in sys.modules or is_local(sys.modules[name])
+    module = sys.modules.get(cls.__module__)
+    return package in packages or module is None or is_local(module)

@@ -205,6 +205,7 @@ def _summed_up(function: Callable[[_Pairs], Mapping[str, Scalar]], pairs: _Pairs
     """Call the app's metrics function on (examples, metrics) pairs so that no client can crash it; logs call it ``name``."""
     returned: dict[str, Scalar] = {}
 
+    @functools.wraps(function)  # `ends_run` asks whose code it is
     def on_contents(contents: list[RecordDict], weight_key: str) -> MetricRecord:
         given = [(content["metrics"][weight_key], dict(content["sent"])) for content in contents]
         returned.update(function(given) or {})  # type: ignore[arg-type]

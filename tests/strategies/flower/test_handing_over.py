@@ -151,13 +151,13 @@ def test_whoever_makes_the_inner_strategy_raise_is_left_out() -> None:
     assert rejection.node_id not in strategy.reports[-1].kept
 
 
-def test_what_an_inner_strategy_raises_on_replies_that_are_alike_is_its_own_fault_at_first() -> None:
+def test_what_an_inner_strategy_raises_on_replies_that_are_alike_is_reported() -> None:
     strategy: Any = Decompressed(Needing(**SAMPLING), compressor=L1Sign())
-    with pytest.raises(KeyError, match="loss"):
-        _play(strategy, _alike())
+    assert _play(strategy, _alike())[0] is None
+    assert "KeyError: 'loss'" in strategy.reports[-1].skipped
 
 
-def test_afterwards_it_costs_the_round_and_the_policys_patience(caplog: pytest.LogCaptureFixture) -> None:
+def test_it_costs_the_round_and_the_policys_patience(caplog: pytest.LogCaptureFixture) -> None:
     strategy: Any = Decompressed(Needing(**SAMPLING), compressor=L1Sign(), policy=Policy(patience=2))
     _play(strategy, _alike(loss=2.0))
     bad = _alike(loss=2.0)
@@ -238,8 +238,6 @@ def test_one_client_does_not_end_the_run_by_its_evaluation(caplog: pytest.LogCap
     told = _alike(loss=2.0)
     del told[0]["loss"]
     strategy: Any = Decompressed(Judging(**SAMPLING), compressor=L1Sign())
-    with pytest.raises(KeyError):
-        _evaluate(strategy, _alike())  # nobody tells it: the strategy asks for what its app does not have
     with caplog.at_level("WARNING", logger="flwr"):
         metrics = _evaluate(strategy, told)
     assert metrics["worst"] == 2.0 and "aggregate_evaluate raised KeyError: 'loss'" in caplog.text

@@ -1,4 +1,4 @@
-"""With nothing to compress or trim, an override gives the models, calls and exceptions of plain Flower."""
+"""With nothing to compress or trim, an override gives the models, calls and own exceptions of plain Flower."""
 
 import numpy as np
 import pytest
@@ -105,7 +105,7 @@ def run(train=passes_on, evaluate=passes_on, *, base=FedAvg, dtype="float32", tr
         try:
             first = record({"w": START.astype(dtype)})
             result = strategy.start(grid, first, rounds, evaluate_fn=lambda _, arrays: models.append(weights(arrays)))
-        except (Enough, RuntimeError, ValueError, StopIteration) as error:
+        except Enough as error:
             return own, np.array(models, float), repr(error)
     losses = {
         number: round(metrics["loss"], 9) for number, metrics in result.train_metrics_clientapp.items() if "loss" in metrics
@@ -142,10 +142,9 @@ def test_an_override_trains_alike(override, base, dtype):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [Enough, RuntimeError, ValueError, StopIteration])
-def test_an_override_stops_alike(kind):
-    check_alike(raising(kind))
-    check_alike(passes_on, raising(kind))
+def test_an_override_stops_alike():
+    check_alike(raising(Enough))
+    check_alike(passes_on, raising(Enough))
 
 
 def crash(metrics):

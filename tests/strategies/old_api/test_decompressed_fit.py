@@ -95,15 +95,15 @@ def test_metrics_reach_it_as_they_came() -> None:
     assert strategy.reports[-1].delta == 0.5
 
 
-def test_a_fault_of_its_own_is_raised() -> None:
+def test_a_fault_of_its_own_is_reported() -> None:
     class Faulty(FedAvg):
         def aggregate_fit(self, server_round: int, results: Any, failures: Any) -> Any:
             return None, average([(result.num_examples, result.metrics) for _, result in results])
 
     strategy = wrapped(Faulty(**options()))
     proxies = asked(strategy)
-    with pytest.raises(KeyError, match="accuracy"):
-        strategy.aggregate_fit(1, [(proxy, packed(1.0, loss=1.0)) for proxy in proxies], [])
+    strategy.aggregate_fit(1, [(proxy, packed(1.0, loss=1.0)) for proxy in proxies], [])
+    assert "KeyError: 'accuracy'" in str(strategy.reports[-1].skipped)
 
 
 def test_rejected_replies_are_failures_to_it() -> None:
@@ -207,7 +207,3 @@ def test_a_strategy_that_raises_for_too_few_replies_skips_the_round() -> None:
     asked(strategy, 7, round_=2)
     assert strategy.aggregate_fit(2, [(proxies[0], HOSTILE["short"]), *good[1:]], [])[0] is None
     assert "the inner strategy raised ValueError" in str(strategy.reports[-1].skipped)
-    inner.num_malicious_clients = 2
-    asked(strategy := wrapped(inner), 7)
-    with pytest.raises(ValueError, match="Bulyan"):  # seven are too few for two attackers, whatever the clients do
-        strategy.aggregate_fit(1, good, [])
