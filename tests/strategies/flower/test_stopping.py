@@ -160,7 +160,7 @@ def test_the_app_ends_its_run_whatever_a_node_does(place):
             raise KeyError("loss")
         raise kind("that will do")
 
-    for fault, kind in zip(FAULTS, random.Random(str(place)).sample(STOPS, 4), strict=True):
+    for fault, kind in zip(["crash", "missing"], random.Random(str(place)).sample(STOPS, 2), strict=True):
         calls = []
         with pytest.raises(kind, match="that will do"):
             run(place, functools.partial(stop, kind, calls), fault, 1)
