@@ -45,7 +45,7 @@ def test_previews_refused_calls_and_pickling_change_nothing():
         foreseen = tried.preview(vectors)
         tried.preview(50 * vectors[::-1], nodes=range(3, 10))
         with pytest.raises(ConfigurationError):
-            tried([*vectors, vectors[0][1:]])
+            tried([*vectors[:3], *vectors[:3, 1:]])
         assert tried.weights == plain.weights
         if round_ % 3 == 0:
             tried = pickle.loads(pickle.dumps(tried))
@@ -97,7 +97,7 @@ def test_sizes_count_as_far_as_another_node_vouches():
         [torch.ones(4, requires_grad=True)] * 3,
     ],
 )
-def test_the_step_is_like_the_first_vector(vectors):
+def test_the_step_is_like_most_vectors_or_the_first(vectors):
     step = Aggregator()(vectors)
     assert type(step) is type(vectors[0])
     assert step.dtype == vectors[0].dtype
@@ -147,13 +147,21 @@ def test_without_a_finite_vector_the_step_is_zero(caplog):
     [
         ({}, {"vectors": []}, "number of vectors must be at least 1"),
         ({}, {"vectors": np.ones((3, 2, 2))}, r"vectors\[0\] must be \(4,\) .* got \(2, 2\)"),
-        ({}, {"vectors": [np.ones(3), np.ones(4), np.ones(4)]}, r"vectors\[0\] must be \(4,\) .* got \(3,\)"),
+        ({}, {"vectors": [np.ones(4), np.ones(3)]}, r"vectors\[1\] must be \(4,\) .* got \(3,\)"),
         ({}, {"vectors": np.ones(4)}, r"vectors must be \(m, d\), got \(4,\)"),
         ({}, {"vectors": np.ones((3, 0))}, "d at least 1"),
         ({}, {"vectors": np.ones((3, 4), np.int64)}, "dtype .* got 'int64'"),
-        ({}, {"vectors": [{"w": np.ones(4)}]}, "array or tensor, got 'dict'"),
+        ({}, {"vectors": [{"w": [1.0]}]}, r"vectors\[0\]\['w'\] must be a NumPy array or a tensor, got 'list'"),
+        ({}, {"vectors": [{0: np.ones(4)}]}, "key .* must be a string"),
+        ({}, {"vectors": [[np.ones(4, int)]]}, "floating arrays .* at least 1"),
+        ({}, {"vectors": {"w": np.ones(4)}}, "vectors must be a sequence"),
+        ({}, {"model": torch.nn.Linear(1, 2)}, "model must be a flat vector, .* got 'Linear'"),
+        ({}, {"model": np.ones(5)}, r"vectors\[0\] must be \(5,\)"),
+        ({}, {"model": np.ones((2, 2))}, r"model must be \(4,\)"),
+        ({}, {"model": {"w": np.ones(4)}}, r"vectors\[0\] must be a state dict"),
+        ({"shapes": [(4,)]}, {"vectors": [[np.ones((2, 2))]]}, "shapes must be left out"),
         ({}, {"sizes": [1, 2]}, "number of sizes must be 3"),
-        ({}, {"sizes": [1, 2, np.nan]}, r"sizes\[2\] must be"),
+        ({}, {"sizes": [1, -2, np.nan]}, r"sizes\[1\] must be"),
         ({}, {"sizes": {1: 5, 2: 5, 3: 5}}, "sizes must be a sequence"),
         ({}, {"nodes": ["a", "b", "a"]}, r"nodes\[2\] must be"),
         ({"shapes": [(2, 3)]}, {}, r"must be \(6,\) .* got \(4,\)"),

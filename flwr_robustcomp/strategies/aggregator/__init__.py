@@ -1,27 +1,26 @@
-"""`Aggregator`: the default defence as a function of dense vectors, for training loops outside Flower."""
+"""`Aggregator`: the default defence as a function of dense updates or models, for training loops outside Flower."""
 
 from __future__ import annotations
 
 import copy
-import math
-import statistics
-import sys
-from collections.abc import Hashable, Iterable, Sequence
-from numbers import Integral
-from typing import Any, cast
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import torch
-from flwr.app import Message
 from torch import Tensor
 
-from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.compressors import Identity
-from flwr_robustcomp.compressors.payload import DTYPE_NAMES
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.strategies.aggregator.arguments import checked_nodes, checked_shapes, listed, one_for_each, plain
+from flwr_robustcomp.strategies.aggregator.form import Form
+from flwr_robustcomp.strategies.aggregator.screening import Inputs, UpdateReader, common_form, read_inputs
+from flwr_robustcomp.strategies.aggregator.whole_models import WATCHED_ROUNDS, Sample, look_like_models, sample_of
+from flwr_robustcomp.strategies.core.next_model import new_buffers
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence.catch_up import CatchUp
 from flwr_robustcomp.strategies.defence.default import default_defence
@@ -33,37 +32,42 @@ from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 __all__ = ["Aggregator"]
 
 Vector = Tensor | npt.NDArray[Any]
+Arrays = Vector | Sequence[Vector] | Mapping[str, Vector]
+"""A model or an update: a flat vector, a list of arrays or a state dict."""
 
-_NO_MESSAGE = cast("Message", None)
-"""No default stage reads an update's message."""
+_WHOLE_MODELS = (
+    "The vectors look like whole models, which the defence takes for updates and hardly protects. "
+    "Pass the model that the nodes started from: aggregate(models, model=model)"
+)
 
 
 class Aggregator:
-    """The default defence without a Flower run: it takes a round's updates or gradients, and returns their robust mean.
+    """The default defence without a Flower run: it takes a round's updates or models, and returns their robust mean.
 
     It runs the stages of `RobustCompressed`, which remember earlier rounds. So make one for each run, and call it once a round.
-    Pass changes of the model, not its weights. To resume a run, pickle the object.
+    With whole models, also pass the ``model`` that they were trained from. To resume a run, pickle the object.
 
     Parameters
     ----------
     trim : int or float
         Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of a round's vectors.
     shapes : iterable of sequences of int, optional
-        The shapes of the model's arrays, in their order within a vector. Without them, a vector is one array, and attackers
-        can spend their whole length on one layer.
+        The shapes of the model's arrays, in their order within a flat vector. Without them, a vector is one array, and
+        attackers can spend their whole length on one layer. State dicts and lists of arrays have their own.
     momentum : bool
         Whether the stage "catch-up" adds momentum among unequal nodes, as on a server under FedAvg. Vectors do not show whether
-        that is safe: the clients and your optimiser must have no momentum across rounds, and the model no BatchNorm.
+        that is safe: the clients and your optimiser must have no momentum across rounds, and the model no BatchNorm
+        whose statistics are left out.
     strict : bool
         Whether to drop the nodes whose inputs the others lack, and keep the strict limits in every run, against backdoors.
-        That also drops an honest site with another scanner. It needs ``shapes`` to see the inputs.
+        That also drops an honest site with another scanner. With flat vectors, it needs ``shapes`` to see the inputs.
     seed : int, optional
         Seeds the samples of nodes and coordinates. Secret by default.
 
     Attributes
     ----------
     weights : dict
-        Each node's coefficient in the last mean, before arrays and coordinates were clipped; 0 if its vector was dropped.
+        Each node's coefficient in the last mean, before arrays and coordinates were clipped; 0 if it was dropped or abstained.
 
     Examples
     --------
@@ -74,7 +78,15 @@ class Aggregator:
     array([1., 2.])
     >>> aggregate.weights
     {0: 0.5, 1: 0.5, 2: 0.0}
+    >>> models = [{"w": np.array([4.0])}, {"w": np.array([4.0])}, {"w": np.array([90.0])}]
+    >>> Aggregator(trim=1)(models, model={"w": np.array([5.0])})
+    {'w': array([4.])}
     """
+
+    _form: Form | None = None  # of the first round's inputs
+    _rejected: Mapping[Hashable, str] = {}  # why, by node, in the last round
+    _last_step: Sample | None = None  # while the inputs may still turn out to be models
+    _has_seen_models = False
 
     def __init__(
         self,
@@ -90,183 +102,187 @@ class Aggregator:
         stages = [stage for stage in default_defence(strict=strict) if momentum or not isinstance(stage, CatchUp)]
         stages = [stage for stage in stages if stage.name != InputWatch.name]  # nobody would read its findings
         self.weights: dict[Hashable, float] = {}
-        self._strategy = RobustCompressed(compressor=Identity(), trim=_plain(trim), filters=stages, seed=_plain(seed))
-        self._shapes = None if shapes is None else _checked_shapes(shapes)
+        self._strategy = RobustCompressed(compressor=Identity(), trim=plain(trim), filters=stages, seed=plain(seed))
+        self._shapes = None if shapes is None else checked_shapes(shapes)
         self._rounds = 0
         self._warning: str | None = None  # why the last round had a weaker defence, or no step
         self._ids: dict[Hashable, int] = {}  # the stages know a node by an integer
-        self._model: Tensor | None = None  # (d,): where the steps have led from zero
+        self._model: Tensor | None = None  # (d,): where the steps have led from zero; None if the calls pass a model
 
     def __call__(
-        self, vectors: Iterable[Vector], *, sizes: Iterable[float] | None = None, nodes: Iterable[Hashable] | None = None
+        self,
+        vectors: Iterable[Arrays],
+        *,
+        model: Arrays | None = None,
+        sizes: Iterable[float] | None = None,
+        nodes: Iterable[Hashable] | None = None,
     ) -> Any:
         """Aggregate a round.
 
         Parameters
         ----------
-        vectors : m NumPy arrays or tensors of shape (d,), or one of shape (m, d)
-            One with NaN or an infinity is dropped. If too few are left, the step is zero, and the log says why.
-        sizes : m positive numbers, optional
-            The numbers of examples that the nodes report.
+        vectors : m flat vectors, lists of arrays or state dicts, of NumPy or torch; or one array of shape (m, d)
+            The nodes' updates or gradients, or their whole models if ``model`` is given. One that is malformed or not finite is
+            dropped. If too few are left, the step is zero. The log says why.
+        model : flat vector, list of arrays or state dict, optional
+            The model that the nodes have trained in this round. Pass it in every call of a run, or in none.
+        sizes : m numbers from 0, optional
+            The numbers of examples that the nodes report. With 0, a node abstains. An invalid size drops its node.
         nodes : m distinct ids, optional
             By default the vectors' positions. Pass ids if nodes are sampled or change their order.
 
         Returns
         -------
-        numpy.ndarray or Tensor, shape (d,)
-            The step, with the type, dtype and device of the first vector.
+        flat vector, list of arrays or state dict
+            The next model, with the types, dtypes and devices of ``model``. Without one, the step, with those of most vectors.
+            Buffers, such as BatchNorm's statistics and counters, are aggregated as in `RobustCompressed`.
 
         Raises
         ------
         ConfigurationError
-            For a wrong shape, size or id, or too few vectors for ``trim``. The call then changes nothing.
+            If half of the vectors or sizes are malformed, for a wrong model or id, or for too few vectors for ``trim``. The
+            call then changes nothing.
         """
-        last_warning = self._warning
-        step = self._advance(vectors, sizes, nodes)
-        if self._warning not in (None, last_warning):
+        before = copy.copy(self)
+        result = self._advance(vectors, model, sizes, nodes)
+        for node, why in self._rejected.items():
+            if node not in before._rejected:
+                LOG.warning("Node %r is rejected from round %d on: %s", node, self._rounds, why)
+        if self._warning not in (None, before._warning):
             LOG.warning("Defence from round %d on: %s", self._rounds, self._warning)
-        return step
+        if self._has_seen_models and not before._has_seen_models:
+            LOG.warning(_WHOLE_MODELS)
+        return result
 
     def preview(
-        self, vectors: Iterable[Vector], *, sizes: Iterable[float] | None = None, nodes: Iterable[Hashable] | None = None
+        self,
+        vectors: Iterable[Arrays],
+        *,
+        model: Arrays | None = None,
+        sizes: Iterable[float] | None = None,
+        nodes: Iterable[Hashable] | None = None,
     ) -> Any:
-        """Return the step that a call would return, and remember nothing. An adaptive attack tries its vectors with this."""
-        return copy.copy(self)._advance(vectors, sizes, nodes)
+        """Return what a call would return, and remember nothing. An adaptive attack tries its vectors with this."""
+        return copy.copy(self)._advance(vectors, model, sizes, nodes)
 
-    def _advance(self, vectors: Iterable[Vector], sizes: Iterable[float] | None, nodes: Iterable[Hashable] | None) -> Vector:
-        """Return a round's step. Attributes are replaced at the end and never changed in place, so a shallow copy is safe."""
+    def _advance(
+        self, vectors: Iterable[Arrays], model: Arrays | None, sizes: Iterable[float] | None, nodes: Iterable[Hashable] | None
+    ) -> Any:
+        """Return a round's result. Attributes are replaced at the end and never changed in place, so a shallow copy is safe."""
         if isinstance(vectors, Tensor | np.ndarray):
             require(vectors.ndim > 1, "the shape of vectors", tuple(vectors.shape), "(m, d)")
-        given = _listed("vectors", vectors)
-        rows = _checked_rows(given, self._shapes)
-        shapes = self._shapes or [tuple(rows[0].shape)]
-        if nodes is None and self._ids:
-            require(set(self._ids) == set(range(len(rows))), "nodes", None, "given, because earlier rounds had other nodes")
-        size_of = dict(zip(_checked_nodes(nodes, len(rows)), _checked_sizes(sizes, len(rows)), strict=True))
+        given = listed("vectors", vectors)
+        whole = model is not None
+        form = self._form_of(given, model)
+        reported = [1.0] * len(given) if sizes is None else one_for_each("sizes", sizes, len(given))
+        inputs = read_inputs(form, given, reported)
+        like = model if whole else inputs.usual
+        require(like is not None, "vectors[0]", type(given[0]).__name__, f"a {form.kind} that fits, if all nodes abstain")
+        start = self._start(form.read("model", like), whole=whole)
 
+        if nodes is None and self._ids:
+            require(set(self._ids) == set(range(len(given))), "nodes", None, "given, because earlier rounds had other nodes")
+        senders = checked_nodes(nodes, len(given))
         ids = dict(self._ids)
-        for node in size_of:
+        for node in senders:
             ids.setdefault(node, len(ids))
-        model = self._model
-        if model is None:
-            model = torch.zeros(len(rows[0]), dtype=torch.promote_types(rows[0].dtype, torch.float32))
-        round_ = self._round(_split(model, shapes), rows, {ids[node]: size for node, size in size_of.items()})
+
+        # A flat vector holds no statistics, and differences do not show them.
+        reader = UpdateReader(start, whole=whole, detects_statistics=whole and form.kind != "flat vector")
+        round_ = self._round(reader, inputs, [ids[node] for node in senders])
         strategy = copy.copy(self._strategy)  # a round replaces the stages' states, so the original keeps its own
-        strategy.fraction_train = len(rows) / len(ids)
+        strategy.fraction_train = len(given) / len(ids)
         outcome = _aggregate(strategy, round_)
         step = outcome.step if isinstance(outcome.step, Tensor) else outcome.step.dense()
+        position = round_.layout.flatten(start) - step
+        result = form.write(round_.layout.join(position if whole else step, outcome.buffers or {}), like)
 
         weight_of = dict(zip(round_.nodes, outcome.weights, strict=True))
-        self.weights = {node: weight_of.get(ids[node], 0.0) for node in size_of}
+        reasons = {rejection.node_id: rejection.detail for rejection in round_.rejected}
+        self.weights = {node: weight_of.get(ids[node], 0.0) for node in senders}
+        self._rejected = {node: reasons[ids[node]] for node in senders if ids[node] in reasons}
         self._strategy = strategy
-        self._shapes = shapes
+        self._form = form
         self._rounds = round_.number
         self._warning = outcome.weakened
         self._ids = ids
-        self._model = model - step
-        if isinstance(given[0], Tensor):
-            return step.to(given[0])
-        return step.numpy().astype(given[0].dtype, copy=False)
+        if not whole:
+            self._model = position
+            self._watch_for_models(round_, step)
+        return result
 
-    def _round(self, model: dict[str, Tensor], rows: Sequence[Tensor], sizes: dict[int, float]) -> Round:
-        """Return the round that a server would make of these vectors. ``sizes`` has their node ids, in order."""
-        layout = Layout.of(model)
-        updates = []
-        rejected = []
-        for row, (node, size) in zip(rows, sizes.items(), strict=True):
-            vector = row.to(layout.dtype)
-            if np.isfinite(vector.numpy()).all():
-                payloads = (Identity().compress(vector),)
-                updates.append(Update(_NO_MESSAGE, node, payloads, buffers={}, reported_norm=None, metrics={}, weight=size))
-            else:
-                rejected.append(Rejection(node, Reason.WIRE, "the vector is not finite"))
+    def _form_of(self, vectors: Sequence[Arrays], model: Arrays | None) -> Form:
+        """Return the form that this round's inputs must have. The first call fixes it, and whether they are whole models."""
+        if self._rounds and self._model is None:
+            require(model is not None, "model", None, "given, as in earlier rounds")
+        elif self._rounds:
+            require(
+                model is None, "model", type(model).__name__, "left out, as in earlier rounds, or given to a new Aggregator"
+            )
+        if self._form is not None:
+            return self._form
+        if model is not None:
+            return Form.of("model", model).with_shapes(self._shapes)
+        return common_form(vectors).with_shapes(self._shapes)
+
+    def _start(self, arrays: Mapping[str, Tensor], *, whole: bool) -> dict[str, Tensor]:
+        """Return the round's model in at least float32. ``arrays`` are that model if ``whole``, and else an update."""
+        layout = Layout.of(arrays)
+        buffers = {slot.name: arrays[slot.name] for slot in layout.uncompressed}
+        if whole:
+            weights = layout.flatten(arrays)
+        else:
+            buffers = {name: torch.zeros_like(array) for name, array in buffers.items()}
+            weights = self._model if self._model is not None else torch.zeros(layout.dim, dtype=layout.working_dtype)
+        start = buffers | {slot.name: weights[slot.start : slot.stop].reshape(slot.shape) for slot in layout.compressed}
+        return {name: start[name] for name in layout.order}
+
+    def _round(self, reader: UpdateReader, inputs: Inputs, ids: Sequence[int]) -> Round:
+        """Return the round that a server would make of the inputs. ``ids`` has their node ids, in order."""
+        replies = [reader(ids[i], arrays, inputs.sizes[i]) for i, arrays in inputs.arrays.items()]
+        replies += [Rejection(ids[i], Reason.ARRAYS, why) for i, why in inputs.malformed.items()]
         packing = self._strategy.packing
-        spans = packing.spans(layout, reading=True)
-        return Round(self._rounds + 1, packing, layout, spans, model, updates, rejected, self._strategy.policy, asked=len(rows))
+        return Round(
+            self._rounds + 1,
+            packing,
+            reader.layout,
+            packing.spans(reader.layout, reading=True),
+            reader.start,
+            [reply for reply in replies if isinstance(reply, Update)],
+            [reply for reply in replies if isinstance(reply, Rejection)],
+            self._strategy.policy,
+            absent=inputs.abstentions,
+            asked=len(replies),
+        )
+
+    def _watch_for_models(self, round_: Round, step: Tensor) -> None:
+        """Note whether the updates of one of the first rounds look like whole models."""
+        if self._last_step is not None:
+            samples = [sample_of(Identity().decompress(update.payloads[0])) for update in round_.updates]
+            self._has_seen_models = look_like_models(samples, self._last_step)
+        self._last_step = None
+        if round_.number < WATCHED_ROUNDS and not self._has_seen_models:
+            self._last_step = sample_of(step)
 
 
 def _aggregate(strategy: RobustCompressed, round_: Round) -> Outcome:
-    """Run the stages. Where a server would skip the round, the step is zero."""
-    why = "no vector is finite"
+    """Run the stages, and aggregate the buffers. Where a server would skip the round, the step is zero and the buffers stay."""
+    why = "no vector is finite" if round_.asked else "all nodes abstain"
     if round_.updates:
         try:
-            return strategy.aggregate(round_, {})
+            return _with_buffers(strategy.aggregate(round_, {}), round_, defended=bool(strategy.trim))
         except SkippedRound as skipped:
             why = str(skipped)
-    require(2 * strategy.trim < round_.asked, "trim", strategy.trim, f"less than half of the {round_.asked} vectors")
+    count = round_.asked + round_.absent
+    require(2 * strategy.trim < count, "trim", strategy.trim, f"less than half of the {count} vectors")
     zero = torch.zeros(round_.layout.dim, dtype=round_.layout.dtype)
-    return Outcome(zero, [0.0] * len(round_), weakened=f"the step is zero, because {why}")
+    buffers = {slot.name: round_.model[slot.name] for slot in round_.layout.uncompressed}
+    return Outcome(zero, [0.0] * len(round_), weakened=f"the step is zero, because {why}", buffers=buffers)
 
 
-def _split(vector: Tensor, shapes: Sequence[tuple[int, ...]]) -> dict[str, Tensor]:
-    parts = torch.split(vector, [math.prod(shape) for shape in shapes])
-    return {str(i): part.reshape(shapes[i]) for i, part in enumerate(parts)}
-
-
-def _plain(value: Any) -> Any:
-    """Convert from NumPy or torch to Python. A tensor would not do as an id, because equal ones have different hashes."""
-    return value.tolist() if isinstance(value, Tensor | np.ndarray | np.generic) else value
-
-
-def _listed(field: str, values: Iterable[Any]) -> list[Any]:
-    require(np.iterable(values) and not isinstance(values, str | dict | set), field, type(values).__name__, "a sequence")
-    listed = list(values)
-    require(bool(listed), f"the number of {field}", 0, "at least 1")
-    return listed
-
-
-def _as_tensor(field: str, vector: Vector) -> Tensor:
-    require(isinstance(vector, Tensor | np.ndarray), field, type(vector).__name__, "flattened to one NumPy array or tensor")
-    dtype = str(vector.dtype).removeprefix("torch.")
-    require(dtype in DTYPE_NAMES, f"the dtype of {field}", dtype, f"one of {', '.join(DTYPE_NAMES)}")
-    require(0 not in vector.shape, f"the shape of {field}", tuple(vector.shape), "(d,) with d at least 1")
-    if isinstance(vector, Tensor):
-        return vector.detach().cpu().to_dense()
-    return torch.from_numpy(np.require(vector, requirements=["C_CONTIGUOUS", "WRITEABLE"]))
-
-
-def _checked_rows(vectors: Sequence[Vector], shapes: Sequence[tuple[int, ...]] | None) -> list[Tensor]:
-    rows = [_as_tensor(f"vectors[{i}]", vector) for i, vector in enumerate(vectors)]
-    if shapes is None:
-        dimension = statistics.mode(row.numel() for row in rows)
-        source = "most vectors"
-    else:
-        dimension = sum(map(math.prod, shapes))
-        source = "the shapes or earlier rounds"
-    for i, row in enumerate(rows):
-        require(row.shape == (dimension,), f"the shape of vectors[{i}]", tuple(row.shape), f"({dimension},) to fit {source}")
-    return rows
-
-
-def _checked_shapes(shapes: Iterable[Sequence[int]]) -> list[tuple[int, ...]]:
-    listed = _listed("shapes", _plain(shapes))
-    for i, shape in enumerate(listed):
-        require(isinstance(shape, Sequence), f"shapes[{i}]", type(shape).__name__, "a tuple, such as (10, 784)")
-        require(all(isinstance(side, Integral) and int(side) >= 0 for side in shape), f"shapes[{i}]", shape, "integers from 0")
-    return [tuple(map(int, shape)) for shape in listed]
-
-
-def _one_for_each(field: str, values: Iterable[Any], count: int) -> list[Any]:
-    listed = _listed(field, values)
-    require(len(listed) == count, f"the number of {field}", len(listed), f"{count}, one for each vector")
-    return [_plain(value) for value in listed]
-
-
-def _checked_sizes(sizes: Iterable[float] | None, count: int) -> list[float]:
-    if sizes is None:
-        return [1.0] * count
-    listed = _one_for_each("sizes", sizes, count)
-    for i, size in enumerate(listed):
-        require(is_number(size) and 0 < size <= sys.float_info.max, f"sizes[{i}]", size, "a positive, finite number")
-    return [float(size) for size in listed]
-
-
-def _checked_nodes(nodes: Iterable[Hashable] | None, count: int) -> list[Hashable]:
-    if nodes is None:
-        return list(range(count))
-    listed = _one_for_each("nodes", nodes, count)
-    seen = set()
-    for i, node in enumerate(listed):
-        require(isinstance(node, Hashable) and node not in seen, f"nodes[{i}]", node, "a hashable id that no other vector has")
-        seen.add(node)
-    return listed
+def _with_buffers(outcome: Outcome, round_: Round, *, defended: bool) -> Outcome:
+    """Add the buffers as a server does, unless the stages have: medians, or weighted means if no attacker is expected."""
+    if outcome.buffers is not None:
+        return outcome
+    weights = None if defended else outcome.weights
+    return replace(outcome, buffers=new_buffers(round_.updates, round_.layout, round_.model, weights))

@@ -1,0 +1,148 @@
+"""`Form`, the conversion between named tensors and a loop's flat vectors, lists of arrays or state dicts."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES
+from flwr_robustcomp.errors import ConfigurationError, require
+
+__all__ = ["Form"]
+
+_Kind = Literal["flat vector", "list of arrays", "state dict"]
+_ARRAY = Tensor | np.ndarray | np.generic
+
+
+@dataclass(frozen=True)
+class Form:
+    """The container of a run's models or updates, and the names and shapes of their arrays, and which of them hold floats.
+
+    The arrays of a list, and the parts of a flat vector, are named "0", "1", ...
+    """
+
+    kind: _Kind
+    shapes: Mapping[str, tuple[int, ...]] = field(hash=False)
+    floating: frozenset[str]
+
+    @classmethod
+    def of(cls, label: str, value: object) -> Form:
+        """Return the form of a model or update. Raise `ConfigurationError`, which calls it ``label``, if it has none."""
+        kind = _kind_of(label, value)
+        arrays = _arrays_of(value)
+        for name, array in arrays.items():
+            require(isinstance(name, str), f"a key of {label}", type(name).__name__, "a string")
+            _require_array(_label_of(label, kind, name), array)
+        if kind == "flat vector":
+            shape = tuple(arrays["0"].shape)
+            require(0 not in shape, f"the shape of {label}", shape, "(d,) with d at least 1")
+            return cls(kind, {"0": (math.prod(shape),)}, frozenset(arrays))
+        floating = frozenset(name for name, array in arrays.items() if "float" in _dtype_of(array))
+        require(bool(floating), f"the number of floating arrays in {label}", 0, "at least 1")
+        return cls(kind, {name: tuple(array.shape) for name, array in arrays.items()}, floating)
+
+    def with_shapes(self, shapes: Sequence[tuple[int, ...]] | None) -> Form:
+        """Apply the setting ``shapes``. It splits a flat vector, and must agree with any other form."""
+        if shapes is None:
+            return self
+        if self.kind == "flat vector":
+            named = {str(i): shape for i, shape in enumerate(shapes)}
+            return replace(self, shapes=named, floating=frozenset(named))
+        allowed = f"left out, or those of all {len(self.shapes)} arrays of a {self.kind}"
+        require(list(shapes) == list(self.shapes.values()), "shapes", list(shapes)[:8], allowed)
+        return self
+
+    def read(self, label: str, value: object) -> dict[str, Tensor]:
+        """Return the arrays as tensors on the CPU, which may share their memory. Raise `ConfigurationError` unless they fit."""
+        require(_kind_of(label, value) == self.kind, label, type(value).__name__, f"a {self.kind}, like the others")
+        arrays = _arrays_of(value)
+        if self.kind == "flat vector":
+            lengths = [math.prod(shape) for shape in self.shapes.values()]
+            parts = torch.split(_tensor(label, value, (sum(lengths),), floating=True), lengths)
+            return {name: part.reshape(shape) for (name, shape), part in zip(self.shapes.items(), parts, strict=True)}
+        tensors = {}
+        require(len(arrays) == len(self.shapes), f"the number of arrays in {label}", len(arrays), str(len(self.shapes)))
+        for name, shape in self.shapes.items():
+            tensors[name] = _tensor(_label_of(label, self.kind, name), arrays.get(name), shape, floating=name in self.floating)
+        return tensors
+
+    def types_of(self, value: object) -> Hashable:
+        """Return the classes, dtypes and devices in a value that fits this form."""
+        arrays = _arrays_of(value).values()
+        return type(value), *((type(array), _dtype_of(array), str(getattr(array, "device", "cpu"))) for array in arrays)
+
+    def write(self, tensors: Mapping[str, Tensor], like: Any) -> Any:
+        """Return a copy of the tensors with the container, classes, dtypes and devices of ``like``, which fits this form."""
+        if self.kind == "flat vector":
+            return _converted(torch.cat([tensors[name].reshape(-1) for name in self.shapes]), like)
+        arrays = {name: _converted(tensors[name], array) for name, array in _arrays_of(like).items()}
+        if isinstance(like, dict):
+            state_dict = copy.copy(like)  # with its class, and PyTorch's versions of the modules
+            state_dict.update(arrays)
+            return state_dict
+        if isinstance(like, Mapping):
+            return arrays
+        if isinstance(like, tuple):
+            return tuple(arrays.values())
+        return list(arrays.values())
+
+
+def _kind_of(label: str, value: object) -> _Kind:
+    if isinstance(value, Tensor | np.ndarray):
+        return "flat vector"
+    if isinstance(value, list | tuple):
+        return "list of arrays"
+    if isinstance(value, Mapping):
+        return "state dict"
+    raise ConfigurationError(f"{label} must be a flat vector, a list of arrays or a state dict, got {type(value).__name__!r}")
+
+
+def _arrays_of(value: object) -> Mapping[str, Any]:
+    if isinstance(value, Mapping):
+        return value
+    if isinstance(value, list | tuple):
+        return {str(i): array for i, array in enumerate(value)}
+    return {"0": value}
+
+
+def _label_of(label: str, kind: _Kind, name: str) -> str:
+    if kind == "state dict":
+        return f"{label}[{name!r}]"
+    return f"{label}[{name}]"
+
+
+def _dtype_of(array: Any) -> str:
+    return str(array.dtype).removeprefix("torch.")
+
+
+def _require_array(label: str, array: object) -> None:
+    require(isinstance(array, _ARRAY), label, type(array).__name__, "a NumPy array or a tensor")
+
+
+def _tensor(label: str, array: Any, shape: tuple[int, ...], *, floating: bool) -> Tensor:
+    _require_array(label, array)
+    dtype = _dtype_of(array)
+    require(tuple(array.shape) == shape, f"the shape of {label}", tuple(array.shape), f"{shape} to fit the run's arrays")
+    if floating:
+        require(dtype in DTYPE_NAMES, f"the dtype of {label}", dtype, f"one of {', '.join(DTYPE_NAMES)}")
+    else:
+        require(dtype.startswith(("int", "uint", "bool")), f"the dtype of {label}", dtype, "an integer or bool")
+    if isinstance(array, Tensor):
+        return array.detach().cpu().to_dense()
+    return torch.from_numpy(np.require(array, requirements=["C_CONTIGUOUS", "WRITEABLE", "ENSUREARRAY"]))
+
+
+def _converted(tensor: Tensor, like: Any) -> Any:
+    if isinstance(like, Tensor):
+        return tensor.to(like.device, like.dtype, copy=True)
+    array = tensor.numpy().astype(like.dtype)
+    if isinstance(like, np.generic):
+        return array[()]
+    return array
