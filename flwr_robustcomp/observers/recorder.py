@@ -13,6 +13,7 @@ from flwr_robustcomp.records.record import Recorder as Lines
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.records.round_record import deployed_record
 from flwr_robustcomp.records.schema import BY_ROUND, FORMAT
+from flwr_robustcomp.strategies.metric_names import better_of
 from flwr_robustcomp.strategies.observer import Metrics, Observer
 from flwr_robustcomp.strategies.report import RoundReport
 
@@ -31,8 +32,8 @@ class Recorder(Observer):
         The name of the run.
     metric : str
         The metric of your evaluation by which the model is judged.
-    better : {"higher", "lower"}
-        The metric's good direction.
+    better : {"higher", "lower"}, optional
+        The metric's good direction; by default what its name says. A name that does not say gets "higher", and a warning.
 
     Raises
     ------
@@ -57,13 +58,17 @@ class Recorder(Observer):
         *,
         name: str = "deployment",
         metric: str = "accuracy",
-        better: Literal["higher", "lower"] = "higher",
+        better: Literal["higher", "lower"] | None = None,
     ) -> None:
         require(bool(name.strip()) and len(name) <= 180, "name", name, "a text of 1 to 180 characters")
         require(bool(metric) and metric not in BY_ROUND, "metric", metric, "the name of a metric of your evaluation")
-        require(better in ("higher", "lower"), "better", better, "'higher' or 'lower'")
+        require(better in ("higher", "lower", None), "better", better, "'higher' or 'lower'")
+        direction = better or better_of(metric)
+        if direction is None:  # not refused, since earlier releases promised this default
+            LOG.warning("Recorder takes a higher %r for better, since the name does not say: pass better= to be sure", metric)
+            direction = "higher"
         self.folder = user_path(folder)
-        self._name, self._facts = name, {"metric": metric, "better": better}
+        self._name, self._facts = name, {"metric": metric, "better": direction}
         self._runs = [line.cell for line in read_cells(self.folder) if line.deployment is not None]
         known = read_curves(self.folder).get(self._runs[-1], []) if self._runs else []
         self._last: RoundRecord = known[-1] if known else {"round": 0}

@@ -9,7 +9,7 @@ import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.observers import Recorder
-from flwr_robustcomp.records.curves import read_curves
+from flwr_robustcomp.records.curves import read_cells, read_curves
 from flwr_robustcomp.records.record import SkippedLine
 from flwr_robustcomp.simulations.report import report
 from flwr_robustcomp.simulations.report.study import read_study
@@ -53,6 +53,21 @@ def test_a_restarted_server_goes_on_and_another_run_stands_beside(tmp_path: Path
     other.evaluated(0, {"accuracy": 0.1}, None)
     other(RoundReport(1))
     assert {name: len(records) for name, records in read_curves(tmp_path).items()} == {"ward": 5, "ward 2": 2, "ward 3": 2}
+
+
+@pytest.mark.parametrize(
+    ("metric", "given", "better", "warns"),
+    [
+        ("val_loss", None, "lower", False),
+        ("neg_log_loss", None, "higher", False),
+        ("cost", "lower", "lower", False),
+        ("reward", None, "higher", True),
+    ],
+)
+def test_the_direction_follows_the_name(tmp_path: Path, caplog, metric, given, better, warns) -> None:
+    Recorder(tmp_path, metric=metric, better=given)(RoundReport(1))
+    assert read_cells(tmp_path)[0].problem.better == better
+    assert ("better=" in caplog.text) == warns
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from flwr.app import RecordDict
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.records.sites import Evaluation
-from flwr_robustcomp.strategies.metric_names import KINDS, better_of, kind_of, numbers_in
+from flwr_robustcomp.strategies.metric_names import better_of, kind_of, numbers_in
 
 __all__ = ["better_of", "choose_metric", "mean_metrics", "node_evaluation"]
 
@@ -43,18 +43,23 @@ def choose_metric(reported: Mapping[str, float | None], wanted: str = "") -> dic
         got = repr(name) if name else "none, and the choice is ambiguous: give --metric"
         raise ConfigurationError(f"metric must be one of {', '.join(reported)}, got {got}")
     key, kind = best[0], kind_of(best[0])
-    if direction is None and kind == len(KINDS):
+    better = direction or better_of(key)
+    if better is None:
         raise ConfigurationError(f"metric must say which way is better, as {key}:max or {key}:min, got {wanted or key!r}")
-    better = direction or KINDS[kind][1]
     # Reports show a metric that is labelled "accuracy" in percent.
     is_share = kind == 0 and better == "higher" and 0 <= (reported[key] or 0) <= 1
     return {"metric": key, "label": "accuracy" if is_share else key, "better": better}
 
 
-def mean_metrics(replies: Sequence[Mapping[str, Any]], weight_key: str) -> dict[str, float]:
-    """Average the replies' metrics, weighted by ``weight_key``. Skip a metric unless its name shows which way is better."""
+def mean_metrics(replies: Sequence[Mapping[str, Any]], weight_key: str, wanted: str = "") -> dict[str, float]:
+    """Average the replies' training metrics, weighted by ``weight_key``.
+
+    The result holds the metrics whose names show which way is better, and the ``wanted`` one of `choose_metric`.
+    """
+    main = wanted.removesuffix(":max").removesuffix(":min").removeprefix("train.")
+    names = {name for metrics in replies for name in metrics if name == main or better_of(name)}
     means = {}
-    for name in filter(better_of, sorted({name for metrics in replies for name in metrics})):
+    for name in sorted(names):
         pairs = [
             (metrics.get(weight_key, 1), metrics[name]) for metrics in replies if isinstance(metrics.get(name), int | float)
         ]

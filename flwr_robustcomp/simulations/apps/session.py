@@ -264,7 +264,7 @@ class Session:
 
     def _end_round(self, server_round: int) -> None:
         calls, self._nodes.calls = self._nodes.calls, []
-        self._note("train", mean_metrics(self._trained, self.weight_key))
+        self._note("train", mean_metrics(self._trained, self.weight_key, self.app.metric))
         self._trained.clear()
         if self._root is not None:
             self._root.request = None

@@ -51,7 +51,7 @@ class Run:
 
     def ends_collapsed(self, metric: str, sign: int) -> bool:
         """Whether a metric ends so far behind its best that the server would raise the alarm. A loss has the ``sign`` -1."""
-        return ends_collapsed([number(record[metric]) for record in self.records if metric in record], sign)
+        return ends_collapsed([number(record[metric]) for record in self.records if metric in record], sign, metric)
 
     @property
     def is_unchanged_app(self) -> bool:

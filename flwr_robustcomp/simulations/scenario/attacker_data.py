@@ -13,6 +13,7 @@ from flwr_robustcomp.clients import BackdoorTrigger, Poison
 from flwr_robustcomp.simulations.attacks.base import AttackerData, Model
 from flwr_robustcomp.simulations.problems import Classification, Problem, Relabel, true_labels
 from flwr_robustcomp.simulations.scenario.scenario import Scenario
+from flwr_robustcomp.strategies.metric_names import is_loss, main_metrics
 
 __all__ = ["attacker_data", "loss_of"]
 
@@ -43,5 +44,6 @@ def loss_of(metrics: Mapping[str, Any], metric: str, better: str) -> float:
     """Return an evaluation's ``metric`` as a number to raise. A score changes in steps, so a loss beside it breaks ties."""
     if better == "lower":
         return float(metrics[metric])
-    losses = (value for name, value in metrics.items() if "loss" in name.lower() and isinstance(value, float))
+    signs = main_metrics(name for name, value in metrics.items() if is_loss(name) and isinstance(value, float))
+    losses = (-sign * metrics[name] for name, sign in signs.items())
     return 1e-3 * math.asinh(next(losses, 0.0)) - float(metrics[metric])

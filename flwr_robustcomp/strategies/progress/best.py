@@ -9,23 +9,22 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from flwr.app import ArrayRecord
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import Field
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.metric_names import numbers_in
+from flwr_robustcomp.strategies.progress.state import State
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 
 __all__ = ["BestModel"]
 
 
-class BestModel(BaseModel):
+class BestModel(State):
     """The best model so far (``arrays``), its ``round_``, and its ``value`` of the ``metric``. ``sign`` is -1 for a loss.
 
     The server's evaluation decides once it has returned any metric. Until then the nodes vote. Each is compared only with its
     own earlier values, because liars could move a median of unequal nodes up in one round, and down ever after.
     """
-
-    model_config = ConfigDict(ser_json_inf_nan="constants", arbitrary_types_allowed=True)
 
     metric: str
     sign: int

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from pydantic import BaseModel, ConfigDict
+from flwr_robustcomp.strategies.metric_names import is_loss
+from flwr_robustcomp.strategies.progress.state import State
 
 __all__ = ["Curve", "ends_collapsed"]
 
@@ -20,8 +21,10 @@ _FADING = 0.98
 """The factor by which the noise decays with each value."""
 
 
-class Curve(BaseModel):
+class Curve(State):
     """One metric over a run. Values are stored times ``sign``, which is -1 for a loss, so that higher is better.
+
+    The ``name`` tells a negated loss from a score, whose falls are measured differently.
 
     Its *noise* is the largest recent rebound from a dip. A slide has no rebounds, so it cannot pass for noise.
 
@@ -34,9 +37,8 @@ class Curve(BaseModel):
     3
     """
 
-    model_config = ConfigDict(ser_json_inf_nan="constants")
-
     sign: int
+    name: str = ""
     count: int = 0
     first: float = 0.0
     best: float = 0.0
@@ -45,6 +47,11 @@ class Curve(BaseModel):
     noise: float = 0.0
     good_round: int = 0
     collapsed: bool = False
+
+    @property
+    def is_score(self) -> bool:
+        """Whether the metric is neither a loss nor a negated one."""
+        return self.sign > 0 and not is_loss(self.name)
 
     def add(self, round_: int, value: float) -> bool:
         """Note a round's value; return whether a collapse begins with it."""
@@ -73,7 +80,7 @@ class Curve(BaseModel):
 
     def _smallest_fall(self) -> float:
         """For a loss, that is half of its best value, or half of the way back to its first, whichever is more."""
-        if self.sign > 0:
+        if self.is_score:
             return _SCORE_LOSS * max(1.0, abs(self.best))
         best = -self.best
         first = -self.first
@@ -81,9 +88,9 @@ class Curve(BaseModel):
         return max(abs(best) / 2, halfway - best)
 
 
-def ends_collapsed(values: Iterable[float], sign: int) -> bool:
+def ends_collapsed(values: Iterable[float], sign: int, name: str = "") -> bool:
     """Whether a metric has collapsed, and not recovered by the last of its ``values``."""
-    curve = Curve(sign=sign)
+    curve = Curve(sign=sign, name=name)
     for round_, value in enumerate(values):
         curve.add(round_, value)
     return curve.collapsed

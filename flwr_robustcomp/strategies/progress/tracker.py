@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, TypeVar
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from flwr.serverapp.strategy import Result
-from pydantic import BaseModel, ValidationError
+from pydantic import ValidationError
 
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.callers import local_of
-from flwr_robustcomp.strategies.metric_names import main_metrics, numbers_in, with_sign
+from flwr_robustcomp.strategies.metric_names import main_metrics, numbers_in, sign_of, with_sign
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.best import BestModel
 from flwr_robustcomp.strategies.progress.falls import Curve
+from flwr_robustcomp.strategies.progress.state import State
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 
 __all__ = ["Progress"]
@@ -31,7 +32,7 @@ class _Stop(BaseException):
     """Leaves Flower's loop of rounds, which has no other exit before version 1.43."""
 
 
-class _Saved(BaseModel):
+class _Saved(State):
     curves: dict[str, Curve] = {}
     best: BestModel | None = None
 
@@ -92,16 +93,20 @@ class Progress:
         if server_round == 0:
             self.reset()
         numbers = numbers_in(metrics)
-        signs = main_metrics(numbers)
-        if self.best is not None and self.best.metric in numbers:
-            signs[self.best.metric] = self.best.sign
         falls = {}
-        for name, sign in signs.items():
-            curve = self.curves.setdefault(name, Curve(sign=sign))
+        for name, sign in self._watched(numbers).items():
+            curve = self.curves.setdefault(name, Curve(sign=sign, name=name))
             if curve.add(server_round, numbers[name]):
                 verb = "fell" if sign > 0 else "rose"
                 falls[f"{printable(name)} {verb} from {sign * curve.best:.3g} to {numbers[name]:.3g}"] = curve.good_round
         return (", and ".join(falls), min(falls.values())) if falls else None
+
+    def _watched(self, names: Collection[str]) -> dict[str, int]:
+        """Return the main metrics among the names, and that of the policy, each with its sign."""
+        signs = main_metrics(names)
+        if self.best is not None and self.best.metric in names:
+            signs[self.best.metric] = self.best.sign
+        return signs
 
     def run(self, start: Callable[[], Result]) -> Result:
         """Return the result of Flower's own ``start``, which ends early if the training stops."""
@@ -139,14 +144,25 @@ class Progress:
         return state
 
     def restored(self, state: RecordDict) -> Progress:
-        """Return the progress that a checkpoint holds. A change of metric would lose its best model, and is a fault."""
+        """Return the progress that a checkpoint holds. A change of metric would lose its best model, and is a fault.
+
+        A curve or a best model that followed the wrong direction is dropped. Release 0.6.0 misread names such as "neg_loss".
+        """
         try:
             saved = _Saved.model_validate_json(str(state.get(_RECORD, {"json": "{}"}).get("json")), strict=True)
         except ValidationError as error:
             raise ConfigurationError(f"{_RECORD} must be as a checkpoint keeps it: {printable(one_line(error))}") from error
         other = Progress(self.policy)
-        other.curves = saved.curves
+        for name, curve in saved.curves.items():
+            if other._watched([name]) == {name: curve.sign}:
+                other.curves[name] = curve.model_copy(update={"name": name})
         if saved.best is None or saved.best.round_ is None or other.best is None:
+            return other
+        is_reversed = (saved.best.metric, -saved.best.sign) == (other.best.metric, other.best.sign)
+        if is_reversed and saved.best.sign != sign_of(saved.best.metric):
+            LOG.warning(
+                "The saved best model was chosen by the opposite direction of %r: the choice begins anew", other.best.metric
+            )
             return other
         arrays = state.array_records.get(_BEST_MODEL)
         require(arrays is not None, _BEST_MODEL, None, "saved with its round")

@@ -26,7 +26,7 @@ def place(arrays):
 
 def evaluate(server_round, arrays):
     loss = 10 + abs(place(arrays) - 3)
-    return MetricRecord({"loss": loss, "gain": -loss})
+    return MetricRecord({"loss": loss, "gain": -loss, "neg_loss": -loss})
 
 
 def run(make=lambda config: configured_strategy(FedAvg(), config), evaluate_fn=evaluate, rounds=20, **policy):
@@ -116,6 +116,17 @@ def test_a_resumed_run_loses_no_best_model_to_a_new_setting(tmp_path):
     with pytest.raises(ConfigurationError, match=r"^policy.keep_best must be 'loss:min'"):
         run(make, rounds=5, **{"keep-best": "gain:max"})
     assert place(run(make, rounds=5)[0].arrays) == 3
+
+
+@pytest.mark.parametrize("evaluate_fn", [evaluate, None])
+def test_a_run_that_stopped_by_the_wrong_direction_goes_on_when_resumed(evaluate_fn, tmp_path):
+    def make(config):
+        return Checkpointed(configured_strategy(FedAvg(), config), tmp_path)
+
+    assert run(make, evaluate_fn, **{"keep-best": "neg_loss:min", "stop-after": 1})[0].best_round < 2  # as 0.6.0 read the name
+    assert run(make, evaluate_fn, **{"keep-best": "neg_loss"})[0].best_round == 3
+    with pytest.raises(ConfigurationError, match="'neg_loss:max'"):
+        run(make, evaluate_fn, **{"keep-best": "neg_loss:min"})
 
 
 def test_a_run_without_any_evaluation_warns(caplog):
