@@ -36,8 +36,8 @@ class Policy:
     rejected_spend_trim : bool
         Whether each malformed reply lowers an integer ``trim`` by one.
     keep_best : str or None
-        The metric by which ``start`` returns the best model instead of the last. Add ":max" or ":min" unless the name ends in a
-        well-known metric, as "val_loss" and "neg_log_loss" do.
+        The metric by which ``start`` returns the best model, with the last as ``last_arrays``. Add ":max" or ":min" unless the
+        name ends in a well-known metric, as "val_loss" and "neg_log_loss" do.
     stop_after : int or None
         Training stops after so many rounds without a gain in that metric. None, or 0 in TOML, never stops it.
 

@@ -119,7 +119,7 @@ class Progress:
             self._in_flowers_loop = False
 
     def conclude(self, result: T) -> T:
-        """Put the best model into a run's result, with its round as ``best_round``, and log which that is."""
+        """Put the best model into a run's result, and log which that is. Add ``best_round`` and ``last_arrays``."""
         best = self.best
         if best is None or hasattr(result, "best_round"):
             return result
@@ -130,8 +130,9 @@ class Progress:
                 LOG.info("Training stopped after round %d: %d rounds brought no gain", best.judged_round, best.idle_rounds)
             LOG.info("The best model is that of round %d, with %s %.4g", best.round_, best.metric, best.value)
         if isinstance(result, Result):
+            last = result.arrays or self._model or best.arrays or {}  # Flower's result is empty if no round gave a model
             result.arrays = ArrayRecord(dict(best.arrays or result.arrays))
-            vars(result)["best_round"] = best.round_
+            vars(result).update(best_round=best.round_, last_arrays=ArrayRecord(dict(last)))
         return result
 
     def state(self) -> RecordDict:

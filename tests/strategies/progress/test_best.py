@@ -67,13 +67,13 @@ SERVERS = {
 @pytest.mark.parametrize("server", SERVERS)
 def test_the_run_stops_and_returns_the_best_model(server, evaluate_fn):
     result, last = run(SERVERS[server], evaluate_fn)
-    assert (place(result.arrays), result.best_round, last) == (3, 3, 5)
+    assert (place(result.arrays), result.best_round, place(result.last_arrays), last) == (3, 3, 5, 5)
     assert [*result.evaluate_metrics_clientapp] == [1, 2, 3, 4, 5]
 
 
 def test_without_a_patience_all_rounds_run():
     result, last = run(rounds=7, **{"keep-best": "gain:max", "stop-after": 0})
-    assert (place(result.arrays), last) == (3, 7)
+    assert (place(result.arrays), place(result.last_arrays), last) == (3, 7, 7)
 
 
 def test_without_the_settings_the_last_model_returns():
@@ -96,6 +96,7 @@ def test_a_checkpoint_keeps_the_best_model_and_the_stop(evaluate_fn, tmp_path):
 
     runs = [run(make, evaluate_fn, rounds, **{"stop-after": after}) for rounds, after in ((4, 2), (9, 2), (9, 2), (9, 4))]
     assert [(place(result.arrays), last) for result, last in runs] == [(3, 4), (3, 5), (3, 0), (3, 7)]
+    assert [place(result.last_arrays) for result, _ in runs] == [4, 5, 5, 7]
     assert runs[-1][0].evaluate_metrics_clientapp[7]["loss"] == pytest.approx(14)
 
 
@@ -132,6 +133,12 @@ def test_a_run_that_stopped_by_the_wrong_direction_goes_on_when_resumed(evaluate
 def test_a_run_without_any_evaluation_warns(caplog):
     result, _ = run(lambda config: configured_strategy(FedAvg(fraction_evaluate=0.0), config), None, rounds=4)
     assert (place(result.arrays), result.best_round) == (4, None) and "no evaluation" in caplog.text
+    assert place(result.last_arrays) == 4
+
+
+@pytest.mark.parametrize("server", ["stock", "ours"])
+def test_the_last_model_of_a_run_without_rounds_is_the_initial_one(server):
+    assert place(run(SERVERS[server], rounds=0)[0].last_arrays) == 0
 
 
 @pytest.mark.parametrize("policy", [{"keep-best": "gain"}, {"keep-best": True}, {"keep-best": ""}, {"stop-after": -1}])
