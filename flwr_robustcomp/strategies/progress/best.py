@@ -18,12 +18,19 @@ from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 
 __all__ = ["BestModel"]
 
+_POOL_SAMPLES = 3
+_POOL_REPLIES = 25
+"""The pool holds the latest samples, at least so many and with so many replies, so that no single one decides its median."""
+
 
 class BestModel(State):
     """The best model so far (``arrays``), its ``round_``, and its ``value`` of the ``metric``. ``sign`` is -1 for a loss.
 
     The server's evaluation decides once it has returned any metric. Until then the nodes vote. Each is compared only with its
     own earlier values, because liars could move a median of unequal nodes up in one round, and down ever after.
+
+    Samples that hardly overlap can only compare medians, and one may be full of liars or of easy sites. So a median counts only
+    as far as the pool of the latest samples confirms it. The first models are confirmed by the samples that follow them.
     """
 
     metric: str
@@ -36,6 +43,9 @@ class BestModel(State):
     gain_round: int = 0
     at_best: dict[int, float] = Field(default={}, repr=False)  # each node's score of the best model: its value times the sign
     records: dict[int, float] = Field(default={}, repr=False)  # its highest score of any
+    pool: list[dict[int, float]] = Field(default=[], repr=False)  # the scores of the latest samples
+    confirmed: float = math.inf  # the pool's median for the best model; earlier releases had no pool
+    provisional: bool = False  # whether that pool is still filling
     fault: str | None = Field(default=None, exclude=True)  # why the policy's metric is refused
 
     @property
@@ -71,12 +81,16 @@ class BestModel(State):
             return
         scores = {reply.node_id: self._score(reply) for reply in replies}
         median = statistics.median_low([*scores.values(), *[-math.inf] * (2 * attackers + 1 - len(scores))])
+        pooled = self._add_to_pool(scores)
+        if self.provisional:
+            self._confirm(pooled)
         self.judged_round = round_
         if self._may_gain(scores, attackers):
             self.gain_round = round_
-        if math.isfinite(median) and self._beats_best(scores, median, attackers):
+        if math.isfinite(median) and self._beats_best(scores, median, pooled, attackers):
             self._keep(round_, self.sign * median, arrays)
             self.at_best = scores
+            self._confirm(pooled)
         self.records |= {node: max(score, self.records.get(node, -math.inf)) for node, score in scores.items()}
 
     def _score(self, reply: Evaluation) -> float:
@@ -84,18 +98,35 @@ class BestModel(State):
         value = numbers_in(reply.metrics).get(self.metric)
         return -math.inf if value is None else self.sign * value
 
+    def _add_to_pool(self, scores: dict[int, float]) -> float:
+        """Add a sample to the pool; return the median of its nodes' latest scores."""
+        self.pool.append(scores)
+        while _is_full(self.pool[1:]):
+            del self.pool[0]
+        latest = {node: score for sample in self.pool for node, score in sample.items()}
+        return statistics.median_low(latest.values())
+
+    def _confirm(self, pooled: float) -> None:
+        self.confirmed = pooled
+        self.provisional = not _is_full(self.pool)
+
     def _may_gain(self, scores: Mapping[int, float], attackers: int) -> bool:
         """Whether an honest node beats its own record, or too few nodes have a record to tell."""
         gains = [score > self.records[node] for node, score in scores.items() if node in self.records]
         return sum(gains) > attackers or 2 * len(gains) <= len(scores)
 
-    def _beats_best(self, scores: Mapping[int, float], median: float, attackers: int) -> bool:
+    def _beats_best(self, scores: Mapping[int, float], median: float, pooled: float, attackers: int) -> bool:
         """Whether more nodes gain than lose, with an honest one among them. Samples that hardly overlap compare medians."""
         if self.round_ is None:
             return True
-        pairs = [(score, self.at_best[node]) for node, score in scores.items() if node in self.at_best]
-        if len(pairs) <= max(attackers, len(scores) / 2):
-            return median > self.sign * self.value
+        overlap = len(scores.keys() & self.at_best.keys())
+        if overlap <= max(attackers, len(scores) / 2):
+            best_median = self.sign * self.value
+            return (min(median, pooled), median) > (min(best_median, self.confirmed), best_median)
+        earlier = self.at_best
+        if overlap <= 2 * attackers:  # liars could block every vote, so the other nodes vote too, by their records
+            earlier = self.records | self.at_best
+        pairs = [(score, earlier[node]) for node, score in scores.items() if node in earlier]
         gains = sum(now > before for now, before in pairs)
         losses = sum(now < before for now, before in pairs)
         return gains > max(losses, attackers)
@@ -108,3 +139,7 @@ class BestModel(State):
     def _refuse(self, source: str, names: Iterable[str]) -> None:
         known = printable(", ".join(sorted(names)), 400) or "it has no number"
         self.fault = f"policy.keep_best must be a metric of {source} ({known}), got {self.metric!r}"
+
+
+def _is_full(pool: Sequence[Mapping[int, float]]) -> bool:
+    return len(pool) >= _POOL_SAMPLES and sum(map(len, pool)) >= _POOL_REPLIES

@@ -5,7 +5,7 @@ import math
 
 import numpy as np
 import pytest
-from flwr.app import Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
@@ -173,3 +173,40 @@ def test_a_liar_who_tips_the_vote_does_not_end_a_run_in_which_two_nodes_gain():
         replies = [Evaluation(node, None, {"loss": loss}) for node, loss in enumerate(losses)]
         best.hear_nodes(round_, replies, 1, record(START), alone=True)
     assert best.idle_rounds == 0
+
+
+def hear_sample(best, round_, accuracies):
+    """Return the best model's state after a sample of nodes has evaluated, and a checkpoint has kept it."""
+    replies = [Evaluation(int(node), None, {"accuracy": float(value)}) for node, value in accuracies.items()]
+    best.hear_nodes(round_, replies, len(replies) // 5, ArrayRecord(), alone=True)
+    return BestModel.model_validate_json(best.model_dump_json(), strict=True)
+
+
+@pytest.mark.parametrize("seed", range(effort(9, 2000)))
+def test_one_sample_of_liars_neither_pins_an_early_model_nor_picks_a_ruined_one(seed):
+    rng = np.random.default_rng(seed)
+    nodes, size = [(50, 5), (100, 3), (400, 30)][seed % 3]
+    levels = rng.normal(0, 0.02, nodes)
+    bad_round = rng.choice([1, 2, rng.integers(3, 20), rng.integers(48, 51)])
+    best = BestModel(metric="accuracy", sign=1)
+    for round_ in range(1, 51):
+        accuracy = 0.2 + 0.02 * min(round_, 30) if round_ <= 40 else 0.1
+        sample = {node: accuracy + levels[node] for node in rng.choice(nodes, size, replace=False)}
+        best = hear_sample(best, round_, dict.fromkeys(range(nodes, nodes + size), 1.0) if round_ == bad_round else sample)
+    assert 27 <= best.round_ <= 40
+
+
+def test_the_best_model_of_an_earlier_release_outlasts_worse_samples():
+    best = BestModel(metric="accuracy", sign=1, round_=9, value=0.9, at_best={0: 0.9}, records={0: 0.9})
+    for round_ in range(10, 20):
+        best = hear_sample(best, round_, dict.fromkeys(range(5 * round_, 5 * round_ + 5), round_ / 100))
+    assert best.round_ == 9
+
+
+def test_a_first_sample_with_too_few_honest_nodes_pins_no_model():
+    best = BestModel(metric="loss", sign=-1)
+    for round_ in range(1, 6):
+        losses = [0.0, 1 / round_, 2 / round_][: 2 if round_ == 1 else 3]
+        replies = [Evaluation(node, None, {"loss": loss}) for node, loss in enumerate(losses)]
+        best.hear_nodes(round_, replies, 1, record(START), alone=True)
+    assert best.round_ == 5
