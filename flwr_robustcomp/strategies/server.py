@@ -270,8 +270,8 @@ class Server:
         evaluation = self.transport.evaluation
         if not accepted and not evaluation.rejected:
             return None
-        voting = [reply for reply in accepted if evaluation.votes(reply)]
-        self.transport.history.progress.hear_nodes(server_round, voting, evaluation.attackers)
+        sample = evaluation.sample(accepted)
+        self.transport.history.progress.hear_nodes(server_round, sample.replies, evaluation.attackers)
         if self.host is not None:
             complete = len(accepted) == len(evaluation.nodes)
             sum_up = functools.partial(self.host.sum_up, complete=complete, trusting=not any(self.transport.trims))

@@ -53,6 +53,11 @@ class Curve(State):
         """Whether the metric is neither a loss nor a negated one."""
         return self.sign > 0 and not is_loss(self.name)
 
+    @property
+    def verb(self) -> str:
+        """What the metric did in a collapse."""
+        return "fell" if self.sign > 0 else "rose"
+
     def add(self, round_: int, value: float) -> bool:
         """Note a round's value; return whether a collapse begins with it."""
         score = self.sign * value if math.isfinite(value) else -math.inf
@@ -74,9 +79,13 @@ class Curve(State):
         if self.collapsed:
             self.collapsed = setback > smallest
             return False
-        caution = min(1 + _SETTLING / self.count, _MOST_CAUTION)
-        self.collapsed = setback > caution * smallest + self.noise
+        self.collapsed = self.has_fallen()
         return self.collapsed
+
+    def has_fallen(self, depth: float = 1) -> bool:
+        """Whether the latest value is behind the best by more than the noise and ``depth`` times the margin."""
+        caution = min(1 + _SETTLING / self.count, _MOST_CAUTION)
+        return self.best - self.latest > depth * caution * self._smallest_fall() + self.noise
 
     def _smallest_fall(self) -> float:
         """For a loss, that is half of its best value, or half of the way back to its first, whichever is more."""

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from flwr.serverapp.strategy import Result
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable, require
@@ -17,8 +17,8 @@ from flwr_robustcomp.strategies.metric_names import main_metrics, numbers_in, si
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.best import BestModel
 from flwr_robustcomp.strategies.progress.falls import Curve
-from flwr_robustcomp.strategies.progress.state import State
-from flwr_robustcomp.strategies.replies.evaluation import Evaluation
+from flwr_robustcomp.strategies.progress.node_curves import NodeCurves
+from flwr_robustcomp.strategies.replies.evaluation import Evaluation, Sample
 
 __all__ = ["Progress"]
 
@@ -32,13 +32,16 @@ class _Stop(BaseException):
     """Leaves Flower's loop of rounds, which has no other exit before version 1.43."""
 
 
-class _Saved(State):
+class _Saved(BaseModel):
     curves: dict[str, Curve] = {}
     best: BestModel | None = None
+    node_curves: NodeCurves | None = None
 
 
 class Progress:
-    """The ``curves`` of the server's main score and loss, and the ``best`` model if the policy keeps one."""
+    """The ``curves`` of the server's main score and loss or else the nodes', and the ``best`` model if the policy keeps one."""
+
+    node_curves: NodeCurves | None = None  # until the nodes have evaluated
 
     def __init__(self, policy: Policy) -> None:
         self.policy = policy
@@ -49,6 +52,7 @@ class Progress:
     def reset(self) -> None:
         """Forget the last run."""
         self.curves: dict[str, Curve] = {}
+        self.node_curves = None
         self.best: BestModel | None = None
         self._model: ArrayRecord | None = None
         self._trained = False
@@ -61,6 +65,13 @@ class Progress:
         """Whether ``policy.stop_after`` has ended the training."""
         patience = self.policy.stop_after
         return self.best is not None and patience is not None and self.best.idle_rounds >= patience
+
+    @property
+    def watched_curves(self) -> list[Curve | NodeCurves]:
+        """The curves that the alarm follows, the server's or else the nodes'. Each has ``good_round`` and ``collapsed``."""
+        if self.curves or self.node_curves is None:
+            return [*self.curves.values()]
+        return [self.node_curves]
 
     def begin_round(self, server_round: int) -> None:
         """Raise if the metric is refused, and leave Flower's loop if the training has stopped."""
@@ -97,9 +108,17 @@ class Progress:
         for name, sign in self._watched(numbers).items():
             curve = self.curves.setdefault(name, Curve(sign=sign, name=name))
             if curve.add(server_round, numbers[name]):
-                verb = "fell" if sign > 0 else "rose"
-                falls[f"{printable(name)} {verb} from {sign * curve.best:.3g} to {numbers[name]:.3g}"] = curve.good_round
+                falls[f"{printable(name)} {curve.verb} from {sign * curve.best:.3g} to {numbers[name]:.3g}"] = curve.good_round
         return (", and ".join(falls), min(falls.values())) if falls else None
+
+    def watch_nodes(self, server_round: int, sample: Sample, connected: int) -> tuple[str, int] | None:
+        """Follow the metrics of a sample of the ``connected`` nodes, while the server has none to watch. Return as `watch`."""
+        if self.curves:
+            return None
+        if self.node_curves is None:
+            self.node_curves = NodeCurves()
+        seen = self.node_curves.add(server_round, sample, connected, self._watched)
+        return None if seen is None else (seen, self.node_curves.good_round)
 
     def _watched(self, names: Collection[str]) -> dict[str, int]:
         """Return the main metrics among the names, and that of the policy, each with its sign."""
@@ -137,9 +156,10 @@ class Progress:
 
     def state(self) -> RecordDict:
         """Return the records for a checkpoint; none while there is nothing to follow."""
-        if not self.curves and self.best is None:
+        if not self.watched_curves and self.best is None:
             return RecordDict()
-        state = RecordDict({_RECORD: ConfigRecord({"json": _Saved(curves=self.curves, best=self.best).model_dump_json()})})
+        saved = _Saved(curves=self.curves, best=self.best, node_curves=self.node_curves)
+        state = RecordDict({_RECORD: ConfigRecord({"json": saved.model_dump_json()})})
         if self.best is not None and self.best.arrays is not None:
             state[_BEST_MODEL] = self.best.arrays
         return state
@@ -154,6 +174,7 @@ class Progress:
         except ValidationError as error:
             raise ConfigurationError(f"{_RECORD} must be as a checkpoint keeps it: {printable(one_line(error))}") from error
         other = Progress(self.policy)
+        other.node_curves = saved.node_curves
         for name, curve in saved.curves.items():
             if other._watched([name]) == {name: curve.sign}:
                 other.curves[name] = curve.model_copy(update={"name": name})

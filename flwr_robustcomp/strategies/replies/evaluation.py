@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from logging import INFO, WARNING
 
@@ -22,10 +22,10 @@ from flwr_robustcomp.strategies.replies.common import (
     size_of,
 )
 from flwr_robustcomp.strategies.replies.inbox import Inbox
-from flwr_robustcomp.strategies.report import Reason, Rejection, drops_in_words, late_in_words
+from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, drops_in_words, late_in_words
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
-__all__ = ["Evaluation", "EvaluationReceiver"]
+__all__ = ["Evaluation", "EvaluationReceiver", "Sample"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +36,19 @@ class Evaluation:
     message: Message
     metrics: Metrics
     dropped: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """The nodes that a round ``asked`` to evaluate: the ``replies`` that vote, and who ``abstained`` or ``failed``.
+
+    A node that is late or unavailable has not failed, because that says nothing about the model.
+    """
+
+    asked: frozenset[int]
+    replies: Sequence[Evaluation]
+    abstained: frozenset[int] = frozenset()
+    failed: frozenset[int] = frozenset()
 
 
 class EvaluationReceiver:
@@ -118,6 +131,15 @@ class EvaluationReceiver:
             LOG.warning("aggregate_evaluate: no metrics, because %s", why)
             return []
         return accepted
+
+    def sample(self, accepted: Sequence[Evaluation]) -> Sample:
+        """Return how each node answered in the last round, given the replies that `screen` has accepted."""
+        return Sample(
+            asked=self.nodes,
+            replies=[reply for reply in accepted if self.votes(reply)],
+            abstained=frozenset(reply.node_id for reply in accepted if not self.votes(reply)),
+            failed=self.nodes & {rejection.node_id for rejection in self.rejected if rejection.code not in UNAVAILABLE},
+        )
 
     def counts(self, accepted: int) -> MetricRecord:
         """Return how many replies were accepted and rejected, and how many metrics were dropped, as metrics of the round."""
