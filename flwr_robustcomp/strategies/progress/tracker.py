@@ -149,7 +149,8 @@ class Progress:
                 LOG.info("Training stopped after round %d: %d rounds brought no gain", best.judged_round, best.idle_rounds)
             LOG.info("The best model is that of round %d, with %s %.4g", best.round_, best.metric, best.value)
         if isinstance(result, Result):
-            last = result.arrays or self._model or best.arrays or {}  # Flower's result is empty if no round gave a model
+            # Flower's result is empty if no round gave a model.
+            last = result.arrays or self._model or best.arrays or ArrayRecord()
             result.arrays = ArrayRecord(dict(best.arrays or result.arrays))
             vars(result).update(best_round=best.round_, last_arrays=ArrayRecord(dict(last)))
         return result
