@@ -59,8 +59,8 @@ _DERIVED = re.compile(
 )
 """Words before a metric that make another quantity of it, or an attacker's success. A second metric suggests a formula."""
 
-_FORMULA = re.compile(r"[+*^~<>\N{MINUS SIGN}\N{EN DASH}]|(^|[^a-z\d])-|(^|[^a-z\d-])\d+-\D|(^|[^\w-])1 ?/")
-"""Arithmetic, as in "-loss", "1-accuracy" and "1/loss", but not "top-1-accuracy"."""
+_FORMULA = re.compile(r"[+*^~\N{MINUS SIGN}\N{EN DASH}]|[<>]=? ?[\d.]|(^|[^a-z\d])-|(^|[^a-z\d-])\d+-\D|(^|[^\w-])1 ?/")
+"""Arithmetic, as in "-loss", "1-accuracy", "1/loss" and "error<0.1", but not "top-1-accuracy"."""
 
 _WORD = re.compile(rf"(?i:(?:{_SPLITS})(?=loss|acc))|[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+|[^\W_]+")
 

@@ -35,7 +35,7 @@ NEITHER = """
     accuracy_drop AccuracyDrop acc_gap accuracy_std std_accuracy loss_std loss_reduction loss_improvement delta_loss loss_scale
     drop_in_accuracy rounds_to_accuracy error_count 1-accuracy 100-acc one_minus_accuracy inv_loss -loss minus_loss
     negloss negative_loss neg_accuracy neg_recall neg_pair_loss neg_neg_loss train_loss-val_loss accuracy/loss loss_score
-    backdoor_accuracy attack_acc lossless heatmap score reward num-examples
+    backdoor_accuracy attack_acc error<0.1 lossless heatmap score reward num-examples
 """
 
 
