@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, TypeVar
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
@@ -13,11 +13,12 @@ from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.callers import local_of
-from flwr_robustcomp.strategies.metric_names import main_metrics, numbers_in, with_sign
+from flwr_robustcomp.strategies.metric_names import main_metrics, numbers_in, sign_of, with_sign
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.best import BestModel
 from flwr_robustcomp.strategies.progress.falls import Curve
-from flwr_robustcomp.strategies.replies.evaluation import Evaluation
+from flwr_robustcomp.strategies.progress.node_curves import NodeCurves
+from flwr_robustcomp.strategies.replies.evaluation import Evaluation, Sample
 
 __all__ = ["Progress"]
 
@@ -34,10 +35,13 @@ class _Stop(BaseException):
 class _Saved(BaseModel):
     curves: dict[str, Curve] = {}
     best: BestModel | None = None
+    node_curves: NodeCurves | None = None
 
 
 class Progress:
-    """The ``curves`` of the server's main score and loss, and the ``best`` model if the policy keeps one."""
+    """The ``curves`` of the server's main score and loss or else the nodes', and the ``best`` model if the policy keeps one."""
+
+    node_curves: NodeCurves | None = None  # until the nodes have evaluated
 
     def __init__(self, policy: Policy) -> None:
         self.policy = policy
@@ -48,6 +52,7 @@ class Progress:
     def reset(self) -> None:
         """Forget the last run."""
         self.curves: dict[str, Curve] = {}
+        self.node_curves = None
         self.best: BestModel | None = None
         self._model: ArrayRecord | None = None
         self._trained = False
@@ -60,6 +65,13 @@ class Progress:
         """Whether ``policy.stop_after`` has ended the training."""
         patience = self.policy.stop_after
         return self.best is not None and patience is not None and self.best.idle_rounds >= patience
+
+    @property
+    def watched_curves(self) -> list[Curve | NodeCurves]:
+        """The curves that the alarm follows, the server's or else the nodes'. Each has ``good_round`` and ``collapsed``."""
+        if self.curves or self.node_curves is None:
+            return [*self.curves.values()]
+        return [self.node_curves]
 
     def begin_round(self, server_round: int) -> None:
         """Raise if the metric is refused, and leave Flower's loop if the training has stopped."""
@@ -92,16 +104,28 @@ class Progress:
         if server_round == 0:
             self.reset()
         numbers = numbers_in(metrics)
-        signs = main_metrics(numbers)
-        if self.best is not None and self.best.metric in numbers:
-            signs[self.best.metric] = self.best.sign
         falls = {}
-        for name, sign in signs.items():
-            curve = self.curves.setdefault(name, Curve(sign=sign))
+        for name, sign in self._watched(numbers).items():
+            curve = self.curves.setdefault(name, Curve(sign=sign, name=name))
             if curve.add(server_round, numbers[name]):
-                verb = "fell" if sign > 0 else "rose"
-                falls[f"{printable(name)} {verb} from {sign * curve.best:.3g} to {numbers[name]:.3g}"] = curve.good_round
+                falls[f"{printable(name)} {curve.verb} from {sign * curve.best:.3g} to {numbers[name]:.3g}"] = curve.good_round
         return (", and ".join(falls), min(falls.values())) if falls else None
+
+    def watch_nodes(self, server_round: int, sample: Sample, connected: int) -> tuple[str, int] | None:
+        """Follow the metrics of a sample of the ``connected`` nodes, while the server has none to watch. Return as `watch`."""
+        if self.curves:
+            return None
+        if self.node_curves is None:
+            self.node_curves = NodeCurves()
+        seen = self.node_curves.add(server_round, sample, connected, self._watched)
+        return None if seen is None else (seen, self.node_curves.good_round)
+
+    def _watched(self, names: Collection[str]) -> dict[str, int]:
+        """Return the main metrics among the names, and that of the policy, each with its sign."""
+        signs = main_metrics(names)
+        if self.best is not None and self.best.metric in names:
+            signs[self.best.metric] = self.best.sign
+        return signs
 
     def run(self, start: Callable[[], Result]) -> Result:
         """Return the result of Flower's own ``start``, which ends early if the training stops."""
@@ -114,7 +138,7 @@ class Progress:
             self._in_flowers_loop = False
 
     def conclude(self, result: T) -> T:
-        """Put the best model into a run's result, with its round as ``best_round``, and log which that is."""
+        """Put the best model into a run's result, and log which that is. Add ``best_round`` and ``last_arrays``."""
         best = self.best
         if best is None or hasattr(result, "best_round"):
             return result
@@ -125,28 +149,43 @@ class Progress:
                 LOG.info("Training stopped after round %d: %d rounds brought no gain", best.judged_round, best.idle_rounds)
             LOG.info("The best model is that of round %d, with %s %.4g", best.round_, best.metric, best.value)
         if isinstance(result, Result):
+            # Flower's result is empty if no round gave a model.
+            last = result.arrays or self._model or best.arrays or ArrayRecord()
             result.arrays = ArrayRecord(dict(best.arrays or result.arrays))
-            vars(result)["best_round"] = best.round_
+            vars(result).update(best_round=best.round_, last_arrays=ArrayRecord(dict(last)))
         return result
 
     def state(self) -> RecordDict:
         """Return the records for a checkpoint; none while there is nothing to follow."""
-        if not self.curves and self.best is None:
+        if not self.watched_curves and self.best is None:
             return RecordDict()
-        state = RecordDict({_RECORD: ConfigRecord({"json": _Saved(curves=self.curves, best=self.best).model_dump_json()})})
+        saved = _Saved(curves=self.curves, best=self.best, node_curves=self.node_curves)
+        state = RecordDict({_RECORD: ConfigRecord({"json": saved.model_dump_json()})})
         if self.best is not None and self.best.arrays is not None:
             state[_BEST_MODEL] = self.best.arrays
         return state
 
     def restored(self, state: RecordDict) -> Progress:
-        """Return the progress that a checkpoint holds. A change of metric would lose its best model, and is a fault."""
+        """Return the progress that a checkpoint holds. A change of metric would lose its best model, and is a fault.
+
+        A curve or a best model that followed the wrong direction is dropped. Release 0.6.0 misread names such as "neg_loss".
+        """
         try:
             saved = _Saved.model_validate_json(str(state.get(_RECORD, {"json": "{}"}).get("json")), strict=True)
         except ValidationError as error:
             raise ConfigurationError(f"{_RECORD} must be as a checkpoint keeps it: {printable(one_line(error))}") from error
         other = Progress(self.policy)
-        other.curves = saved.curves
+        other.node_curves = saved.node_curves
+        for name, curve in saved.curves.items():
+            if other._watched([name]) == {name: curve.sign}:
+                other.curves[name] = curve.model_copy(update={"name": name})
         if saved.best is None or saved.best.round_ is None or other.best is None:
+            return other
+        is_reversed = (saved.best.metric, -saved.best.sign) == (other.best.metric, other.best.sign)
+        if is_reversed and saved.best.sign != sign_of(saved.best.metric):
+            LOG.warning(
+                "The saved best model was chosen by the opposite direction of %r: the choice begins anew", other.best.metric
+            )
             return other
         arrays = state.array_records.get(_BEST_MODEL)
         require(arrays is not None, _BEST_MODEL, None, "saved with its round")

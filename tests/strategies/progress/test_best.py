@@ -5,7 +5,7 @@ import math
 
 import numpy as np
 import pytest
-from flwr.app import Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
@@ -26,7 +26,7 @@ def place(arrays):
 
 def evaluate(server_round, arrays):
     loss = 10 + abs(place(arrays) - 3)
-    return MetricRecord({"loss": loss, "gain": -loss})
+    return MetricRecord({"loss": loss, "gain": -loss, "neg_loss": -loss})
 
 
 def run(make=lambda config: configured_strategy(FedAvg(), config), evaluate_fn=evaluate, rounds=20, **policy):
@@ -67,13 +67,13 @@ SERVERS = {
 @pytest.mark.parametrize("server", SERVERS)
 def test_the_run_stops_and_returns_the_best_model(server, evaluate_fn):
     result, last = run(SERVERS[server], evaluate_fn)
-    assert (place(result.arrays), result.best_round, last) == (3, 3, 5)
+    assert (place(result.arrays), result.best_round, place(result.last_arrays), last) == (3, 3, 5, 5)
     assert [*result.evaluate_metrics_clientapp] == [1, 2, 3, 4, 5]
 
 
 def test_without_a_patience_all_rounds_run():
     result, last = run(rounds=7, **{"keep-best": "gain:max", "stop-after": 0})
-    assert (place(result.arrays), last) == (3, 7)
+    assert (place(result.arrays), place(result.last_arrays), last) == (3, 7, 7)
 
 
 def test_without_the_settings_the_last_model_returns():
@@ -96,6 +96,7 @@ def test_a_checkpoint_keeps_the_best_model_and_the_stop(evaluate_fn, tmp_path):
 
     runs = [run(make, evaluate_fn, rounds, **{"stop-after": after}) for rounds, after in ((4, 2), (9, 2), (9, 2), (9, 4))]
     assert [(place(result.arrays), last) for result, last in runs] == [(3, 4), (3, 5), (3, 0), (3, 7)]
+    assert [place(result.last_arrays) for result, _ in runs] == [4, 5, 5, 7]
     assert runs[-1][0].evaluate_metrics_clientapp[7]["loss"] == pytest.approx(14)
 
 
@@ -118,9 +119,26 @@ def test_a_resumed_run_loses_no_best_model_to_a_new_setting(tmp_path):
     assert place(run(make, rounds=5)[0].arrays) == 3
 
 
+@pytest.mark.parametrize("evaluate_fn", [evaluate, None])
+def test_a_run_that_stopped_by_the_wrong_direction_goes_on_when_resumed(evaluate_fn, tmp_path):
+    def make(config):
+        return Checkpointed(configured_strategy(FedAvg(), config), tmp_path)
+
+    assert run(make, evaluate_fn, **{"keep-best": "neg_loss:min", "stop-after": 1})[0].best_round < 2  # as 0.6.0 read the name
+    assert run(make, evaluate_fn, **{"keep-best": "neg_loss"})[0].best_round == 3
+    with pytest.raises(ConfigurationError, match="'neg_loss:max'"):
+        run(make, evaluate_fn, **{"keep-best": "neg_loss:min"})
+
+
 def test_a_run_without_any_evaluation_warns(caplog):
     result, _ = run(lambda config: configured_strategy(FedAvg(fraction_evaluate=0.0), config), None, rounds=4)
     assert (place(result.arrays), result.best_round) == (4, None) and "no evaluation" in caplog.text
+    assert place(result.last_arrays) == 4
+
+
+@pytest.mark.parametrize("server", ["stock", "ours"])
+def test_the_last_model_of_a_run_without_rounds_is_the_initial_one(server):
+    assert place(run(SERVERS[server], rounds=0)[0].last_arrays) == 0
 
 
 @pytest.mark.parametrize("policy", [{"keep-best": "gain"}, {"keep-best": True}, {"keep-best": ""}, {"stop-after": -1}])
@@ -155,3 +173,40 @@ def test_a_liar_who_tips_the_vote_does_not_end_a_run_in_which_two_nodes_gain():
         replies = [Evaluation(node, None, {"loss": loss}) for node, loss in enumerate(losses)]
         best.hear_nodes(round_, replies, 1, record(START), alone=True)
     assert best.idle_rounds == 0
+
+
+def hear_sample(best, round_, accuracies):
+    """Return the best model's state after a sample of nodes has evaluated, and a checkpoint has kept it."""
+    replies = [Evaluation(int(node), None, {"accuracy": float(value)}) for node, value in accuracies.items()]
+    best.hear_nodes(round_, replies, len(replies) // 5, ArrayRecord(), alone=True)
+    return BestModel.model_validate_json(best.model_dump_json(), strict=True)
+
+
+@pytest.mark.parametrize("seed", range(effort(9, 2000)))
+def test_one_sample_of_liars_neither_pins_an_early_model_nor_picks_a_ruined_one(seed):
+    rng = np.random.default_rng(seed)
+    nodes, size = [(50, 5), (100, 3), (400, 30)][seed % 3]
+    levels = rng.normal(0, 0.02, nodes)
+    bad_round = rng.choice([1, 2, rng.integers(3, 20), rng.integers(48, 51)])
+    best = BestModel(metric="accuracy", sign=1)
+    for round_ in range(1, 51):
+        accuracy = 0.2 + 0.02 * min(round_, 30) if round_ <= 40 else 0.1
+        sample = {node: accuracy + levels[node] for node in rng.choice(nodes, size, replace=False)}
+        best = hear_sample(best, round_, dict.fromkeys(range(nodes, nodes + size), 1.0) if round_ == bad_round else sample)
+    assert 27 <= best.round_ <= 40
+
+
+def test_the_best_model_of_an_earlier_release_outlasts_worse_samples():
+    best = BestModel(metric="accuracy", sign=1, round_=9, value=0.9, at_best={0: 0.9}, records={0: 0.9})
+    for round_ in range(10, 20):
+        best = hear_sample(best, round_, dict.fromkeys(range(5 * round_, 5 * round_ + 5), round_ / 100))
+    assert best.round_ == 9
+
+
+def test_a_first_sample_with_too_few_honest_nodes_pins_no_model():
+    best = BestModel(metric="loss", sign=-1)
+    for round_ in range(1, 6):
+        losses = [0.0, 1 / round_, 2 / round_][: 2 if round_ == 1 else 3]
+        replies = [Evaluation(node, None, {"loss": loss}) for node, loss in enumerate(losses)]
+        best.hear_nodes(round_, replies, 1, record(START), alone=True)
+    assert best.round_ == 5
