@@ -103,13 +103,14 @@ class Site(NamedTuple):
 
 
 @functools.cache
-def _fashion(data: Path) -> tuple[Tensor, Tensor]:
+def fashion(data: Path) -> tuple[Tensor, Tensor]:
+    """Return the test images of Fashion-MNIST at 14 x 14 pixels, and their labels."""
     images = load_images("folder", str(data / "fashion-mnist"))
     return functional.avg_pool2d(images.scaled(images.test.pixels), 2), images.test.labels
 
 
 def _image_sites(data: Path, count: int) -> list[Site]:
-    images, labels = _fashion(data)
+    images, labels = fashion(data)
     test, train = torch.randperm(len(labels)).tensor_split([_TEST_EXAMPLES])
     return [Site(images[rows], labels[rows], images[test], labels[test]) for rows in train.split(_EXAMPLES)[:count]]
 
@@ -140,7 +141,8 @@ def _sites(data: Path, federation: Federation) -> list[Site]:
     return [*others, last]
 
 
-def _network(model: str) -> nn.Module:
+def network_of(model: str) -> nn.Module:
+    """Return a new "mlp", "cnn" or "table" network."""
     if model == "table":
         return nn.Sequential(nn.Linear(10, 16), nn.ReLU(), nn.Linear(16, 2))
     if model == "mlp":
@@ -182,7 +184,7 @@ def measure(data: Path, name: str, server: str, seed: int) -> list[float]:
     torch.manual_seed(seed)
     random.seed(seed)
     sites = _sites(data, federation)
-    network = _network(federation.model)
+    network = network_of(federation.model)
     initial = ArrayRecord(network.state_dict())
     accuracies: list[list[float]] = []  # by round, then by site
     app = ClientApp(mods=[configured_mod] if server in PLUGIN else [])

@@ -98,6 +98,8 @@ def node_watch(watch: Any) -> None:
     default_settings(watch)
     for name in vars(watch).keys() - type(watch).model_fields.keys():
         del vars(watch)[name]
+    if watch.collapse is not None:  # a plain pair in 0.6.0
+        watch.collapse = _ours("strategies.nodes.incident:Incident")(*watch.collapse)
 
 
 def history(history: Any) -> None:

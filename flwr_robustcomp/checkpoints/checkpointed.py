@@ -212,7 +212,7 @@ class Checkpointed(Strategy):
         history.exclusion = Exclusion(rollback.without)
         history.rolled_back = None if rollback.abandoned is None else RolledBack(rollback.abandoned, rollback.without)
 
-    def _way_back(self, grid: Grid, good_round: int, nodes: Collection[int]) -> str | None:
+    def _way_back(self, grid: Grid, good_round: int, nodes: Collection[int], alarm: bool) -> str | None:
         """Return the command that goes back to a good round without these nodes; None if no such round is kept."""
         saved = [] if self._saved is None else [*KeptRounds(self.path.parent).before(self._saved), self._saved]
         to = latest_by(saved, good_round)

@@ -72,9 +72,6 @@ class Combined:
     counted: bool = True
     failed: bool = False
     raised: bool = False
-    error: Exception | None = None  # never set, like the next two: only `Server` still reads them
-    suspects: bool = False
-    outliers: bool = False
 
 
 class Host:
@@ -264,10 +261,6 @@ class Host:
 
         return Variables([vars(layer) for layer in layers_of(self.strategy)], largest).restore
 
-    def means_to_stop(self, error: Exception, *, faultless: bool, trusting: bool) -> bool:
-        """Whether an exception `ends_run`. `attempt` has raised any such one before `Server` asks."""
-        return ends_run(error, layers_of(self.strategy))
-
     def combine_packed(self, defended: KeptUpdates) -> Combined:
         """Do what a stock mean or optimiser does, from the defence's mean."""
         if self.replaced or not is_optimiser(self.core):
@@ -336,9 +329,7 @@ class Host:
             what = "what the inner strategy carries to the next round"
         return Combined(None, metrics, f"{what} is not finite", counted=self.wrapper is not None, failed=True)
 
-    def sum_up(
-        self, server_round: int, accepted: Sequence[Evaluation], *, complete: bool = False, trusting: bool = False
-    ) -> MetricRecord:
+    def sum_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         """Call the strategy's ``aggregate_evaluate``; if it raises, retry without the replies that differ from the majority.
 
         If that fails too, return the metrics' medians, unless the exception `ends_run`.

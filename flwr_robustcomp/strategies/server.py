@@ -12,9 +12,8 @@ from flwr.app import ArrayRecord, Message, MetricRecord
 from flwr.serverapp.strategy import Bulyan, FedTrimmedAvg, MultiKrum
 from torch import Tensor
 
-from flwr_robustcomp.errors import ConfigurationError, where
+from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.clipping import skipped_arrays
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.finish import Finish
@@ -124,6 +123,8 @@ class Server:
             outcome, report = _defend(plan, plan.aggregate, round_, report)
             if outcome is None:
                 return RoundResult(report, screened)
+            history = self.transport.history
+            history.evidence.moves = history.changes.measure(round_, {**outcome.norms, **screened.norms}, outcome.weights)
 
         decoded = self._decoded(round_, screened, plan, outcome)
         combined = self._combine(decoded, trim)
@@ -236,28 +237,12 @@ class Server:
             return Combined(skipped=str(skipped), counted=False)
 
     def _combine_in_host(self, host: Host, decoded: AcceptedUpdates, trim: int) -> Combined:
-        """Aggregate with the app's strategy. If it raises, the round is skipped, unless no client can be at fault.
-
-        That is so while no round has succeeded, if no reply was rejected or differs from the majority. An exception by
-        which the app means to stop the run passes too.
-        """
-        blameless = not decoded.screened.rejected and all(report.skipped for report in self.transport.history.reports)
+        """Aggregate with the app's strategy. If it raises, the round is skipped, unless the exception `ends_run`."""
         if isinstance(decoded, KeptUpdates) and host.stays_packed:
-            combined = host.attempt(functools.partial(host.combine_packed, decoded))
-        else:
-            from flwr_robustcomp.strategies.dense_aggregation import DenseAggregation  # noqa: PLC0415 - not for the default
+            return host.attempt(functools.partial(host.combine_packed, decoded))
+        from flwr_robustcomp.strategies.dense_aggregation import DenseAggregation  # noqa: PLC0415 - not for the default
 
-            combined = DenseAggregation(host, self.transport.history.roster or Roster()).combine(decoded, trim)
-        if combined.error is not None:
-            if blameless and not combined.suspects:
-                raise combined.error
-            screened = decoded.screened
-            complete = len(decoded.updates) == screened.voters and not screened.rejected
-            faultless = complete and not (combined.suspects or combined.outliers)
-            if host.means_to_stop(combined.error, faultless=faultless, trusting=not any(self.transport.trims)):
-                raise combined.error
-            LOG.warning("Where the inner strategy raised:\n%s", where(combined.error))
-        return combined
+        return DenseAggregation(host, self.transport.history.roster or Roster()).combine(decoded, trim)
 
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message], sum_up: Callable[[int, Sequence[Evaluation]], MetricRecord]
@@ -272,9 +257,9 @@ class Server:
             return None
         sample = evaluation.sample(accepted)
         self.transport.history.progress.hear_nodes(server_round, sample.replies, evaluation.attackers)
+        self.transport.history.check_evaluations(server_round, sample)
         if self.host is not None:
-            complete = len(accepted) == len(evaluation.nodes)
-            sum_up = functools.partial(self.host.sum_up, complete=complete, trusting=not any(self.transport.trims))
+            sum_up = self.host.sum_up
         result = sum_up(server_round, accepted)
         self.transport.history.evaluated(server_round, result, "nodes")
         result.update(evaluation.counts(len(accepted)))

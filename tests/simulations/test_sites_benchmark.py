@@ -17,7 +17,7 @@ def bars(monkeypatch):
     """Replace Fashion-MNIST by images in which the class is the column of a bar, which a shift makes another class."""
     labels = torch.arange(3000) % 10
     images = (torch.arange(14) == labels[:, None]).float()[:, None, None].expand(-1, 1, 14, 14)
-    monkeypatch.setattr(sites, "_fashion", lambda data: (images, labels))
+    monkeypatch.setattr(sites, "fashion", lambda data: (images, labels))
     level = logging.getLogger("flwr").level
     with torch.random.fork_rng():
         yield

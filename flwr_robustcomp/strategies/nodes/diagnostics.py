@@ -16,7 +16,9 @@ from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.finding import ROOT, Finding, grouped, ranked, table
 from flwr_robustcomp.strategies.nodes.advice import USE_DEFAULTS, Remedies
-from flwr_robustcomp.strategies.nodes.steps import StepWatch, growing
+from flwr_robustcomp.strategies.nodes.changes import ChangeWatch
+from flwr_robustcomp.strategies.nodes.incident import Incident
+from flwr_robustcomp.strategies.nodes.steps import StepWatch, good_by_steps
 from flwr_robustcomp.strategies.nodes.symptom_tracker import SymptomTracker, times
 from flwr_robustcomp.strategies.nodes.symptoms import FAR_OUT, Evidence
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, RoundReport, listed, node_label
@@ -35,11 +37,11 @@ __all__ = [
 Drops = tuple[frozenset[int], frozenset[int]]
 """One round's node ids: (those whose updates the Byzantine filters kept, those whose updates they dropped)."""
 
-WayBack = Callable[[int, Collection[int]], str | None]
-"""Returns the command that goes back to a round without some nodes, if a checkpoint allows that."""
+WayBack = Callable[[int, Collection[int], bool], str | None]
+"""Returns the command that goes back to a round without some nodes, if a checkpoint allows that. The flag marks an alarm's."""
 
 _ROUNDS = 10
-"""So many rounds of drops are remembered. Alarms at most so many rounds apart are of one collapse."""
+"""So many rounds of drops are remembered."""
 
 _WITH_DROPS = 8
 """So many of the remembered rounds must have drops for a warning that the filters trim honest minorities."""
@@ -59,6 +61,8 @@ _MISPLACED = 0.2
 """Warn when a group of nodes' share of the data exceeds its share of the aggregation weight by at least this much."""
 
 _TO_GO_BACK = "To go back, stop the app, and start it again after this command:"
+_IF_AT_FAULT = "If it is at fault, go back to round {} or earlier without it (docs/operations.md#go-back-without-a-site)."
+_AFTER_COLLAPSE = "The model has been in trouble since round {}, which may be the only cause: follow the alarm first."
 
 _MOST_LINES = 8
 """The most findings that one round logs."""
@@ -75,7 +79,7 @@ class NodeWatch(BaseModel):
     told: set[str] = set()  # the topics of the warnings given so far; checkpoints fix this name
     drops: list[Drops] = []
     findings: SymptomTracker = Field(default_factory=SymptomTracker)
-    collapse: tuple[int, int] | None = None  # the last good round, and the latest alarm after it
+    collapse: Incident | None = None  # the latest one
     unproven: float | None = None  # after the first warning on sizes, how far the model has yet to move (`_PROOF`)
 
     @classmethod
@@ -102,27 +106,31 @@ class NodeWatch(BaseModel):
         takes_root: bool = False,
         steps: Iterable[float] = (),
         way_back: WayBack | None = None,
+        changes: ChangeWatch | None = None,
     ) -> RoundReport:
         """Record a round; return its report with the findings, warnings and alarm.
 
         ``roster`` is None for a strategy that takes none. ``believed`` says that nodes are weighted by their reported example
         counts, ``learns`` that clean examples revise the weights, and ``takes_root`` that they could. ``steps`` are the norms
-        of the latest steps, this round's included.
+        of the latest steps, and ``changes`` those of the nodes, this round's included.
         """
         evidence = evidence or Evidence()
+        changes = changes or ChangeWatch()
+        alarm = self._alarm(report, roster, evidence, steps, changes, way_back)
         # Trust, sizes and a root would each void a privacy guarantee.
         if evidence.private:
             remedies = Remedies()
         else:
             remedies = Remedies(roster, learns, takes_root, evidence.strict)
-        changes = self.findings.update(
+        news = self.findings.update(
             report.round_,
             evidence,
             trusted=lambda node: roster is not None and roster[node].trusted,
             advice=lambda finding: remedies.for_node(finding, self.findings.trustable),
         )
-        arisen = grouped(finding for finding in changes if not finding.cleared)
-        lines = [self._announce(group, roster, way_back) for group in arisen]
+        arisen = grouped(finding for finding in news if not finding.cleared)
+        repliers = len({*evidence.fresh, *evidence.symptoms} - {ROOT})
+        lines = [self._announce(group, roster, self._advice(group, repliers, changes, way_back)) for group in arisen]
         if len(lines) > _MOST_LINES:
             lines[_MOST_LINES:] = [f"and {len(lines) - _MOST_LINES} more in RoundReport.findings: a common bug, or an attack"]
 
@@ -132,7 +140,7 @@ class NodeWatch(BaseModel):
             self.unproven = max(0.0, self.unproven - report.step)
         warning = "\n".join(lines) or None
         sizes_are_settled = believed or learns or "roster" in self.told
-        if remedies.roster is not None and not (changes or report.skipped or sizes_are_settled):
+        if remedies.roster is not None and not (news or report.skipped or sizes_are_settled):
             warning = self._size_warning(report, remedies.roster, evidence, remedies)
         minority_warning = None
         if report.spread is not None and "minority" not in self.told and not learns:
@@ -141,32 +149,45 @@ class NodeWatch(BaseModel):
             self.told.add("minority")
 
         standing = [self.findings.latest[node] for node in self.findings.open_nodes]
-        cleared = [finding for finding in changes if finding.cleared]
+        cleared = [finding for finding in news if finding.cleared]
         findings = tuple(ranked(standing + cleared))
-        alarm = self._alarm(report, roster, evidence, steps, way_back)
         return replace(report, findings=findings, roster_warning=warning, minority_warning=minority_warning, alarm=alarm)
 
-    def _announce(self, group: Sequence[Finding], roster: Roster | None, way_back: WayBack | None) -> str:
-        """Return the log's line about like findings, and add to their advice how to go back without their nodes."""
+    def _advice(self, group: Sequence[Finding], repliers: int, changes: ChangeWatch, way_back: WayBack | None) -> str:
+        """Return the advice on like findings. It has a command only for a broken minority that was judged on a good model."""
         first = group[0]
         nodes = [finding.node for finding in group]
-        good = min(map(self.findings.onset, nodes)) - 1
-        before_collapse = self._before_collapse(first.round_)
-        if before_collapse is not None:
-            good = min(good, before_collapse)
+        onset = min(map(self.findings.onset, nodes))
+        incident = self._incident(first.round_)
+        if incident is not None:
+            may_be_effect = onset > incident.good_round + 1 and not {*nodes} <= {*incident.suspects}
+            return _AFTER_COLLAPSE.format(incident.good_round + 1) if may_be_effect else first.advice
+        if way_back is None or first.node == ROOT:
+            return first.advice
         command = None
-        if way_back and first.node != ROOT:
-            command = way_back(good, nodes)
-        if command is not None:
-            advice = f"{first.advice} {_TO_GO_BACK} {command}"
-            self.findings.latest |= {finding.node: replace(finding, advice=advice) for finding in group}
-        who = _label(first.node, roster)
-        if len(group) > 1:
-            who += f", like {listed([_label(node, roster) for node in nodes[1:]])},"
-        return self.findings.latest[first.node].sentence(who)
+        if first.level == "broken" and 2 * len(nodes) <= repliers and not changes.may_have_spoilt(onset, nodes):
+            command = way_back(onset - 1, nodes, False)
+        if command is None:
+            return f"{first.advice} {_IF_AT_FAULT.format(onset - 1)}"
+        return f"{first.advice} {_TO_GO_BACK} {command}"
+
+    def _announce(self, group: Sequence[Finding], roster: Roster | None, advice: str) -> str:
+        """Give like findings their advice, and return the log's line about them."""
+        self.findings.latest |= {finding.node: replace(finding, advice=advice) for finding in group}
+        first, *others = (finding.node for finding in group)
+        who = _label(first, roster)
+        if others:
+            who += f", like {listed([_label(node, roster) for node in others])},"
+        return self.findings.latest[first].sentence(who)
 
     def _alarm(
-        self, report: RoundReport, roster: Roster | None, evidence: Evidence, steps: Iterable[float], way_back: WayBack | None
+        self,
+        report: RoundReport,
+        roster: Roster | None,
+        evidence: Evidence,
+        steps: Iterable[float],
+        changes: ChangeWatch,
+        way_back: WayBack | None,
     ) -> str | None:
         """Return an alarm if the model's step or statistics jumped, or if a huge update got through."""
         symptoms = evidence.symptoms
@@ -180,60 +201,29 @@ class NodeWatch(BaseModel):
             seen = f"an update of {times(max(symptoms[node].ratio for node in passed))} times the usual norm entered the model"
         if seen is None:
             return report.alarm
-        return self.alarm(seen, report, roster, steps, passed, way_back=way_back)
+        incident = Incident.traced(report.round_, good_by_steps(report, steps), changes, far_out=passed)
+        return self.alarm(seen, incident, roster, way_back)
 
-    def alarm(
-        self,
-        seen: str,
-        report: RoundReport,
-        roster: Roster | None,
-        steps: Iterable[float],
-        suspects: Collection[int] = (),
-        *,
-        good_round: int | None = None,
-        way_back: WayBack | None = None,
-    ) -> str:
-        """Add the nodes and the last good round to what was ``seen``. Alarms within ten rounds are of one collapse.
-
-        ``good_round`` is the last good one by a metric, if that has raised the alarm.
-        """
-        good = self._before_collapse(report.round_)
-        if good is None:
-            earlier = list(steps)
-            if report.step:
-                earlier = earlier[:-1]
-            good = max(0, report.round_ - 1 - growing(earlier))
-        if good_round is not None:
-            good = min(good, good_round)
-        self.collapse = good, report.round_
-        suspects = suspects or [*filter(self.findings.doubts, report.kept)]
-        if suspects:
-            who = "These nodes stand out"
-        else:
-            who = "No node stands out among those kept"
-        if good:
-            model = f"The last good round is {good}"
-        else:
-            model = "The last good model is the initial one"
-        alarm = f"{seen}. {who}: {_with_shares(suspects or report.kept, {}, roster)}. {model}"
-        command = way_back(good, suspects) if way_back else None
+    def alarm(self, seen: str, incident: Incident, roster: Roster | None, way_back: WayBack | None) -> str:
+        """Add the suspects and the way back to what was ``seen``. They are an earlier incident's, if this one continues it."""
+        earlier = self._incident(incident.latest_round)
+        if earlier is not None and earlier.includes(incident):
+            incident = earlier._replace(latest_round=incident.latest_round)
+        self.collapse = incident
+        alarm = f"{seen}. {incident.in_words(lambda nodes: _with_shares(nodes, {}, roster))}"
+        command = way_back(incident.good_round, incident.suspects, True) if way_back else None
         if command is None:
             return alarm
         return f"{alarm}. {_TO_GO_BACK} {command}"
 
-    def _before_collapse(self, round_: int) -> int | None:
-        """Return the last good round if a round belongs to a collapse."""
-        if self.collapse is None:
-            return None
-        good, latest = self.collapse
-        if 0 <= round_ - latest <= _ROUNDS:
-            return good
-        return None
+    def _incident(self, round_: int) -> Incident | None:
+        """Return the incident that a round belongs to, if any."""
+        return self.collapse if self.collapse is not None and self.collapse.lasts(round_) else None
 
     def prolong_collapse(self, round_: int) -> None:
         """Note that the model has not recovered by a round."""
         if self.collapse is not None:
-            self.collapse = self.collapse[0], round_
+            self.collapse = self.collapse._replace(latest_round=round_)
 
     def rounds_before_findings(self) -> list[int]:
         """Return the rounds before the open findings, the gravest first, then before new symptoms and cleared findings."""

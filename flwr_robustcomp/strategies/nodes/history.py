@@ -17,15 +17,18 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.roster import Roster
+from flwr_robustcomp.strategies.nodes.changes import ChangeWatch
 from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
+from flwr_robustcomp.strategies.nodes.incident import Incident
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.nodes.releases import Releases
 from flwr_robustcomp.strategies.nodes.sampling import Need, SamplingView, ask_enough, sample_size
-from flwr_robustcomp.strategies.nodes.steps import StepWatch, growing
+from flwr_robustcomp.strategies.nodes.steps import StepWatch, good_by_steps, growing
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.observer import MetricNames, Observer, Source, harmless
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.tracker import Progress
+from flwr_robustcomp.strategies.replies.evaluation import Sample
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RolledBack, RoundReport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
@@ -55,6 +58,7 @@ class RunHistory:
     exclusion = Exclusion()  # `Checkpointed` sets this and the next two
     rolled_back: RolledBack | None = None  # until the next report has it
     way_back: WayBack | None = None
+    _left_out = 0  # how many of the connected nodes the exclusion holds back
     _summarised = 0  # the number of reports at the last table of findings
 
     def __init__(
@@ -92,6 +96,11 @@ class RunHistory:
         return "node_watch" in vars(self)
 
     @functools.cached_property
+    def changes(self) -> ChangeWatch:
+        """The recent changes in the nodes' updates."""
+        return ChangeWatch()
+
+    @functools.cached_property
     def progress(self) -> Progress:
         """The course of the evaluation, and the best model."""
         return Progress(self.policy)
@@ -122,7 +131,9 @@ class RunHistory:
         if self.progress.stopped:
             return []
         self._check_patience()
-        self._connected = len(list(grid.get_node_ids()))
+        nodes = list(grid.get_node_ids())
+        self._connected = len(nodes)
+        self._left_out = sum(node in self.exclusion for node in nodes)
         self.resting = 0
         view = SamplingView(grid, functools.partial(self._available, server_round, sampling, need))
         draw = functools.partial(self._draw, server_round, sample, view)
@@ -265,13 +276,16 @@ class RunHistory:
         evidence = self.evidence
         evidence.examine(report, screened, learns=self.learns)
         self.evidence = Evidence(evidence.peak)
+        self.changes.update(report.round_, evidence)
         sizes = report.examples.values()
         sizes_differ = max(sizes, default=0) > 1.1 * min(sizes, default=0)
         notable = evidence.symptoms or evidence.collapse or report.alarm or report.trimmed or sizes_differ
         if not notable and not self._has_node_watch:
             return report
         setup = {"believed": self.believed, "learns": self.learns, "takes_root": self.takes_root}
-        return self.node_watch.judge(report, self.roster, evidence, steps=self._watch.norms, way_back=self.way_back, **setup)
+        return self.node_watch.judge(
+            report, self.roster, evidence, steps=self._watch.norms, way_back=self.way_back, changes=self.changes, **setup
+        )
 
     def log_findings(self) -> None:
         """Log the table of findings, as ``start`` does when it ends. Nothing is logged twice for one round."""
@@ -286,28 +300,34 @@ class RunHistory:
         return self.progress.conclude(result)
 
     def good_rounds(self, for_findings: int) -> list[int]:
-        """Return the rounds that an alarm names or would name, and then up to ``for_findings`` that findings do."""
-        rounds = [curve.good_round for curve in self.progress.curves.values()]
+        """Return the rounds that an alarm would name, and then up to ``for_findings`` that findings do."""
+        rounds = [change.round_ - 1 for change in self.changes.changes[:1]]
+        rounds += [curve.good_round for curve in self.progress.watched_curves]
         if self.reports:
             rounds.append(self.reports[-1].round_ - growing(self._watch.norms))
         if not self._has_node_watch:
             return rounds
-        if self.node_watch.collapse is not None:
-            rounds.insert(0, self.node_watch.collapse[0])
         return rounds + self.node_watch.rounds_before_findings()[:for_findings]
 
     def check_accuracy(self, server_round: int, metrics: Mapping[str, Any]) -> None:
         """Add an alarm to the round's report if the server's main score or loss has collapsed (`Curve`)."""
-        if any(curve.collapsed for curve in self.progress.curves.values()):
+        self._check(server_round, lambda: self.progress.watch(server_round, metrics))
+
+    def check_evaluations(self, server_round: int, sample: Sample) -> None:
+        """Add an alarm to the round's report if the metrics of most nodes have collapsed (`NodeCurves`)."""
+        self._check(server_round, lambda: self.progress.watch_nodes(server_round, sample, self._connected - self._left_out))
+
+    def _check(self, server_round: int, watch: Callable[[], tuple[str, int] | None]) -> None:
+        if any(curve.collapsed for curve in self.progress.watched_curves):
             self.node_watch.prolong_collapse(server_round)
-        collapse = self.progress.watch(server_round, metrics)
+        collapse = watch()
         if collapse is None or not self.reports or self.reports[-1].round_ != server_round:
             return
         seen, good_round = collapse
         report = self.reports[-1]
         if not report.alarm:
-            steps = self._watch.norms
-            alarm = self.node_watch.alarm(seen, report, self.roster, steps, good_round=good_round, way_back=self.way_back)
+            incident = Incident.traced(server_round, min(good_round, good_by_steps(report, self._watch.norms)), self.changes)
+            alarm = self.node_watch.alarm(seen, incident, self.roster, self.way_back)
             self.reports[-1] = replace(report, alarm=alarm)
             LOG.warning("\t> ALARM in round %d: %s", server_round, alarm)
 
@@ -342,6 +362,7 @@ class RunHistory:
         state = self.ledger.state()
         state["steps"] = list(self._watch.norms)
         state["peak"] = self.evidence.peak
+        state["changes"] = self.changes.model_dump_json()
         if self._has_node_watch:
             state["held-back"] = self.node_watch.model_dump_json()
         state["judged"] = self._proven or bool(self.reports)
@@ -357,10 +378,12 @@ class RunHistory:
         from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch  # noqa: PLC0415 - not for a quiet run
 
         node_watch = NodeWatch.restored(state.get("held-back"))
+        changes = ChangeWatch.restored(state.get("changes", "{}"))  # since format 8
         peak = _level(state, "peak")
         accuracy = _level(state, "accuracy")  # up to format 6, which has no curves
         self.ledger.restore(state)
         self.node_watch = node_watch
+        self.changes = changes
         self.evidence = Evidence(peak)
         self.progress = progress or Progress(self.policy)
         if accuracy:

@@ -6,7 +6,9 @@ from collections import deque
 from collections.abc import Iterable
 from itertools import pairwise
 
-__all__ = ["StepWatch", "growing"]
+from flwr_robustcomp.strategies.report import RoundReport
+
+__all__ = ["StepWatch", "good_by_steps", "growing"]
 
 _REMEMBERED = 10
 _TIMES = 1000.0
@@ -52,3 +54,11 @@ def growing(norms: Iterable[float]) -> int:
             break
         count += 1
     return count
+
+
+def good_by_steps(report: RoundReport, norms: Iterable[float]) -> int:
+    """Return the last round before a reported one, and before the steps began to grow. ``norms`` include the reported step."""
+    earlier = list(norms)
+    if report.step:
+        earlier = earlier[:-1]
+    return max(0, report.round_ - 1 - growing(earlier))

@@ -23,7 +23,7 @@ from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
 
-__all__ = ["FAR_OUT", "OTHER_INPUTS", "Evidence", "Symptom"]
+__all__ = ["FAR_OUT", "OTHER_INPUTS", "Evidence", "Move", "Symptom"]
 
 FAR_OUT = ("huge", "statistics")
 """The symptoms of which one reply can ruin the model."""
@@ -82,6 +82,14 @@ class Symptom(NamedTuple):
     since: int | None = None  # the first round, if a stage has followed the node since then
 
 
+class Move(NamedTuple):
+    """An update's norm, that times its weight in the step, and for a heavy node a sketch of its direction."""
+
+    norm: float
+    pull: float
+    sketch: bytes | None = None
+
+
 @dataclass
 class Evidence:
     """A round's measurements beyond its report. The defence and the server fill them in, and `examine` completes them."""
@@ -97,6 +105,7 @@ class Evidence:
     heard_root: bool = False
     from_stages: Mapping[int, Symptom] | None = None  # those that the defence has noticed
     strict: bool = False  # whether it drops the nodes with other inputs
+    moves: Mapping[int, Move] | None = None  # for `ChangeWatch`
 
     @np.errstate(all="ignore")  # a ratio of hostile values may be infinite or undefined
     def compare_variances(self, updates: Sequence[Update], model: Mapping[str, Tensor], new: ArrayRecord | None) -> None:

@@ -115,6 +115,7 @@ class Sites:
     own_grid: str = ""  # where an `OwnGrid` is: "around the grid" or "around begin"
     forgets: bool = False  # whether the sites lose their state after each message
     frozen: int = 0  # the size of a further array, which makes it pay to send the model's changes
+    nodes_evaluate: bool = False  # whether they do so in place of the server
 
     def sent(self, model, new):
         new = model | new
@@ -141,6 +142,12 @@ class Sites:
             content = {"arrays": self.sent(model, new), "metrics": MetricRecord({"num-examples": size})}
             return Message(RecordDict(content), reply_to=message)
 
+        @app.evaluate()
+        def evaluate(message, context):
+            site = self.odd.get(context.node_config["partition-id"], HONEST)
+            metrics = MetricRecord({"num-examples": 1, "accuracy": accuracy(values(message.content["arrays"]), site)})
+            return Message(RecordDict({"metrics": metrics}), reply_to=message)
+
         return InProcessGrid(app, len(self.sizes), run_config=self.config)
 
     @property
@@ -156,7 +163,7 @@ class Sites:
         options |= {"root": TrustedRoot(root, reply=self.root_reply) if self.root_reply else root} if self.root else {}
         fraction = (self.sampled + 0.5) / len(self.sizes) if self.sampled else 1.0
         kind = kind or (Subtracting if self.updates else FedAvg)
-        inner = wrap(kind(fraction_train=fraction, fraction_evaluate=0.0))
+        inner = wrap(kind(fraction_train=fraction, fraction_evaluate=float(self.nodes_evaluate)))
         return configured_strategy(inner, self.config, **options)
 
     def run(self, strategy=None, wrap=lambda strategy: strategy):
@@ -172,5 +179,9 @@ class Sites:
             timed = ClockedGrid(grid, lambda node, size: self.seconds[node]) if self.seconds else grid
             if self.own_grid:
                 timed = OwnGrid(strategy.begin(timed) if self.own_grid == "around begin" else timed)
-            result = wrap(strategy).start(timed, record(start), self.rounds, evaluate_fn=evaluate)
+            result = wrap(strategy).start(
+                timed, record(start), self.rounds, evaluate_fn=None if self.nodes_evaluate else evaluate
+            )
+        if self.nodes_evaluate:
+            return strategy, result.evaluate_metrics_clientapp[self.rounds]["accuracy"]
         return strategy, result.evaluate_metrics_serverapp[self.rounds]["accuracy"]

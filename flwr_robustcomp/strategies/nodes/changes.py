@@ -1,0 +1,153 @@
+"""`ChangeWatch`, which notes when a node's updates change, so that an alarm can tell a collapse's cause from its effects.
+
+Once a model is spoilt, sound nodes look odd too. Only the first change was made on a good model, and so is the node's own.
+The thresholds are tuned on benchmarks/accuracy/rollbacks.py.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+from pydantic import BaseModel, ConfigDict, PositiveFloat, ValidationError
+
+from flwr_robustcomp.component import one_line
+from flwr_robustcomp.errors import ConfigurationError, printable
+from flwr_robustcomp.strategies.nodes.symptoms import Evidence, Move
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.core.round import Round
+
+__all__ = ["RECENT", "Change", "ChangeWatch"]
+
+RECENT = 10
+"""A change can explain trouble for so many rounds."""
+
+_HIDDEN = 3
+"""Harm can hide from a metric for so many rounds."""
+
+_GROWTH = 2.0
+_TURN = 0.5
+"""An update has changed if it has grown by this factor, or turned by so much, or done half of each.
+
+Growth is against the longer of the node's last two updates, and beyond the median node's. A turn is the fall of the cosine
+between successive updates, below the lower of its last two values.
+"""
+
+_HEAVY = 1 / 3
+"""Changed updates matter if they make up this share of the step, by weight times norm."""
+
+_FOLLOWED = 1 / 4
+"""Directions take decoding, so they are followed only for nodes that have had more than this share."""
+
+_MOST_FOLLOWED = 8
+_MOST_NODES = 1024
+
+
+class Change(NamedTuple):
+    """A round in which changed updates made up much of the step. It has no ``nodes`` if most nodes changed."""
+
+    round_: int
+    nodes: tuple[int, ...]
+    pull: float  # the sum of their weights times their norms
+
+
+class _Direction(BaseModel):
+    """A sketch of a node's last update, and the cosines of its last two with the one before each."""
+
+    model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+
+    sketch: bytes  # int8
+    cosines: tuple[float, ...] = ()
+
+    def after(self, sketch: bytes) -> _Direction:
+        if len(sketch) != len(self.sketch):
+            return _Direction(sketch=sketch)
+        last, new = (np.frombuffer(values, np.int8).astype(float) for values in (self.sketch, sketch))
+        cosine = last @ new / max(1.0, float(np.linalg.norm(last) * np.linalg.norm(new)))
+        return _Direction(sketch=sketch, cosines=(*self.cosines[-2:], cosine))
+
+    @property
+    def turn(self) -> float:
+        *earlier, latest = self.cosines or (0.0,)
+        return max(0.0, min(earlier, default=latest) - latest)
+
+
+class ChangeWatch(BaseModel):
+    """Compares each node's update with its own last ones, and keeps the `RECENT` changes. Trusted nodes are no exception."""
+
+    model_config = ConfigDict(ser_json_inf_nan="constants")
+
+    norms: dict[int, tuple[PositiveFloat, ...]] = {}  # each node's last two; the most recently seen nodes come last
+    directions: dict[int, _Direction] = {}
+    changes: list[Change] = []
+
+    @classmethod
+    def restored(cls, state: object) -> ChangeWatch:
+        """Return the watch that a checkpoint's JSON holds; raise `ConfigurationError` if that is damaged."""
+        try:
+            return cls.model_validate_json(str(state), strict=True)
+        except ValidationError as error:
+            why = printable(one_line(error))
+            raise ConfigurationError(f"the nodes' changes must be as a checkpoint keeps them, got others: {why}") from error
+
+    def measure(self, round_: Round, norms: Mapping[int, float], weights: Sequence[float]) -> dict[int, Move]:
+        """Return the moves of the updates that enter the step with these ``weights``. A dropped one can spoil nothing."""
+        pulls = {node: weight * norms.get(node, 0.0) for node, weight in zip(round_.nodes, weights, strict=True)}
+        pulls = {node: pull for node, pull in pulls.items() if 0 < pull < math.inf}
+        least = _FOLLOWED * sum(pulls.values())
+        followed = [node for node, pull in pulls.items() if pull > least or node in self.directions]
+        sketches = {}
+        if followed:
+            from flwr_robustcomp.strategies.core.packed_updates import sketch_directions  # noqa: PLC0415 - not for many nodes
+
+            sketches = sketch_directions(round_, followed)
+        return {node: Move(norms[node], pull, sketches.get(node)) for node, pull in pulls.items()}
+
+    def update(self, round_: int, evidence: Evidence) -> None:
+        """Follow a round's fresh replies. A node without a past has changed if it joins the others with a symptom."""
+        self.changes = [change for change in self.changes if round_ - RECENT <= change.round_ < round_]
+        all_moves = evidence.moves or {}
+        moves = {node: all_moves[node] for node in evidence.fresh if node in all_moves}
+        growths = {node: move.norm / max(self.norms[node]) for node, move in moves.items() if self.norms.get(node)}
+        self._remember(moves)
+        if not growths:
+            return
+        usual_growth = max(1.0, statistics.median_low([growths.get(node, 1.0) for node in moves]))
+        changed = [node for node, growth in growths.items() if self._has_changed(node, growth / usual_growth)]
+        changed += [node for node in evidence.symptoms if node in moves and node not in growths]
+
+        strongest = max((moves[node].pull for node in changed), default=0.0)
+        nodes = sorted(node for node in changed if moves[node].pull > _HEAVY * strongest)
+        pull = sum(moves[node].pull for node in nodes)
+        whole_pull = sum(move.pull for move in all_moves.values())
+        if usual_growth > _GROWTH or 2 * len(nodes) > len(moves):
+            self.changes.append(Change(round_, (), whole_pull))
+        elif pull > _HEAVY * whole_pull:
+            self.changes.append(Change(round_, tuple(nodes), pull))
+
+    def _has_changed(self, node: int, growth: float) -> bool:
+        turn = self.directions[node].turn if node in self.directions else 0.0
+        return math.log(max(1.0, growth), _GROWTH) + turn / _TURN > 1
+
+    def _remember(self, moves: Mapping[int, Move]) -> None:
+        for node, move in sorted(moves.items(), key=lambda item: item[1].pull):
+            self.norms[node] = (*self.norms.pop(node, ())[-1:], move.norm)
+            if move.sketch:
+                self.directions[node] = self.directions.pop(node, _Direction(sketch=b"")).after(move.sketch)
+        for node in list(self.norms)[:-_MOST_NODES]:
+            del self.norms[node]
+        for node in list(self.directions)[:-_MOST_FOLLOWED]:
+            del self.directions[node]
+
+    def since(self, good_round: int) -> list[Change]:
+        """Return the changes that may have begun the trouble after a round that still looked good, the first one first."""
+        return [change for change in self.changes if change.round_ > good_round - _HIDDEN]
+
+    def may_have_spoilt(self, round_: int, nodes: Sequence[int]) -> bool:
+        """Whether others than these ``nodes`` changed shortly before a round."""
+        earlier = [change for change in self.changes if change.round_ < round_]
+        return any(not change.nodes or not {*change.nodes} <= {*nodes} for change in earlier)
