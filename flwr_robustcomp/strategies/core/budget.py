@@ -32,6 +32,8 @@ class Budget:
         The number of updates that stages have already dropped; they count as Byzantine.
     rounds_down : bool
         Whether a fraction is rounded down, though not to zero, where rounding it up would reach a third of the nodes.
+    left_out : int
+        The number of nodes that the operator has taken out of the run. They count as Byzantine if too few updates remain.
     """
 
     accepted: int
@@ -41,6 +43,7 @@ class Budget:
     policy: Policy
     spent: int = 0
     rounds_down: bool = False
+    left_out: int = 0
 
     @property
     def nodes(self) -> int:
@@ -67,21 +70,30 @@ class Budget:
         """Convert the configured Byzantine count or fraction ``trim`` to a count, including nodes that sent no update."""
         return trim_of(self._rounded(trim), self.nodes)
 
+    def _remaining(self, trim: int | float, *, scarce: bool = False) -> int | float:
+        """Return `counted`; a count is lowered by the nodes that are left out if it would otherwise stall the run."""
+        count = self.counted(trim)
+        if isinstance(count, int) and (scarce or 2 * count >= self.accepted):
+            return max(0, count - self.left_out)
+        return count
+
     def expected(self, trim: int | float) -> int:
         """Return the number of Byzantine updates to expect, before dropped and rejected replies are deducted."""
-        return trim_of(self.counted(trim), self.accepted)
+        return trim_of(self._remaining(trim), self.accepted)
 
     def left(self, trim: int | float, *, scarce: bool = False) -> int:
         """Return how many of the updates not yet dropped may be Byzantine, for a configured count or fraction ``trim``.
 
         ``scarce`` says that updates are too few; malformed replies are then deducted from a count, whatever the policy.
         """
-        charged = trim_of(self.policy.left_to_trim(self.counted(trim), self.rejected, short=scarce), self.accepted)
+        remaining = self._remaining(trim, scarce=scarce)
+        charged = trim_of(self.policy.left_to_trim(remaining, self.rejected, short=scarce), self.accepted)
         return max(0, charged - self.spent)
 
     def shortfall(self, trim: int | float) -> str | None:
         """Return a warning if too few updates arrived to tolerate ``trim`` attackers; otherwise None."""
-        expected, wanted = self.expected(trim), self.wanted(trim)
+        expected = trim_of(self.counted(trim), self.accepted)
+        wanted = self.wanted(trim)
         return f"trim {expected} of {wanted}, because {self.absent} nodes sent no update" if expected < wanted else None
 
     def charged(self, count: int) -> Budget:

@@ -62,7 +62,7 @@ class Round:
     policy : Policy
         The strategy's handling of rejected replies.
     left_out : int
-        The number of further nodes to count as faulty. The server leaves it at 0.
+        The number of nodes that `roll_back` has taken out of the run. They count as faulty if too few updates remain.
     missing : int
         The number of sampled nodes that the round did not wait for (`Arrivals`).
     known_norms : mapping of float to mapping of int to float
@@ -136,7 +136,7 @@ class Round:
     @property
     def budget(self) -> Budget:
         """A helper that converts the configured count or fraction of Byzantine nodes into a number for this round."""
-        return Budget(len(self), self.missing, self.absent, self.rejected, self.policy)
+        return Budget(len(self), self.missing, self.absent, self.rejected, self.policy, left_out=self.left_out)
 
     def counted(self, trim: int | float) -> int | float:
         """Return how many updates may be Byzantine, given the configured count or fraction ``trim``.
