@@ -10,7 +10,19 @@ from collections.abc import Mapping
 
 from flwr.app import ConfigRecord, RecordDict
 
-__all__ = ["BUNDLES", "KEEP", "READS", "RESUMED", "ROUND_RECORD", "TRAINING", "offered", "reads", "with_offer", "withdraw"]
+__all__ = [
+    "BRANCH",
+    "BUNDLES",
+    "KEEP",
+    "READS",
+    "RESUMED",
+    "ROUND_RECORD",
+    "TRAINING",
+    "offered",
+    "reads",
+    "with_offer",
+    "withdraw",
+]
 
 ROUND_RECORD = "robustcomp.round"
 """Name of the ConfigRecord with the server's metadata for client mods, such as the formats it decodes and the round number."""
@@ -23,6 +35,9 @@ TRAINING = "robustcomp.training"
 
 RESUMED = "robustcomp.resumed"
 """Key in the server's message: present if this run continues an earlier run's training, at a round after the first."""
+
+BRANCH = "robustcomp.branch"
+"""Key in the server's message: a text that changes with each rollback, and lasts across restarts; omitted before the first."""
 
 KEEP = "robustcomp.keep"
 """Key by which the server asks a node to keep this uncompressed model, so that later messages can send only differences.

@@ -1,7 +1,8 @@
 """Reset a node's residual, momentum and gradient estimates when training starts afresh, in the same run or a later one.
 
 Flower passes a node's state on from one run to the next in a series of runs. The later run keeps that state only if its server
-resumed from a checkpoint, or if it begins with the model that the node evaluated last.
+resumed from a checkpoint, or if it begins with the model that the node evaluated last. State from rounds that a
+rollback has abandoned is never kept.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from collections.abc import Iterator
 from flwr.app import ArrayRecord, ConfigRecord, Context, RecordDict
 
 from flwr_robustcomp.wire.dense import stored_bytes
-from flwr_robustcomp.wire.offer import RESUMED, TRAINING, offered
+from flwr_robustcomp.wire.offer import BRANCH, RESUMED, TRAINING, offered
 
 __all__ = ["RUN", "in_training", "is_inherited", "note_run", "remember_model"]
 
@@ -34,13 +35,19 @@ def in_training(content: RecordDict, context: Context) -> Iterator[None]:
     state = context.state
     if is_inherited(context):
         state.pop(TRAINING, None)  # each run counts its trainings from zero
-        if not offered(content, RESUMED) and state.config_records[RUN].get("models") != _checksums(content):
-            _clear(state)
+        if not offered(content, RESUMED):
+            state.pop(BRANCH, None)  # of another run's checkpoint
+            if state.config_records[RUN].get("models") != _checksums(content):
+                _clear(state)
     state.pop(RUN, None)
     number = offered(content, TRAINING)
     if isinstance(number, int) and number != state.config_records.get(TRAINING, ConfigRecord()).get("number"):
         _clear(state)
         state[TRAINING] = ConfigRecord({"number": number})
+    branch = str(offered(content, BRANCH) or "")
+    if branch != state.config_records.get(BRANCH, ConfigRecord()).get("id", ""):
+        _clear(state)
+        state[BRANCH] = ConfigRecord({"id": branch})
     try:
         yield
     finally:

@@ -21,6 +21,8 @@ class Training:
     model: ArrayRecord | None = None
     resumed: bool = False
     """Whether the first round on this Grid was later than round 1, as after a checkpoint. If so, nodes keep their state."""
+    branch: str = ""
+    """The checkpoint's latest rollback, if any. Nodes drop the state that they have from another branch."""
 
     def enter_round(self, server_round: int, model: ArrayRecord) -> int:
         """Record a round; return its training run's number. Round 1 starts a new run if ``model`` is not the last round's."""

@@ -72,6 +72,7 @@ class UpdateReceiver:
     training = 0  # how many trainings came before this one on the same nodes
     reads_padding = False  # whether the strategy will call `pad`
     resumed = False  # whether this run took over an earlier run's training
+    branch = ""  # see `wire.offer.BRANCH`
 
     def __init__(
         self,
@@ -97,10 +98,12 @@ class UpdateReceiver:
 
     @property
     def offer(self) -> dict[str, str | int]:
-        """What each training message tells its node: the run's number, whether it resumed, and the codec for replies."""
+        """What each training message tells its node: the run's number and branch, whether it resumed, and the reply codec."""
         offer: dict[str, str | int] = {wire.offer.TRAINING: self.training} if self.training else {}
         if self.resumed:
             offer[wire.offer.RESUMED] = 1
+        if self.branch:
+            offer[wire.offer.BRANCH] = self.branch
         if isinstance(self.packing.compressor, Arraywise):
             offer[wire.offer.READS] = ",".join([wire.stype_of(self.packing.compressor), *[wire.padding.FORMAT] * self._pads])
         return offer
