@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
-from flwr_robustcomp.flower import ClientManager, internal, warn_once
+from flwr_robustcomp.errors import in_words
+from flwr_robustcomp.flower import LOG, ClientManager, internal, warn_once
 from flwr_robustcomp.flower.grids import grids_in, is_in_memory
-from flwr_robustcomp.roster import Roster, fingerprint
+from flwr_robustcomp.roster import PARTITION, Roster, fingerprint
 
-__all__ = ["resolved_on"]
+__all__ = ["aliases_on", "resolved_on"]
 
 
 def resolved_on(roster: Roster, grid: Any) -> Roster:
@@ -20,28 +22,52 @@ def resolved_on(roster: Roster, grid: Any) -> Roster:
     named = any(isinstance(key, str) for key in roster.sites)
     innermost: Any = grids_in(grid)[-1]
     if is_in_memory(innermost):
-        # Flower's simulation registers its nodes in the order of their partitions, and may still be doing so.
-        if (nodes := getattr(vars(innermost).get("state"), "nodes", None)) is None and named:
-            warn_once("InMemoryGrid.state.nodes", "the roster's partitions match no node")
-        return roster.resolved({node: partition for partition, node in enumerate(list(nodes or ()))}, complete=False)
-    nodes = innermost.get_nodes() if named and hasattr(innermost, "get_nodes") else ()
+        return roster.resolved(_partitions(innermost, warn=named), complete=False)
+    return roster.resolved(None, _identities(innermost) if named else {})
+
+
+def aliases_on(grid: Any) -> dict[int, list[str]]:
+    """Return, by node id, the other keys under which a roster could list a Grid's nodes; none if the Grid fails to tell."""
+    innermost: Any = grids_in(grid)[-1]
+    partition_of = getattr(grid, "partition_of", None)
+    if partition_of is None and is_in_memory(innermost):
+        partition_of = _partitions(innermost, warn=False)
+    if partition_of is not None:
+        return {node: [f"{PARTITION}{partition}"] for node, partition in partition_of.items()}
     try:
-        identities = {node.node_id: [*_fingerprints(node.public_key), *_names(node)] for node in nodes}
+        return _identities(innermost)
+    except Exception as error:  # noqa: BLE001 - a request to the SuperLink, or the user's Grid
+        LOG.warning("The Grid does not list its nodes' names and keys: it raised %s", in_words(error))
+        return {}
+
+
+def _partitions(grid: Any, *, warn: bool) -> dict[int, int]:
+    """Return the partitions of Flower's simulation. It registers its nodes in their order, and may still be doing so."""
+    nodes = getattr(vars(grid).get("state"), "nodes", None)
+    if nodes is None and warn:
+        warn_once("InMemoryGrid.state.nodes", "the roster's partitions match no node")
+    return {node: partition for partition, node in enumerate(list(nodes or ()))}
+
+
+def _identities(grid: Any) -> dict[int, list[str]]:
+    nodes = grid.get_nodes() if hasattr(grid, "get_nodes") else ()
+    try:
+        return {node.node_id: [*_fingerprints(node.public_key), *_names(node)] for node in nodes}
     except AttributeError:
         warn_once("NodeInfo", "the roster's keys and names match no node")
-        identities = {}
-    return roster.resolved(None, identities)
+        return {}
 
 
-def _fingerprints(key: bytes) -> list[str]:
+@functools.lru_cache(maxsize=1 << 16)  # a run with checkpoints asks for every node's in every round
+def _fingerprints(key: bytes) -> tuple[str, ...]:
     """Return the fingerprint of the key with which a SuperNode signs every request, if it is a valid key."""
     from cryptography.hazmat.primitives import serialization as forms  # noqa: PLC0415 - Flower's dependency; rarely needed
 
     try:
         public = forms.load_pem_public_key(key).public_bytes(forms.Encoding.OpenSSH, forms.PublicFormat.OpenSSH)
     except Exception:  # noqa: BLE001 (without authentication a node may register any bytes)
-        return []
-    return [fingerprint(public.split()[1].decode())]
+        return ()
+    return (fingerprint(public.split()[1].decode()),)
 
 
 def _names(node: Any) -> list[str]:

@@ -25,6 +25,7 @@ from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.packing import Granularity, Packing
 from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.flower.builtin import check_nodes
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
 from flwr_robustcomp.strategies.flower.private import check_wrapped
@@ -263,9 +264,12 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return result.arrays, self._publish(report, screened)
 
     def _aggregation_plan(self) -> AggregationPlan:
-        return AggregationPlan(
-            type(self).__name__, lambda round_: self.aggregate(round_, self.handed()), self.trim, radius=self.radius
-        )
+        def aggregate(round_: Round) -> Outcome:
+            if self.history.exclusion:
+                round_ = replace(round_, left_out=self.history.exclusion.count)
+            return self.aggregate(round_, self.handed())
+
+        return AggregationPlan(type(self).__name__, aggregate, self.trim, radius=self.radius)
 
     def _publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
         """Log and store a successful round's report, and call ``on_round``; return the client and report metrics."""
@@ -356,9 +360,21 @@ class CompressedStrategy(PackedStrategy, FedAvg):
                     return trim
             return None
 
+        def check_remaining(nodes: int, left_out: int) -> None:
+            host = self._server.host
+            if host is not None and not host.replaced:
+                check_nodes(host.core, nodes)
+            counts = [trim for trim in (self.trim, *self._aggregation_plan().trims) if isinstance(trim, int)]
+            try:
+                check(self, nodes)
+            except ConfigurationError:
+                if not any(counts):
+                    raise
+                check(self.with_trim(max(0, max(counts) - left_out)), nodes)  # as `Budget` lowers it
+
         subject = f"trim = {self.trim}" if self.trim else type(self).__name__
         waited = f" with arrivals.surplus = {self.arrivals.surplus}" if self.arrivals.surplus else ""
-        return Need(subject + waited, lambda nodes: check(self, nodes), largest_trim)
+        return Need(subject + waited, lambda nodes: check(self, nodes), largest_trim, check_remaining=check_remaining)
 
     def with_trim(self, trim: int) -> Self:
         """Return a shallow copy that expects ``trim`` Byzantine nodes: for checking node counts, not for running rounds."""

@@ -146,6 +146,7 @@ class Transport:
             mark_rare_sampling(asked, len(list(grid.get_node_ids())), sampling.configrecord_key)
         self.receiver.training = training_on(grid).enter_round(server_round, arrays)
         self.receiver.resumed = isinstance(grid, Grid) and training_on(grid).resumed  # the old API counts from 1
+        self.receiver.branch = training_on(grid).branch
         self.outgoing.private = any(wire.offer.offered(message.content, "clipping_norm") for message in asked[:1])
         self._refuse_asynchronous(self.outgoing.private, _PRIVATE)
         self.history.exclusion.resolve(grid)
@@ -167,8 +168,9 @@ class Transport:
             sampled = list(sample())
         self.history.exclusion.resolve(grid)
         sampled = self.history.exclusion.admitted(sampled)
-        budget = Budget(len(sampled), missing=0, absent=0, rejected=(), policy=self.policy, rounds_down=True)
-        attackers = max(map(budget.wanted, self.trims), default=0)
+        left_out = self.history.exclusion.count
+        budget = Budget(len(sampled), missing=0, absent=0, rejected=(), policy=self.policy, rounds_down=True, left_out=left_out)
+        attackers = max(map(budget.expected, self.trims), default=0)
         asked = self.evaluation.ask(sampled, attackers=attackers)
         self._expect("evaluate")
         return self.outgoing.pack(arrays, asked, grid)
@@ -189,13 +191,23 @@ class Transport:
             screened.overdue = self._collector.overdue.came()
         if self._stand_ins is not None:
             self._stand_ins.fill(screened, collected.busy)
+        self._leave_out(screened)
         screened.abstentions += [update for update in screened.accepted if self._abstains(update.node_id)]
         screened.accepted = [update for update in screened.accepted if not self._abstains(update.node_id)]
         return screened
 
+    def _leave_out(self, screened: Screened) -> None:
+        """Let the left-out nodes that had to be asked abstain, in place, whether their replies are valid, faulty or missing."""
+        if not self.history.exclusion:
+            return
+        left_out = screened.left_out = {node for node in screened.asked if node in self.history.exclusion}
+        screened.accepted = [update for update in screened.accepted if update.node_id not in left_out]
+        screened.abstentions = [update for update in screened.abstentions if update.node_id not in left_out]
+        screened.rejected = [rejection for rejection in screened.rejected if rejection.node_id not in left_out]
+
     def _abstains(self, node: int) -> bool:
         roster = self.history.roster
-        return node in self.history.exclusion or (roster is not None and roster[node].examples == 0)
+        return roster is not None and roster[node].examples == 0
 
     @property
     def _stand_ins(self) -> StandIns | None:

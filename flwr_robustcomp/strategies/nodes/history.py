@@ -20,7 +20,7 @@ from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.nodes.releases import Releases
-from flwr_robustcomp.strategies.nodes.sampling import Need, SamplingView, ask_enough, sample_size
+from flwr_robustcomp.strategies.nodes.sampling import Need, Sample, SamplingView, ask_enough, ask_remaining, sample_size
 from flwr_robustcomp.strategies.nodes.steps import StepWatch, growing
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.observer import MetricNames, Observer, Source, harmless
@@ -55,6 +55,7 @@ class RunHistory:
     exclusion = Exclusion()  # `Checkpointed` sets this and the next two
     rolled_back: RolledBack | None = None  # until the next report has it
     way_back: WayBack | None = None
+    last_sample: Sample | None = None  # of the latest round that trained, since the last start from a checkpoint
     _summarised = 0  # the number of reports at the last table of findings
 
     def __init__(
@@ -98,7 +99,7 @@ class RunHistory:
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for pickling, without what is tied to the run's Grid."""
-        return {name: value for name, value in vars(self).items() if name != "way_back"}
+        return {name: value for name, value in vars(self).items() if name not in ("way_back", "last_sample")}
 
     @property
     def longest_step(self) -> float | None:
@@ -126,10 +127,16 @@ class RunHistory:
         self.resting = 0
         view = SamplingView(grid, functools.partial(self._available, server_round, sampling, need))
         draw = functools.partial(self._draw, server_round, sample, view)
-        if self._proven or self.reports or server_round != 1:
-            return draw()
-        quorum = Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum)
-        return ask_enough(draw, (need, quorum), view, sampling)
+        needs = (need, Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum))
+        if self.exclusion and self.last_sample is None:
+            messages = ask_remaining(draw, needs, grid, self.exclusion)
+        elif self._proven or self.reports or server_round != 1:
+            messages = draw()
+        else:
+            messages = ask_enough(draw, needs, view, sampling)
+        if messages:
+            self.last_sample = Sample(len(messages) + self.resting, needs)
+        return messages
 
     def _available(self, server_round: int, sampling: FedAvg, need: Need, nodes: Iterable[int]) -> list[int]:
         """Return the nodes that may be sampled: normally those outside quarantine.
@@ -346,6 +353,15 @@ class RunHistory:
             state["held-back"] = self.node_watch.model_dump_json()
         state["judged"] = self._proven or bool(self.reports)
         return state
+
+    def rewind(self, server_round: int) -> None:
+        """Forget what `restore` leaves of an earlier start of this object: later reports, and what would end the run."""
+        self.reports[:] = [report for report in self.reports if report.round_ <= server_round]
+        self.last_sample = None
+        self._summarised = len(self.reports)
+        self._without_quorum = 0
+        self._fault = None
+        self._ended_at = None
 
     def restore(self, state: object, progress: Progress | None = None) -> None:
         """Restore the result of `state`, and the ``progress``; `ConfigurationError` for any other value, including None."""

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from flwr.app import ConfigRecord, Message
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
-from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.packing import RARELY_SAMPLED
+from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
+from flwr_robustcomp.strategies.report import listed
 
-__all__ = ["Need", "SamplingView", "ask_enough", "gather_nodes", "mark_rare_sampling", "sample_size"]
+__all__ = ["Need", "Sample", "SamplingView", "ask_enough", "ask_remaining", "gather_nodes", "mark_rare_sampling", "sample_size"]
 
 _RARE = 0.25
 """Sampling fraction at or below which a node's error feedback residual is too stale to help."""
@@ -51,6 +53,37 @@ class Need:
     check: Callable[[int], None]  # raises `ConfigurationError` if so many nodes cannot move the model, even if all reply
     trim: Callable[[int], int | None] = lambda nodes: None  # the largest feasible trim for a node count, if any
     wanted: int = 0  # with fewer sampled, the first round starts only once no node has joined for two seconds
+    check_remaining: Callable[[int, int], None] | None = None  # replaces `check` if (nodes, left-out nodes) can lower a trim
+
+
+@dataclass(frozen=True)
+class Sample:
+    """The ``size`` of a round's sample, which includes the nodes that are left out, and the ``needs`` that it must meet."""
+
+    size: int
+    needs: Sequence[Need]
+
+    def shortage(self, exclusion: Exclusion, connected: Collection[int], *, at_best: bool = False) -> str | None:
+        """Return why a usual round cannot move the model without the nodes that are left out; None if it can.
+
+        A usual sample has their share of the ``connected`` nodes, rounded up. ``at_best`` takes the sample with the fewest.
+        """
+        admitted = sum(node not in exclusion for node in connected)
+        if at_best:
+            asked = min(self.size, admitted)
+        else:
+            asked = self.size * admitted // max(len(connected), self.size, 1)
+        if not asked:
+            return "a round needs a node, and none remains"
+        for need in self.needs:
+            try:
+                if need.check_remaining is None:
+                    need.check(asked)
+                else:
+                    need.check_remaining(asked, exclusion.count)
+            except ConfigurationError as error:
+                return f"a round has {asked}, and {error}"
+        return None
 
 
 _PAUSE = 0.5  # seconds
@@ -87,6 +120,27 @@ def ask_enough(sample: Callable[[], Iterable[Message]], needs: Sequence[Need], g
         need, why = unmet
         if not _somebody_joins(grid, connected, why, _LOOKS):
             raise ConfigurationError(_refusal(need, why, needs, len(messages), max(connected, len(messages)), sampling))
+
+
+def ask_remaining(
+    sample: Callable[[], Iterable[Message]], needs: Sequence[Need], grid: Grid, exclusion: Exclusion
+) -> list[Message]:
+    """Like `ask_enough`, for the first round after a start that leaves nodes out. The messages include those to such nodes."""
+    while True:
+        messages = list(sample())
+        if not messages:
+            return messages
+        exclusion.resolve(grid)
+        connected = list(grid.get_node_ids())
+        why = Sample(len(messages), needs).shortage(exclusion, connected, at_best=True)
+        if why is None:
+            return messages
+        if not _somebody_joins(grid, len(connected), why, _LOOKS):
+            keys = listed(sorted(printable(str(key)) for key in exclusion.roster.sites))
+            raise ConfigurationError(
+                f"enough nodes must remain without {keys}, but {why}. "
+                "Connect more nodes, change that setting, or let one in with robustcomp rollback --readmit"
+            )
 
 
 def sample_size(sampling: FedAvg, nodes: int) -> int:

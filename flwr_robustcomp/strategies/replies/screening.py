@@ -135,16 +135,17 @@ class Screened:
     older: set[int] = field(default_factory=set)  # nodes that name no release, or an older one (`wire.release`)
     full_norms: dict[int, float] = field(default_factory=dict)  # the l2 norms of shortened stand-ins, as they were sent
     spent: set[int] = field(default_factory=set)  # the nodes whose stand-in was shortened to zero
+    left_out: AbstractSet[int] = frozenset()  # the asked nodes that the operator has left out; nothing of theirs is kept
 
     @property
     def abstained(self) -> tuple[int, ...]:
-        """The ids of the nodes that reported zero examples."""
-        return tuple(update.node_id for update in self.abstentions)
+        """The ids of the nodes that reported zero examples, or are left out."""
+        return (*(update.node_id for update in self.abstentions), *self.left_out)
 
     @property
     def voters(self) -> int:
         """The number of sampled nodes that did not abstain; the quorum is a fraction of it."""
-        return len(self.asked) - len(self.abstentions)
+        return len(self.asked) - len(self.abstained)
 
     @property
     def missing(self) -> int:
