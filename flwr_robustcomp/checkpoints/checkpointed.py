@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import json
-from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, cast
 
@@ -18,20 +19,22 @@ from flwr_robustcomp.checkpoints.history import HISTORIES, HISTORY_FILE, Entry, 
 from flwr_robustcomp.checkpoints.kept import KeptRounds, latest_by, link_file
 from flwr_robustcomp.checkpoints.lock import locked
 from flwr_robustcomp.checkpoints.resumption import KeepsNodeStates, Resumption, find_resumption, name_of
-from flwr_robustcomp.checkpoints.rollback import Rollback, command_line
+from flwr_robustcomp.checkpoints.rollback import Rollback, amend, command_line
 from flwr_robustcomp.checkpoints.settings import settings_of, warn_of_changes
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, write_snapshot
+from flwr_robustcomp.checkpoints.spending import PrivacyLedger, open_ledger
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.flower import LOG, start_options
 from flwr_robustcomp.flower.grids import grids_in
 from flwr_robustcomp.flower.identities import resolved_on
 from flwr_robustcomp.randomness import Sampler, detach_sampler, restored_sampler, sampler_state, sampling_from
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.flower.builtin import is_user_code, layers_of
-from flwr_robustcomp.strategies.flower.private import is_private
+from flwr_robustcomp.strategies.flower.builtin import check_nodes, is_user_code, layers_of
+from flwr_robustcomp.strategies.flower.private import PRIVATE
 from flwr_robustcomp.strategies.flower.stateful import stateful
 from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
 from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.strategies.nodes.sampling import Need, ask_remaining
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.observer import MetricNames
 from flwr_robustcomp.strategies.packed_strategy import PackedStrategy
@@ -79,7 +82,8 @@ class Checkpointed(Strategy):
 
     ``checkpoint.npz`` has the latest arrays and a ``manifest.json``, and no pickles. ``checkpoint.jsonl`` has the history, and
     grows at each save. ``checkpoint.lock`` keeps a second run out, and is harmless after a crash. A file system without locks
-    gets a warning.
+    gets a warning. ``privacy-spent.json`` has what a privacy accountant and the simulated nodes' `LocalPrivacy` have spent. It
+    is written in every round, before the model is handed on, and never goes back.
 
     Examples
     --------
@@ -90,9 +94,13 @@ class Checkpointed(Strategy):
     """
 
     _sampler: Sampler | None  # None until `start`
-    keep = 0  # for pickles of earlier releases, like the next two
+    keep = 0  # for pickles of earlier releases, like the following
     _saved: int | None = None  # the round of the checkpoint on disk
     _exclusion = Exclusion()
+    _rollback = Rollback()  # as in the checkpoint on disk
+    _ledger: PrivacyLedger | None = None  # while `start` runs
+    _checked = False  # whether enough nodes were found to remain for one of Flower's strategies
+    _counts_replies = True  # whether simulated nodes spend privacy again in a round that is repeated
 
     def __init__(
         self,
@@ -138,11 +146,12 @@ class Checkpointed(Strategy):
         ------
         ConfigurationError
             If the checkpoint is damaged, belongs to another run, strategy or model, or is past ``num_rounds``; nothing is
-            changed then. Also if the folder is locked or not writable, or Flower lacks ``should_stop``.
+            changed then. Also if the folder is locked or not writable, if too few nodes remain without those that are left out,
+            or if Flower lacks ``should_stop``.
         """
         engine = next((layer for layer in grids_in(grid) if isinstance(layer, KeepsNodeStates)), grid)
         more = start_options(None if should_stop is None else self._stops(engine, should_stop))
-        with locked(self.path.parent):
+        with locked(self.path.parent), self._opened_ledger(engine) as ledger:
             resumption = find_resumption(
                 self.path, run=self.run, strategy=self.strategy, initial=initial_arrays, num_rounds=num_rounds
             )
@@ -153,10 +162,12 @@ class Checkpointed(Strategy):
                 resumption.put_in_place(self.strategy, engine, self.app_state)
                 self._settings |= settings_of(self.strategy)  # a run keeps the forms and filters that it began with
                 warn_of_changes(resumption.snapshot.settings, self._settings)
+            ledger.restore()
             self._begin(initial_arrays)
             self._sampler = detach_sampler() if resumption is None else restored_sampler(resumption.snapshot.random)
             if resumption is not None:
                 self._go_on(resumption)
+            KeptRounds(self.path.parent).delete_after(self._done)
             self._follow(rollback, engine)
             streaming = grid
             for layer in layers_of(self.strategy):
@@ -190,6 +201,16 @@ class Checkpointed(Strategy):
                 history.way_back = None
         return history.conclude(self._result)
 
+    @contextmanager
+    def _opened_ledger(self, grid: Grid) -> Iterator[PrivacyLedger]:
+        nodes = grid if isinstance(grid, KeepsNodeStates) and self._counts_replies else None
+        with open_ledger(self.path.parent, self.strategy, nodes) as ledger:
+            self._ledger = ledger
+            try:
+                yield ledger
+            finally:
+                self._ledger = None
+
     @property
     def _history(self) -> RunHistory | None:
         """The history of this package's strategy; None around one of Flower's."""
@@ -198,28 +219,46 @@ class Checkpointed(Strategy):
 
     def _follow(self, rollback: Rollback, grid: Grid) -> None:
         """Leave out the nodes that `roll_back` has named, and pass on that the run went back."""
-        self._without = rollback.without
+        self._rollback = rollback
+        self._exclusion = Exclusion(rollback.without, rollback.known)
+        self._checked = False
         if rollback.without:
-            LOG.info("These nodes are left out: %s", ", ".join(map(printable, rollback.without)))
-        if rollback.abandoned is not None and not isinstance(grid, KeepsNodeStates):
-            training_on(grid).number += 1  # so the nodes drop their residuals and momenta, which are of abandoned rounds
-        history = self._history
-        if history is None:
             allowed = "none with a privacy wrapper outside configured_strategy, whose noise counts on all nodes"
-            require(not (rollback.without and is_private(self.strategy)), "nodes left out", rollback.without, allowed)
-            self._exclusion = Exclusion(rollback.without)
-            return
-        history.exclusion = Exclusion(rollback.without)
-        history.rolled_back = None if rollback.abandoned is None else RolledBack(rollback.abandoned, rollback.without)
+            require(not self._noise_needs_all, "nodes left out", rollback.without, allowed)
+            LOG.info("These nodes are left out: %s", ", ".join(map(printable, rollback.without)))
+        if not isinstance(grid, KeepsNodeStates):  # such nodes must drop the residuals and momenta of abandoned rounds
+            training_on(grid).branch = rollback.branch
+            if rollback.abandoned is not None:
+                training_on(grid).number += 1  # clients up to release 0.6.0 read no branch
+        history = self._history
+        if history is not None:
+            history.exclusion = self._exclusion
+            history.rolled_back = None if rollback.abandoned is None else RolledBack(rollback.abandoned, rollback.without)
+
+    @property
+    def _noise_needs_all(self) -> bool:
+        """Whether a privacy wrapper stands outside this package's strategy, where a node that is left out is no zero update."""
+        layers = layers_of(self.strategy)
+        outside = itertools.takewhile(lambda layer: not isinstance(server_of(layer), PackedStrategy), layers)
+        return any(isinstance(layer, PRIVATE) for layer in outside)
 
     def _way_back(self, grid: Grid, good_round: int, nodes: Collection[int]) -> str | None:
-        """Return the command that goes back to a good round without these nodes; None if no such round is kept."""
+        """Return the command that goes back to a good round without these nodes; None if it would not work."""
         saved = [] if self._saved is None else [*KeptRounds(self.path.parent).before(self._saved), self._saved]
         to = latest_by(saved, good_round)
-        if to is None:
-            return None
         roster = cast("RunHistory", self._history).roster or resolved_on(Roster(), grid)
-        return command_line(self.path.parent, to, map(roster.key, sorted(nodes)))
+        without = [self._exclusion.key_of(node, roster) for node in sorted(nodes)]
+        if to is None or not self._goes_on_without(without, grid):
+            return None
+        return command_line(self.path.parent, to, without)
+
+    def _goes_on_without(self, keys: Collection[int | str], grid: Grid) -> bool:
+        """Whether the run could train on if it left out these nodes too."""
+        sample = cast("RunHistory", self._history).last_sample
+        if not keys or sample is None:
+            return True
+        shortage = sample.shortage(self._exclusion.extended(keys), list(grid.get_node_ids()))
+        return shortage is None and not self._noise_needs_all
 
     def note(self, value: Any) -> None:
         """Save a JSON value with the current round, from ``evaluate_fn``; `ConfigurationError` if it is not serialisable.
@@ -245,12 +284,25 @@ class Checkpointed(Strategy):
         """Delegate to the strategy, with the round number offset by the rounds before the checkpoint."""
         if self._sampler is None and server_round == 1:
             LOG.warning("No checkpoints are written, because Checkpointed.start does not run: make it the outermost wrapper")
+        sample = functools.partial(self.strategy.configure_train, self._done + server_round, arrays, config, grid)
         with self._sampling():
-            return self._admitted(self.strategy.configure_train(self._done + server_round, arrays, config, grid), grid)
+            if self._exclusion and self._history is None and not self._checked:
+                core = layers_of(self.strategy)[-1]
+                need = Need(type(core).__name__, functools.partial(check_nodes, core))
+                messages = ask_remaining(sample, [need], grid, self._exclusion)
+                self._checked = bool(messages)
+            else:
+                messages = list(sample())
+        self._note_nodes(grid)
+        return self._admitted(messages, grid)
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Let the strategy aggregate; remember its metrics."""
-        arrays, metrics = self.strategy.aggregate_train(self._done + server_round, replies)
+        """Let the strategy aggregate; remember its metrics. Spent privacy is on disk before the model is returned."""
+        try:
+            arrays, metrics = self.strategy.aggregate_train(self._done + server_round, replies)
+        finally:
+            if self._ledger is not None:
+                self._ledger.save()
         if metrics is not None:
             self._result.train_metrics_clientapp[self._done + server_round] = metrics
         return arrays, metrics
@@ -268,8 +320,20 @@ class Checkpointed(Strategy):
         return metrics
 
     def _admitted(self, messages: Iterable[Message], grid: Grid) -> list[Message]:
+        if self._history is not None:  # this package's strategies apply the exclusion themselves
+            return list(messages)
         self._exclusion.resolve(grid)
         return self._exclusion.admitted(messages)
+
+    def _note_nodes(self, grid: Grid) -> None:
+        """Learn the connected nodes. With ``keep``, new ones are saved at once, as a printed command may name them."""
+        if self._saved is None:  # `start` does not run
+            return
+        self._exclusion.learn(grid)
+        known = self._exclusion.known
+        if self.keep and known != self._rollback.known:
+            amend(self.path, known)
+            self._rollback = self._rollback.model_copy(update={"known": known})
 
     def _sampling(self) -> AbstractContextManager[None]:
         return nullcontext() if self._sampler is None else sampling_from(self._sampler)
@@ -296,6 +360,8 @@ class Checkpointed(Strategy):
         self._entered = len(self._notes)
         self._mark = resumption.snapshot.history
         self._unsaved.extend(resumption.snapshot.rounds)  # empty except in format 1, which had no history file
+        if self._history is not None:
+            self._history.rewind(self._done)
 
     def _restore_metric_names(self, names: MetricNames) -> None:
         """Replay past evaluation metrics into ``names``, so that each charted series keeps its label after resuming."""
@@ -362,8 +428,8 @@ class Checkpointed(Strategy):
             "strategy": stateful(self.strategy).state(),
             "app": self.app_state,
         }
-        if self._without:
-            records |= Rollback(without=self._without).records()
+        self._rollback = self._rollback.model_copy(update={"abandoned": None, "known": self._exclusion.known})
+        records |= self._rollback.records()
         nodes = grid.node_states() if isinstance(grid, KeepsNodeStates) else {}
         random = sampler_state(cast(Sampler, self._sampler))
         name = name_of(self.strategy)

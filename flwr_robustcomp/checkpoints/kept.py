@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from flwr_robustcomp._internal.files import open_regular, replacing
+from flwr_robustcomp._internal.files import open_regular, replacing, sync_folder
+from flwr_robustcomp.errors import ConfigurationError
 
 __all__ = ["KeptRounds", "copy_file", "latest_by", "link_file", "thinned"]
 
@@ -26,8 +27,23 @@ class KeptRounds:
 
     def before(self, latest: int) -> list[int]:
         """Return the kept rounds before the ``latest``, in ascending order."""
+        return [round_ for round_ in self._rounds() if round_ < latest]
+
+    def _rounds(self) -> list[int]:
         matches = [re.fullmatch(r"round-(0|[1-9][0-9]*)\.npz", path.name) for path in self.folder.iterdir()]
-        return sorted(int(match[1]) for match in matches if match and int(match[1]) < latest)
+        return sorted(int(match[1]) for match in matches if match)
+
+    def delete_after(self, latest: int) -> None:
+        """Delete the rounds after the ``latest``. They are of an abandoned branch, and must be gone before a run gets there."""
+        later = [round_ for round_ in self._rounds() if round_ > latest]
+        try:
+            for round_ in later:
+                self.path(round_).unlink()
+            if later:
+                sync_folder(self.folder)
+        except OSError as error:
+            folder = str(self.folder)
+            raise ConfigurationError(f"checkpoint must be a writable folder, got {folder!r}: {error.strerror}") from error
 
     def thin(self, latest: int, keep: int, wanted: Sequence[int]) -> None:
         """Delete all but the rounds that `thinned` leaves."""

@@ -2,37 +2,46 @@
 
 from __future__ import annotations
 
-import itertools
+import contextlib
 import shlex
+import shutil
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 from flwr.app import ConfigRecord, RecordDict
-from pydantic import BaseModel, NonNegativeInt
+from pydantic import BaseModel, Field, NonNegativeInt
 
-from flwr_robustcomp._internal.files import sync_folder
 from flwr_robustcomp._internal.user_files import user_path
+from flwr_robustcomp.checkpoints.abandoned import copy_aside
 from flwr_robustcomp.checkpoints.fields import damaged
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE, read_history
-from flwr_robustcomp.checkpoints.kept import KeptRounds, copy_file, link_file
+from flwr_robustcomp.checkpoints.kept import KeptRounds
 from flwr_robustcomp.checkpoints.lock import locked
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, read_snapshot, write_snapshot
-from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.checkpoints.spending import carry_spending, ledger_path
+from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable, require
+from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.roster import node_key
-from flwr_robustcomp.strategies.flower.stateful import SPENT_RECORD
+from flwr_robustcomp.strategies.nodes.exclusion import KnownNodes
+from flwr_robustcomp.strategies.report import listed
 
-__all__ = ["Position", "Rollback", "command_line", "roll_back"]
+__all__ = ["Position", "Rollback", "amend", "command_line", "roll_back"]
 
 _RECORD = "rollback"
+_MOST_LISTED = 50
+
+Alias = Annotated[str, Field(min_length=1)]
 
 
 class Rollback(BaseModel, frozen=True):
-    """What `roll_back` leaves in a checkpoint: the nodes that stay out and, until the next round, the last abandoned one."""
+    """The part of a checkpoint that `roll_back` reads and writes. It does not go back with the rest."""
 
-    without: tuple[str, ...] = ()
-    abandoned: NonNegativeInt | None = None
+    without: tuple[str, ...] = ()  # the keys of the nodes that stay out
+    abandoned: NonNegativeInt | None = None  # the last abandoned round, until the next checkpoint
+    branch: str = ""  # drawn anew by each rollback, so that nodes can tell that their state is of abandoned rounds
+    known: dict[int, tuple[Alias, ...]] = {}  # see `KnownNodes`; empty up to format 7
 
     @classmethod
     def of(cls, snapshot: Snapshot, path: Path) -> Rollback:
@@ -75,12 +84,14 @@ def roll_back(
     Raises
     ------
     ConfigurationError
-        If the round is not kept, a file is damaged or cannot be written, or a run is using the folder.
+        If the round is not kept, the run has never had such a node, a file is damaged or cannot be written, or a run is using
+        the folder.
 
     Notes
     -----
-    The abandoned rounds move to ``abandoned-N`` in the folder, which is a checkpoint's folder itself. The run's checkpoint is
-    replaced last, and atomically. So after a crash the run is either where it was, or rolled back.
+    The abandoned rounds move to ``abandoned-N`` in the folder, which is a checkpoint's folder itself. They are copied there
+    first, and then the run's checkpoint is replaced atomically. So after a crash or on a full disk the run is either where it
+    was, with all its kept rounds, or rolled back. A crash can leave a spare copy.
 
     Examples
     --------
@@ -92,20 +103,29 @@ def roll_back(
     path = folder / CHECKPOINT_FILE
     require(path.is_file(), "folder", str(folder), f"one that Checkpointed has written to ({CHECKPOINT_FILE})")
     if to is None and not without and not readmit:
-        return _position(_read(path), path)
+        latest = _read(path)
+        return _position(latest.round_, Rollback.of(latest, path), path)
     with locked(folder):
         latest = _read(path)
         before = Rollback.of(latest, path)
-        rollback = Rollback(without=_left_out(before.without, without, readmit), abandoned=before.abandoned)
-        snapshot = latest
-        abandoned = None
-        if to is not None and to != latest.round_:
-            snapshot = _with_spent_privacy(_earlier(KeptRounds(folder), to, latest), latest)
-            rollback = Rollback(without=rollback.without, abandoned=before.abandoned or latest.round_)
-            abandoned = _set_aside(KeptRounds(folder), to, latest.round_)
-        snapshot = replace(snapshot, records=snapshot.records | rollback.records())
-        write_snapshot(path, snapshot)
-        return _position(snapshot, path)._replace(abandoned=abandoned)
+        rollback = before.model_copy(update={"without": _left_out(before, without, readmit)})
+        if to is not None:  # also the latest round, since the nodes may have trained in later ones that were not saved
+            rollback = rollback.model_copy(update={"branch": f"{secret_seed():x}"})
+        if to is None or to == latest.round_:
+            _write(path, latest, rollback)
+            return _position(latest.round_, rollback, path)
+        earlier = _earlier(KeptRounds(folder), to, latest)
+        carry_spending(earlier, latest)
+        rollback = rollback.model_copy(update={"abandoned": before.abandoned or latest.round_})
+        aside = _go_back(path, latest.round_, earlier, rollback)
+        return _position(to, rollback, path)._replace(abandoned=aside)
+
+
+def amend(path: Path, known: KnownNodes) -> None:
+    """Add nodes to the checkpoint of a running run, so that `roll_back` accepts them before the next save."""
+    snapshot = read_snapshot(path)
+    if snapshot is not None and not isinstance(snapshot.settings, str):  # `_read` refuses the others
+        _write(path, snapshot, Rollback.of(snapshot, path).model_copy(update={"known": dict(known)}))
 
 
 def command_line(folder: Path, to: int | None, without: Iterable[int | str]) -> str:
@@ -127,16 +147,33 @@ def _read(path: Path) -> Snapshot:
     return snapshot
 
 
-def _position(snapshot: Snapshot, path: Path) -> Position:
-    return Position(snapshot.round_, KeptRounds(path.parent).before(snapshot.round_), Rollback.of(snapshot, path).without)
+def _write(path: Path, snapshot: Snapshot, rollback: Rollback) -> None:
+    write_snapshot(path, replace(snapshot, records=snapshot.records | rollback.records()))
 
 
-def _left_out(before: Collection[str], without: Collection[int | str], readmit: Collection[int | str]) -> tuple[str, ...]:
-    keys = {*before, *_keys("without", without)}
+def _position(round_: int, rollback: Rollback, path: Path) -> Position:
+    return Position(round_, KeptRounds(path.parent).before(round_), rollback.without)
+
+
+def _left_out(before: Rollback, without: Collection[int | str], readmit: Collection[int | str]) -> tuple[str, ...]:
+    keys = set(before.without)
+    for key in _keys("without", without):
+        if key not in keys:
+            _check_known(key, before.known)
+        keys.add(key)
     for key in _keys("readmit", readmit):
-        require(key in before, "readmit", key, f"a node that is left out ({', '.join(before) or 'none is'})")
+        require(key in before.without, "readmit", key, f"a node that is left out ({', '.join(before.without) or 'none is'})")
         keys.discard(key)
     return tuple(sorted(keys))
+
+
+def _check_known(key: str, known: KnownNodes) -> None:
+    """Refuse a key that no node of the run has had. A checkpoint of an earlier release knows no nodes, and takes any key."""
+    keys_by_node = [[str(node), *aliases] for node, aliases in sorted(known.items())]
+    valid = [key for keys in keys_by_node for key in keys]
+    if valid and key not in valid:
+        nodes = listed([" = ".join(map(printable, keys)) for keys in keys_by_node], _MOST_LISTED)
+        raise ConfigurationError(f"without must be a node of this run ({nodes}), got {key!r}{did_you_mean(key, valid)}")
 
 
 def _keys(field: str, nodes: Collection[int | str]) -> list[str]:
@@ -157,30 +194,23 @@ def _earlier(kept: KeptRounds, to: int, latest: Snapshot) -> Snapshot:
     return snapshot
 
 
-def _with_spent_privacy(earlier: Snapshot, latest: Snapshot) -> Snapshot:
-    """Carry the server's accountant and the simulated nodes' counts over, in place: the abandoned models were published."""
-    from flwr_robustcomp.clients.mods.local_privacy import LocalPrivacy  # noqa: PLC0415 - a server does not need it
+def _go_back(path: Path, latest: int, earlier: Snapshot, rollback: Rollback) -> Path:
+    """Replace the checkpoint of round ``latest`` with an earlier one; return the folder of the abandoned rounds.
 
-    if SPENT_RECORD in latest.records["strategy"]:
-        earlier.records["strategy"][SPENT_RECORD] = latest.records["strategy"][SPENT_RECORD]
-    for node, state in latest.nodes.items():
-        if LocalPrivacy.record in state:
-            earlier.nodes.setdefault(node, RecordDict())[LocalPrivacy.record] = state[LocalPrivacy.record]
-    return earlier
-
-
-def _set_aside(kept: KeptRounds, to: int, latest: int) -> Path:
-    """Make a new checkpoint folder of the rounds after ``to``, and return it."""
-    names = (kept.folder / f"abandoned-{number}" for number in itertools.count(1))
-    aside = KeptRounds(next(folder for folder in names if not folder.exists()))
+    The replacement is the one step that changes the run. Those before it only add copies, and those after it only tidy up.
+    """
+    kept = KeptRounds(path.parent)
+    files = [kept.path(round_) for round_ in kept.before(latest) if round_ > earlier.round_]
+    ledger = ledger_path(kept.folder)
+    if ledger.exists():  # in case the subfolder is moved elsewhere
+        files.append(ledger)
+    aside = copy_aside(kept.folder, files)
     try:
-        aside.folder.mkdir()
-        copy_file(kept.folder / HISTORY_FILE, aside.folder / HISTORY_FILE)
-        link_file(kept.folder / CHECKPOINT_FILE, aside.folder / CHECKPOINT_FILE)
-        for round_ in kept.before(latest + 1):
-            if round_ > to:
-                kept.path(round_).replace(aside.path(round_))
-        sync_folder(aside.folder)
-    except OSError as error:
-        raise ConfigurationError(f"folder must be writable, got {str(kept.folder)!r}: {error.strerror}") from error
-    return aside.folder
+        _write(path, earlier, rollback)
+    except BaseException:
+        if _read(path).round_ == latest:  # the error may have come after the replacement
+            shutil.rmtree(aside, ignore_errors=True)
+        raise
+    with contextlib.suppress(ConfigurationError):  # the next start deletes them otherwise
+        kept.delete_after(earlier.round_)
+    return aside

@@ -94,6 +94,7 @@ _FORMAT = 8
 # 6 names the chain, which a reader of 5 would guess wrongly.
 # 7 adds the best model, and the nodes that stay out, which a reader of 6 would let in.
 # 8 adds the first rounds' agreement, and the stage "leniency", which a reader of 7 would silently leave out.
+# It also adds the known nodes and the branch to the record "rollback".
 _READ = (1, 2, 3, 4, 5, 6, 7, 8)
 _MANIFEST = "manifest.json"
 
@@ -113,7 +114,7 @@ class Snapshot:
     random : dict
         The state of the generator that samples nodes, as `sampler_state` gives it.
     records : dict of str to RecordDict
-        ``model``, ``strategy`` and ``app``, and after `roll_back` also ``rollback``.
+        ``model``, ``strategy``, ``app``, and ``rollback`` with the known nodes and those that stay out.
     nodes : dict of int to RecordDict
         `Context.state` of every node by its id, where the grid keeps them.
     history : Mark

@@ -42,6 +42,13 @@ __all__ = ["CLIENT_APP", "client_app", "serve", "server_app"]
 _PATIENCE, _POLL = 15.0, 0.1
 """Seconds to wait for the next node to connect, and seconds between polls."""
 
+
+class _CheckpointedScenario(Checkpointed):
+    """A scenario's noise is seeded, so a round that is repeated gives the same replies, and must not count twice."""
+
+    _counts_replies = False
+
+
 CLIENT_APP = "flwr_robustcomp.simulations.app:client_app"
 
 
@@ -197,7 +204,7 @@ def serve(
     kept = None
     if checkpoint is not None:
         key, settings = (run, resolved(setup.scenario)) if run else (setup.scenario.key, None)
-        kept = Checkpointed(
+        kept = _CheckpointedScenario(
             strategy, user_path(checkpoint), run=key, settings=settings, every=checkpoint_every, app_state=context.state
         )
     runner: Strategy = strategy if kept is None else kept

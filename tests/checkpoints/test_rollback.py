@@ -1,5 +1,6 @@
 """A run goes back to a kept round without a site, by the command that it prints, and loses nothing on the way."""
 
+import contextlib
 import itertools
 import os
 import re
@@ -20,6 +21,7 @@ from flwr_robustcomp.checkpoints.kept import KeptRounds, latest_by, thinned
 from flwr_robustcomp.checkpoints.lock import locked
 from flwr_robustcomp.cli import app
 from flwr_robustcomp.clients import LocalPrivacy
+from flwr_robustcomp.errors import QuorumError
 from flwr_robustcomp.observers import Recorder
 from flwr_robustcomp.simulations.report.curves import against_rounds
 from flwr_robustcomp.simulations.report.study import read_study
@@ -27,6 +29,7 @@ from flwr_robustcomp.simulations.report.verdicts import judge
 from flwr_robustcomp.watch.answers import view_of
 from flwr_robustcomp.watch.panels import panels_of
 from flwr_robustcomp.watch.watched import Watched
+from tests.checkpoints.wards import Crash, Wards, failing_disk
 from tests.strategies.flower.test_private import NODES, Counting
 from tests.strategies.nodes.sites import FIRST, TEST, Site, Sites, examples, trained
 from tests.support.federation import values
@@ -216,11 +219,55 @@ def test_a_crash_at_any_point_loses_no_round(finished, links, tmp_path, monkeypa
     assert calls > 10 and run(Sites(rounds=5), folder / "abandoned-1")[0].reports[0].round_ == 5
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["crash", "full"])
+def test_a_rollback_happens_whole_or_not_at_all_and_leaves_no_stale_round(fault, tmp_path):
+    Wards().run(finished := tmp_path / "finished", 4)
+    outcomes = set()
+    for calls in itertools.count():
+        folder = shutil.copytree(finished, tmp_path / str(calls))
+        with contextlib.suppress(Crash, ConfigurationError), failing_disk(fault, after=calls) as disk:
+            roll_back(folder, 1, without=[FIRST])
+        position = roll_back(folder)
+        outcomes.add(position.round_)
+        if position.round_ == 4:
+            assert position == roll_back(finished)
+            assert fault == "crash" or not [*folder.glob("abandoned*")]
+            roll_back(folder, 1, without=[FIRST])
+        assert roll_back(max(folder.glob("abandoned*")))[:2] == (4, [2, 3])
+        if position.round_ == 1:
+            Wards(every=5).run(folder, 5)
+            assert roll_back(folder)[:3] == (5, [0, 1], (str(FIRST),))
+        if not disk.failed:
+            break
+    assert outcomes == {1, 4}
+
+
+@pytest.mark.parametrize("to", [0, 2])
+def test_the_same_object_goes_on_as_a_new_one_would(to, tmp_path):
+    wards = Wards(table={"policy": {"patience": 2}}, sampled=4)
+    server = wards.server(same := tmp_path / "same")
+
+    def break_all(round_, arrays):
+        if round_ == 2:
+            wards.bugs = dict.fromkeys(range(5), "nan")
+
+    with pytest.raises(QuorumError):
+        wards.start(server, 9, watch=break_all)
+    wards.bugs = {}
+    roll_back(same, to)
+    fresh = wards.server(shutil.copytree(same, tmp_path / "fresh"))
+    np.testing.assert_array_equal(wards.start(server, 5), wards.start(fresh, 5))
+    assert [report.round_ for report in server.strategy.reports] == [1, 2, 3, 4, 5]
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [
         ({"to": 9}, "0, 1, 2, 3, 4"),
         ({"to": 1, "without": ["Boston"]}, "without"),
+        ({"to": 1, "without": [FIRST + 6]}, f"{FIRST} = partition-0, .*got '{FIRST + 6}'"),
+        ({"without": ["partition-10"]}, "partition-5"),
         ({"without": "12"}, "list"),
         ({"readmit": [3]}, "readmit"),
         ({"to": 2}, "round-2"),

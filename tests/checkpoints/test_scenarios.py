@@ -59,6 +59,12 @@ def test_a_scenario_goes_on_to_the_same_records(at: int, tmp_path: Path) -> None
     assert seen == records[at:]
 
 
+def test_a_round_that_a_private_scenario_repeats_costs_no_further_reply(tmp_path: Path) -> None:
+    scenario = small(rounds=3, privacy={"name": "local", "epsilon": 50.0, "clipping_norm": 1.0})
+    _stop(scenario, tmp_path, 2)
+    assert run_scenario(scenario, checkpoint=tmp_path) == run_scenario(scenario)
+
+
 def test_values_that_json_has_no_name_for_come_back(tmp_path: Path) -> None:
     scenario = small(rounds=6, byzantine=10, strategy={"name": "fed-avg", "step_size": 1e38}, attack="scaling")
     _stop(scenario, tmp_path, 5)

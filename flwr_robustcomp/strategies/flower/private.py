@@ -30,6 +30,7 @@ from flwr_robustcomp.strategies.report import Reason, Rejection
 __all__ = [
     "NORM_BIT",
     "PRIVATE",
+    "accountant_of",
     "check_model",
     "check_wrapped",
     "is_clipped",
@@ -64,6 +65,12 @@ def check_wrapped(strategy: Strategy) -> None:
 def is_private(strategy: Any) -> bool:
     """Whether a strategy of either API is, or wraps, a differential privacy wrapper."""
     return any(isinstance(layer, (*PRIVATE, *OLD_PRIVATE)) for layer in layers_of(strategy))
+
+
+def accountant_of(strategy: Strategy) -> Any:
+    """Return the privacy accountant of a strategy's wrapper for differential privacy; None if there is none."""
+    wrappers = [layer for layer in layers_of(strategy) if isinstance(layer, PRIVATE)]
+    return getattr(wrappers[0], "accountant", None) if wrappers else None
 
 
 def is_clipped(strategy: Any) -> bool:

@@ -106,6 +106,8 @@ class _Flowers:
             require(isinstance(norm, float) and 0 < norm < math.inf, f"{CLIP_RECORD}.norm", norm, "a positive number")
             self._strategy.clipping_norm = norm
         if self._accountant is not None:
+            # A round that was skipped or interrupted has left its event, and Flower would refuse to repeat it.
+            vars(self._strategy).get("_pending_events", {}).clear()
             try:
                 self._accountant.load_state_dict(json.loads(str(state.config_records[SPENT_RECORD]["accountant"])))
             except (KeyError, TypeError, ValueError) as error:

@@ -2,11 +2,13 @@
 
 import numpy as np
 import pytest
-from flwr.app import ConfigRecord
+from flwr.app import ConfigRecord, Message
 
 from flwr_robustcomp import Checkpointed, configured_mod
+from flwr_robustcomp.checkpoints import roll_back
 from flwr_robustcomp.clients.mods.momentum import ClientMomentum
 from flwr_robustcomp.clients.state.folder import SETTING
+from tests.checkpoints.wards import FIRST, superlink
 from tests.support.federation import Federation, noise
 
 FEEDBACK = {"compressor.name": "top-k", "compressor.ratio": 0.1, "strategy.trim": 0}
@@ -56,6 +58,30 @@ def test_each_run_numbers_its_own_trainings():
     first.run(), first.run()
     second = successor(first, FEEDBACK)
     np.testing.assert_array_equal(second.run()["w"], second.run()["w"])
+
+
+@pytest.mark.parametrize(("to", "keeps"), [(None, True), (1, False), (3, False)])
+def test_a_node_drops_its_abandoned_residual_however_late_it_is_asked_again(to, keeps, tmp_path):
+    def restart(last, rounds, sites):
+        """Start a server on nodes that keep their states, of which these sites are online."""
+        run = Federation(**FEEDBACK) if last is None else successor(last, FEEDBACK)
+        nodes, run.grid = run.grid, superlink(run.grid, {site: f"site {site}" for site in sites})
+        run.run(rounds=rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path, keep=4))
+        run.grid = nodes
+        return run
+
+    def has_residual(run, site, round_):
+        """Whether a site's reply differs from the one that it would give without its state."""
+        request, reply = run.wire["train", round_, site][-1]
+        fresh = Federation(**FEEDBACK)
+        (other,) = fresh.grid.send_and_receive([Message(request, FIRST + site, "train")])
+        return [array.data for array in reply["arrays"].values()] != [array.data for array in other.content["arrays"].values()]
+
+    first = restart(None, 3, range(3))
+    roll_back(tmp_path, to)
+    last = restart(restart(first, 4, range(2)), 6, range(3))
+    assert has_residual(last, 2, 5) == keeps
+    assert has_residual(last, 0, 5) and has_residual(last, 2, 6)
 
 
 def test_a_new_run_removes_the_files_of_the_last_and_keeps_what_privacy_was_spent(tmp_path):
