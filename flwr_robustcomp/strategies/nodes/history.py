@@ -22,13 +22,13 @@ from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
 from flwr_robustcomp.strategies.nodes.incident import Incident
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.nodes.releases import Releases
-from flwr_robustcomp.strategies.nodes.sampling import Need, SamplingView, ask_enough, sample_size
+from flwr_robustcomp.strategies.nodes.sampling import Need, Sample, SamplingView, ask_enough, ask_remaining, sample_size
 from flwr_robustcomp.strategies.nodes.steps import StepWatch, good_by_steps, growing
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.observer import MetricNames, Observer, Source, harmless
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.tracker import Progress
-from flwr_robustcomp.strategies.replies.evaluation import Sample
+from flwr_robustcomp.strategies.replies.evaluation import EvaluationSample
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RolledBack, RoundReport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
@@ -58,6 +58,7 @@ class RunHistory:
     exclusion = Exclusion()  # `Checkpointed` sets this and the next two
     rolled_back: RolledBack | None = None  # until the next report has it
     way_back: WayBack | None = None
+    last_sample: Sample | None = None  # of the latest round that trained, since the last start from a checkpoint
     _left_out = 0  # how many of the connected nodes the exclusion holds back
     _summarised = 0  # the number of reports at the last table of findings
 
@@ -107,7 +108,7 @@ class RunHistory:
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for pickling, without what is tied to the run's Grid."""
-        return {name: value for name, value in vars(self).items() if name != "way_back"}
+        return {name: value for name, value in vars(self).items() if name not in ("way_back", "last_sample")}
 
     @property
     def longest_step(self) -> float | None:
@@ -137,10 +138,16 @@ class RunHistory:
         self.resting = 0
         view = SamplingView(grid, functools.partial(self._available, server_round, sampling, need))
         draw = functools.partial(self._draw, server_round, sample, view)
-        if self._proven or self.reports or server_round != 1:
-            return draw()
-        quorum = Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum)
-        return ask_enough(draw, (need, quorum), view, sampling)
+        needs = (need, Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum))
+        if self.exclusion and self.last_sample is None:
+            messages = ask_remaining(draw, needs, grid, self.exclusion)
+        elif self._proven or self.reports or server_round != 1:
+            messages = draw()
+        else:
+            messages = ask_enough(draw, needs, view, sampling)
+        if messages:
+            self.last_sample = Sample(len(messages) + self.resting, needs)
+        return messages
 
     def _available(self, server_round: int, sampling: FedAvg, need: Need, nodes: Iterable[int]) -> list[int]:
         """Return the nodes that may be sampled: normally those outside quarantine.
@@ -313,7 +320,7 @@ class RunHistory:
         """Add an alarm to the round's report if the server's main score or loss has collapsed (`Curve`)."""
         self._check(server_round, lambda: self.progress.watch(server_round, metrics))
 
-    def check_evaluations(self, server_round: int, sample: Sample) -> None:
+    def check_evaluations(self, server_round: int, sample: EvaluationSample) -> None:
         """Add an alarm to the round's report if the metrics of most nodes have collapsed (`NodeCurves`)."""
         self._check(server_round, lambda: self.progress.watch_nodes(server_round, sample, self._connected - self._left_out))
 
@@ -367,6 +374,15 @@ class RunHistory:
             state["held-back"] = self.node_watch.model_dump_json()
         state["judged"] = self._proven or bool(self.reports)
         return state
+
+    def rewind(self, server_round: int) -> None:
+        """Forget what `restore` leaves of an earlier start of this object: later reports, and what would end the run."""
+        self.reports[:] = [report for report in self.reports if report.round_ <= server_round]
+        self.last_sample = None
+        self._summarised = len(self.reports)
+        self._without_quorum = 0
+        self._fault = None
+        self._ended_at = None
 
     def restore(self, state: object, progress: Progress | None = None) -> None:
         """Restore the result of `state`, and the ``progress``; `ConfigurationError` for any other value, including None."""

@@ -14,7 +14,7 @@ from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.metric_names import numbers_in
 from flwr_robustcomp.strategies.progress.falls import Curve
 from flwr_robustcomp.strategies.progress.state import State
-from flwr_robustcomp.strategies.replies.evaluation import Evaluation, Sample
+from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationSample
 
 __all__ = ["NodeCurves"]
 
@@ -99,7 +99,7 @@ class NodeCurves(State):
         """Whether the model has collapsed, and not recovered."""
         return bool(self.witnesses)
 
-    def add(self, round_: int, sample: Sample, connected: int, watched: Watched) -> str | None:
+    def add(self, round_: int, sample: EvaluationSample, connected: int, watched: Watched) -> str | None:
         """Note a round's evaluations by a sample of the ``connected`` nodes. If a collapse begins, return it in words."""
         self._note(round_, sample, watched)
         connected = max(connected, len(sample.asked))
@@ -119,7 +119,7 @@ class NodeCurves(State):
         self.good_round = statistics.median_low([good for good in good_rounds if good is not None] or [0])
         return self._in_words(fallen) if self.collapsed else None
 
-    def _note(self, round_: int, sample: Sample, watched: Watched) -> None:
+    def _note(self, round_: int, sample: EvaluationSample, watched: Watched) -> None:
         self.repeats = self.repeats + len(sample.asked) if sample.asked <= self.nodes.keys() else 0
         replies = {reply.node_id: reply for reply in sample.replies}
         for node_id in sorted(sample.asked):

@@ -18,7 +18,7 @@ from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.best import BestModel
 from flwr_robustcomp.strategies.progress.falls import Curve
 from flwr_robustcomp.strategies.progress.node_curves import NodeCurves
-from flwr_robustcomp.strategies.replies.evaluation import Evaluation, Sample
+from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationSample
 
 __all__ = ["Progress"]
 
@@ -111,7 +111,7 @@ class Progress:
                 falls[f"{printable(name)} {curve.verb} from {sign * curve.best:.3g} to {numbers[name]:.3g}"] = curve.good_round
         return (", and ".join(falls), min(falls.values())) if falls else None
 
-    def watch_nodes(self, server_round: int, sample: Sample, connected: int) -> tuple[str, int] | None:
+    def watch_nodes(self, server_round: int, sample: EvaluationSample, connected: int) -> tuple[str, int] | None:
         """Follow the metrics of a sample of the ``connected`` nodes, while the server has none to watch. Return as `watch`."""
         if self.curves:
             return None

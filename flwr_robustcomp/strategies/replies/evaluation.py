@@ -25,7 +25,7 @@ from flwr_robustcomp.strategies.replies.inbox import Inbox
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, drops_in_words, late_in_words
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
-__all__ = ["Evaluation", "EvaluationReceiver", "Sample"]
+__all__ = ["Evaluation", "EvaluationReceiver", "EvaluationSample"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Evaluation:
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class EvaluationSample:
     """The nodes that a round ``asked`` to evaluate: the ``replies`` that vote, and who ``abstained`` or ``failed``.
 
     A node that is late or unavailable has not failed, because that says nothing about the model.
@@ -132,9 +132,9 @@ class EvaluationReceiver:
             return []
         return accepted
 
-    def sample(self, accepted: Sequence[Evaluation]) -> Sample:
+    def sample(self, accepted: Sequence[Evaluation]) -> EvaluationSample:
         """Return how each node answered in the last round, given the replies that `screen` has accepted."""
-        return Sample(
+        return EvaluationSample(
             asked=self.nodes,
             replies=[reply for reply in accepted if self.votes(reply)],
             abstained=frozenset(reply.node_id for reply in accepted if not self.votes(reply)),

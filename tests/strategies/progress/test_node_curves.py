@@ -8,7 +8,7 @@ from flwr.app import Error, Message, MetricRecord, RecordDict
 
 from flwr_robustcomp import Policy
 from flwr_robustcomp.strategies.progress.tracker import Progress
-from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver, Sample
+from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver, EvaluationSample
 from tests.support.effort import effort
 
 LAST_GOOD = 15
@@ -24,7 +24,7 @@ def sample_of(answers):
             finite = {name: value for name, value in answer.items() if math.isfinite(value)}
             replies.append(Evaluation(node, None, finite, tuple(answer.keys() - finite.keys())))
     abstained, failed = (frozenset(node for node in answers if answers[node] == word) for word in (ABSTAINS, FAILS))
-    return Sample(frozenset(answers), replies, abstained, failed)
+    return EvaluationSample(frozenset(answers), replies, abstained, failed)
 
 
 def alarms_of(answer, nodes, rounds=25, choose=None, progress=None):
