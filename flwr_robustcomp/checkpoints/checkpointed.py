@@ -16,7 +16,7 @@ from flwr.serverapp.strategy import Result, Strategy
 
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints.history import HISTORIES, HISTORY_FILE, Entry, Mark, append_history
-from flwr_robustcomp.checkpoints.kept import KeptRounds, latest_by, link_file
+from flwr_robustcomp.checkpoints.kept import KeptRounds, latest_by, link_file, most_promised
 from flwr_robustcomp.checkpoints.lock import locked
 from flwr_robustcomp.checkpoints.resumption import KeepsNodeStates, Resumption, find_resumption, name_of
 from flwr_robustcomp.checkpoints.rollback import Rollback, amend, command_line
@@ -62,8 +62,9 @@ class Checkpointed(Strategy):
     settings : mapping, optional
         The app's settings, such as its run config; saved with the strategy's. A resumed run warns of differences.
     keep : int
-        How many earlier checkpoints to keep for `roll_back`: that of the last good round, those before findings, and
-        others at growing distances. Each is as large as the latest, and one more exists while that is replaced.
+        How many earlier checkpoints to keep for `roll_back`: those that printed commands name, the last good round,
+        those before findings, and others at growing distances. Each is as large as the latest, and one more exists while that
+        is replaced.
 
     Raises
     ------
@@ -244,13 +245,25 @@ class Checkpointed(Strategy):
 
     def _way_back(self, grid: Grid, good_round: int, nodes: Collection[int], alarm: bool) -> str | None:
         """Return the command that goes back to a good round without these nodes, and keep its round; None if it would fail."""
-        saved = [] if self._saved is None else [*KeptRounds(self.path.parent).before(self._saved), self._saved]
-        to = latest_by(saved, good_round)
         roster = cast("RunHistory", self._history).roster or resolved_on(Roster(), grid)
         without = [self._exclusion.key_of(node, roster) for node in sorted(nodes)]
-        if to is None or not self._goes_on_without(without, grid):
+        if self._saved is None or not self._goes_on_without(without, grid):
             return None
+        saved = [*KeptRounds(self.path.parent).before(self._saved), self._saved]
+        promised = [round_ for round_ in saved if round_ in self._rollback.promised]
+        has_room = len(promised) < most_promised(self.keep, alarm=alarm)
+        to = latest_by(saved if has_room else promised, good_round)
+        if to is None:
+            return None
+        if to not in promised:
+            self._amend(promised=(*promised, to))
         return command_line(self.path.parent, to, without)
+
+    def _amend(self, **fields: Any) -> None:
+        """Save at once what a printed command relies on, since the run may stop before its next checkpoint."""
+        rollback = self._rollback.model_copy(update=fields)
+        amend(self.path, rollback)
+        self._rollback = rollback
 
     def _goes_on_without(self, keys: Collection[int | str], grid: Grid) -> bool:
         """Whether the run could train on if it left out these nodes too."""
@@ -332,8 +345,7 @@ class Checkpointed(Strategy):
         self._exclusion.learn(grid)
         known = self._exclusion.known
         if self.keep and known != self._rollback.known:
-            amend(self.path, known)
-            self._rollback = self._rollback.model_copy(update={"known": known})
+            self._amend(known=dict(known))
 
     def _sampling(self) -> AbstractContextManager[None]:
         return nullcontext() if self._sampler is None else sampling_from(self._sampler)
@@ -438,4 +450,5 @@ class Checkpointed(Strategy):
         self._unsaved.clear()
         self._saved = server_round
         if self.keep:
-            kept.thin(server_round, self.keep, self._history.good_rounds(self.keep // 2) if self._history else ())
+            good_rounds = self._history.good_rounds(self.keep // 2) if self._history else []
+            kept.thin(server_round, self.keep, [*self._rollback.promised, *good_rounds])

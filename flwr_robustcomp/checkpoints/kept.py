@@ -12,7 +12,7 @@ from pathlib import Path
 from flwr_robustcomp._internal.files import open_regular, replacing, sync_folder
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["KeptRounds", "copy_file", "latest_by", "link_file", "thinned"]
+__all__ = ["KeptRounds", "copy_file", "latest_by", "link_file", "most_promised", "thinned"]
 
 
 @dataclass(frozen=True)
@@ -55,6 +55,14 @@ class KeptRounds:
 def latest_by(rounds: Sequence[int], limit: int) -> int | None:
     """Return the latest of the ``rounds`` that is not after ``limit``; None if there is none."""
     return max((round_ for round_ in rounds if round_ <= limit), default=None)
+
+
+def most_promised(keep: int, *, alarm: bool) -> int:
+    """Return how many of the kept rounds may be held for printed commands. Beyond that, a command names one of those.
+
+    Findings leave half of the places to alarms, and alarms leave two to the last good rounds.
+    """
+    return max(keep - 2, (keep + 1) // 2) if alarm else keep // 2
 
 
 def thinned(rounds: Sequence[int], latest: int, keep: int, wanted: Sequence[int] = ()) -> list[int]:

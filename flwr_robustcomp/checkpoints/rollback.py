@@ -42,6 +42,7 @@ class Rollback(BaseModel, frozen=True):
     abandoned: NonNegativeInt | None = None  # the last abandoned round, until the next checkpoint
     branch: str = ""  # drawn anew by each rollback, so that nodes can tell that their state is of abandoned rounds
     known: dict[int, tuple[Alias, ...]] = {}  # see `KnownNodes`; empty up to format 7
+    promised: tuple[NonNegativeInt, ...] = ()  # the rounds that printed commands name, which stay kept
 
     @classmethod
     def of(cls, snapshot: Snapshot, path: Path) -> Rollback:
@@ -110,7 +111,8 @@ def roll_back(
         before = Rollback.of(latest, path)
         rollback = before.model_copy(update={"without": _left_out(before, without, readmit)})
         if to is not None:  # also the latest round, since the nodes may have trained in later ones that were not saved
-            rollback = rollback.model_copy(update={"branch": f"{secret_seed():x}"})
+            promised = tuple(round_ for round_ in before.promised if round_ < to)
+            rollback = rollback.model_copy(update={"branch": f"{secret_seed():x}", "promised": promised})
         if to is None or to == latest.round_:
             _write(path, latest, rollback)
             return _position(latest.round_, rollback, path)
@@ -121,11 +123,11 @@ def roll_back(
         return _position(to, rollback, path)._replace(abandoned=aside)
 
 
-def amend(path: Path, known: KnownNodes) -> None:
-    """Add nodes to the checkpoint of a running run, so that `roll_back` accepts them before the next save."""
+def amend(path: Path, rollback: Rollback) -> None:
+    """Replace this part of a running run's checkpoint, so that `roll_back` sees it before the next save."""
     snapshot = read_snapshot(path)
     if snapshot is not None and not isinstance(snapshot.settings, str):  # `_read` refuses the others
-        _write(path, snapshot, Rollback.of(snapshot, path).model_copy(update={"known": dict(known)}))
+        _write(path, snapshot, rollback)
 
 
 def command_line(folder: Path, to: int | None, without: Iterable[int | str]) -> str:

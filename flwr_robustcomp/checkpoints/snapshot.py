@@ -94,7 +94,7 @@ _FORMAT = 8
 # 6 names the chain, which a reader of 5 would guess wrongly.
 # 7 adds the best model, and the nodes that stay out, which a reader of 6 would let in.
 # 8 adds the first rounds' agreement, and the stage "leniency", which a reader of 7 would silently leave out.
-# It also adds the known nodes and the branch to the record "rollback".
+# It also adds the nodes' changes and evaluations, and to the record "rollback" the known nodes, branch and promised rounds.
 _READ = (1, 2, 3, 4, 5, 6, 7, 8)
 _MANIFEST = "manifest.json"
 

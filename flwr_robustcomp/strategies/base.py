@@ -264,12 +264,9 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return result.arrays, self._publish(report, screened)
 
     def _aggregation_plan(self) -> AggregationPlan:
-        def aggregate(round_: Round) -> Outcome:
-            if self.history.exclusion:
-                round_ = replace(round_, left_out=self.history.exclusion.count)
-            return self.aggregate(round_, self.handed())
-
-        return AggregationPlan(type(self).__name__, aggregate, self.trim, radius=self.radius)
+        return AggregationPlan(
+            type(self).__name__, lambda round_: self.aggregate(round_, self.handed()), self.trim, radius=self.radius
+        )
 
     def _publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
         """Log and store a successful round's report, and call ``on_round``; return the client and report metrics."""

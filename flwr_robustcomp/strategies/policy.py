@@ -46,7 +46,8 @@ class Policy:
     The trim is the number b of Byzantine nodes to expect. If r of them send malformed replies, at most b - r accepted replies
     are Byzantine, hence ``rejected_spend_trim``. Error replies never lower the trim, because honest nodes fail too, and a
     fractional trim is never lowered. If the filters of `RobustCompressed` would have too few replies, malformed replies lower
-    the trim regardless of the setting, so that their senders cannot stall the run.
+    the trim regardless of the setting, so that their senders cannot stall the run. So do the nodes that `roll_back` has left
+    out.
 
     Quarantine is suspended in a round that would otherwise have too few nodes for sampling or for the full trim.
 

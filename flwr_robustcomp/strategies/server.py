@@ -17,6 +17,7 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.flower.clipping import skipped_arrays
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.finish import Finish
+from flwr_robustcomp.strategies.core.moves import measure_moves
 from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
 from flwr_robustcomp.strategies.decoding import AcceptedUpdates, KeptUpdates, sizes_of
@@ -124,7 +125,8 @@ class Server:
             if outcome is None:
                 return RoundResult(report, screened)
             history = self.transport.history
-            history.evidence.moves = history.changes.measure(round_, {**outcome.norms, **screened.norms}, outcome.weights)
+            norms = {**outcome.norms, **screened.norms}
+            history.evidence.moves = measure_moves(round_, norms, outcome.weights, followed=history.changes.directions)
 
         decoded = self._decoded(round_, screened, plan, outcome)
         combined = self._combine(decoded, trim)
@@ -177,6 +179,7 @@ class Server:
             screened.accepted,
             screened.rejected,
             transport.policy,
+            left_out=transport.history.exclusion.count,
             missing=missing,
             absent=absent,
             known_norms=known_norms,

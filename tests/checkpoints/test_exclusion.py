@@ -8,6 +8,7 @@ from flwr.serverapp.strategy import Bulyan, DifferentialPrivacyClientSideFixedCl
 
 from flwr_robustcomp import Arraywise, ConfigurationError, Decompressed, NormThreshold, configured_strategy
 from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, read_snapshot, roll_back, write_snapshot
+from flwr_robustcomp.strategies import NodeMomentum
 from flwr_robustcomp.strategies.nodes import sampling
 from tests.checkpoints.wards import FIRST, Crash, Wards, needs_accountant, superlink
 
@@ -138,7 +139,7 @@ def after_a_bug(wards, folder, make):
         if round_ == 2:
             wards.bugs = {1: "huge"}
         if round_ == 3:
-            commands.append(server.strategy.history.way_back(2, [FIRST + 1]))
+            commands.append(server.strategy.history.way_back(2, [FIRST + 1], True))
 
     wards.start(server, 3, watch=watch)
     roll_back(folder, 2, without=["partition-1"])
@@ -210,3 +211,15 @@ def test_a_start_without_any_node_is_refused(plugin, tmp_path):
     with pytest.raises(ConfigurationError, match="readmit"):
         wards.start(server, 1)
     assert not wards.trained
+
+
+def test_a_left_out_nodes_stored_momentum_no_longer_counts(tmp_path):
+    def stored(rounds):
+        strategy = NodeMomentum(compressor=Arraywise(), most_absent=5, trim=0, fraction_evaluate=0.0)
+        wards.start(wards.server(tmp_path, strategy), rounds)
+        return NodeMomentum.vectors_in(strategy.carried)
+
+    wards = Wards()
+    assert FIRST in stored(2)
+    roll_back(tmp_path, without=[FIRST])
+    assert FIRST not in stored(3)

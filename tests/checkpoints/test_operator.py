@@ -98,16 +98,18 @@ class Operator(logging.Handler):
     # -- invariants -------------------------------------------------------------------------------------------------------
 
     def check_command(self, command, copy):
-        """A command works as soon as it is printed, and then the run trains on."""
+        """A command leaves out no sound site and works as soon as it is printed, and then the run trains on."""
+        assert command.sites <= self.ever_faulty
         self.try_out(command, copy)
 
     def check_branch(self):
-        """After every step, each kept round has the model of this branch."""
+        """After every step, each kept round has the model of this branch, and every command's round is among them."""
         folder = self.branch.folder
         position = roll_back(folder)
         assert model_in(folder / CHECKPOINT_FILE) == self.branch.models[position.round_]
         for round_ in position.kept:
             assert model_in(folder / f"round-{round_}.npz") == self.branch.models[round_], f"round {round_} is stale"
+        assert {command.to for command in self.branch.commands} <= {*position.kept, position.round_}
 
     def check_round(self, report, grid):
         """A site that is left out counts in no round, and spent privacy covers all that was ever published."""
@@ -186,12 +188,11 @@ class Operator(logging.Handler):
         self.train(self.rng.choice([None, None, "evaluation"]))
 
     def follow_a_command(self):
-        position = roll_back(self.branch.folder)
-        commands = [command for command in self.branch.commands if command.to in (*position.kept, position.round_)]
-        if not commands:
+        if not self.branch.commands:
             self.break_a_site()
         else:
-            self.go_back(commands[-1].to, commands[-1].sites, commands[-1].words[2:])
+            command = self.rng.choice(self.branch.commands)
+            self.go_back(command.to, command.sites, command.words[2:])
 
     def go_back_anywhere(self):
         position = roll_back(self.branch.folder)

@@ -66,12 +66,13 @@ def backdoor_success(model):
 
 
 @pytest.mark.slow
-def test_a_backdoor_planted_from_round_20_is_gone_after_the_findings_command(tmp_path):
+def test_a_backdoor_planted_from_round_20_is_gone_after_going_back_as_its_finding_says(tmp_path):
     folder, onwards = tmp_path / "it's here", tmp_path / "onwards"
     sites = Backdoored(rounds=32, table={"strategy": {"roster": "{partition-0.trusted = true}"}})
     strategy, _ = run(sites, folder)
     shutil.copytree(folder, onwards)
-    follow(next(finding.advice for report in strategy.reports for finding in report.findings if finding.node == FIRST))
+    finding = next(finding for report in strategy.reports for finding in report.findings if finding.node == FIRST)
+    roll_back(folder, int(re.search(r"round (\d+) or earlier", finding.advice)[1]), without=["partition-0"])
     roll_back(onwards, without=["partition-0"])
     again, accuracy = run(sites, folder)
     run(replace(sites, rounds=45), onwards)
@@ -93,21 +94,28 @@ class Worsening(Sites):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "sites",
-    [
-        Worsening(rounds=16),
-        Sites(
-            {**dict.fromkeys(range(5), Site(shift=1, rounds=range(6, 99))), 5: Site(rate=0, rounds=range(22, 99))}, rounds=26
-        ),
-    ],
-    ids=["a finding replaces another", "the model has collapsed before"],
-)
-def test_a_late_finding_goes_back_to_before_the_first_trouble(sites, tmp_path):
-    strategy, _ = run(sites, tmp_path)
+def test_a_finding_that_replaces_another_goes_back_to_before_the_first(tmp_path):
+    strategy, _ = run(Worsening(rounds=16), tmp_path)
     finding = strategy.reports[-1].findings[0]
     follow(finding.advice)
     assert finding.since >= 12 and roll_back(tmp_path).round_ == 5
+
+
+@pytest.mark.slow
+def test_a_finding_on_a_collapsed_model_has_no_command(tmp_path):
+    odd = {**dict.fromkeys(range(5), Site(shift=1, rounds=range(6, 99))), 5: Site(rate=0, rounds=range(19, 99))}
+    strategy, _ = run(Sites(odd, rounds=21), tmp_path)
+    finding = strategy.reports[-1].findings[0]
+    assert finding.level == "broken" and "robustcomp rollback" not in finding.advice
+
+
+@pytest.mark.slow
+def test_every_command_outlasts_more_relapses_than_there_are_places(tmp_path):
+    relapses = [round_ for round_ in range(3, 40) if round_ % 9 in (3, 4, 5)]
+    strategy, _ = run(Sites({1: Site(rate=0, rounds=relapses)}, sizes=(32,) * 4, rounds=36), tmp_path, keep=4, every=2)
+    rounds = [int(to) for report in strategy.reports for to in re.findall(r"--to (\d+)", report.roster_warning or "")]
+    assert len(rounds) == 4 and rounds[0] == 2
+    assert {*rounds} <= {*roll_back(tmp_path).kept}
 
 
 @pytest.mark.slow

@@ -17,25 +17,19 @@ import numpy.typing as npt
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
 from flwr_robustcomp.compressors.by_array import PackedArrays, Shapes
 from flwr_robustcomp.compressors.coding.masks import Floats
-from flwr_robustcomp.compressors.ops.count_sketch import CountSketch
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spans import Span
-from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.strategies.core.round import Round
 
-__all__ = ["PackedUpdates", "Stratum", "cosines_with_witnesses", "draw_blocks", "sketch_directions"]
+__all__ = ["PackedUpdates", "Stratum", "cosines_with_witnesses", "draw_blocks"]
 
 _ENTRIES = 1 << 18
 """About so many entries, over all updates, are decoded at a time. They fit a core's cache."""
 
 _BATCH = _ENTRIES // MAX_BLOCK
 """The most updates that are decoded together."""
-
-_SKETCHED = 1024
-"""A sketch of a direction has so many numbers, which give a cosine to about 0.03."""
 
 
 class Stratum(NamedTuple):
@@ -167,17 +161,3 @@ def _cosines(rounds: Sequence[PackedUpdates], witnesses: npt.NDArray[np.intp], s
             del values  # so that only one round's values are in memory
     norm_products = [np.sqrt(np.outer(of_round, squares[0][witnesses])) for of_round in squares]
     return [np.nan_to_num(cosines).clip(-1, 1) for cosines in map(np.divide, products, norm_products)]
-
-
-@np.errstate(all="ignore")  # an update that overflows as it is decoded gets zeros
-def sketch_directions(round_: Round, nodes: Sequence[int]) -> dict[int, bytes]:
-    """Return count sketches of some nodes' directions, in int8. All rounds sample and sketch a model's coordinates alike."""
-    layout = round_.layout
-    payloads = {update.node_id: update.payloads for update in round_.updates}
-    updates = PackedUpdates(layout, round_.spans, [payloads[node] for node in nodes], np.ones((len(nodes), len(layout.shapes))))
-    strata = draw_blocks(layout.shapes, np.ones(len(layout.shapes), np.bool_), MAX_BLOCK, generator(0, "directions"), 1)
-    scales = [math.sqrt(stratum.weight) for stratum in strata for _ in stratum.ranges]
-    rows = np.hstack([scale * values for scale, values in zip(scales, updates.decoded(strata), strict=True)])
-    sketches = np.array([*map(CountSketch(rows.shape[1], _SKETCHED, 0), rows)])
-    levels = np.nan_to_num(127 * sketches / np.abs(sketches).max(axis=1, keepdims=True)).round().astype(np.int8)
-    return {node: row.tobytes() for node, row in zip(nodes, levels, strict=True)}

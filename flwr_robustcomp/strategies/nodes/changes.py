@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from pydantic import BaseModel, ConfigDict, PositiveFloat, ValidationError
@@ -17,9 +17,6 @@ from pydantic import BaseModel, ConfigDict, PositiveFloat, ValidationError
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence, Move
-
-if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.core.round import Round
 
 __all__ = ["RECENT", "Change", "ChangeWatch"]
 
@@ -40,11 +37,12 @@ between successive updates, below the lower of its last two values.
 _HEAVY = 1 / 3
 """Changed updates matter if they make up this share of the step, by weight times norm."""
 
-_FOLLOWED = 1 / 4
-"""Directions take decoding, so they are followed only for nodes that have had more than this share."""
+_BYSTANDER = 1 / 3
+"""A changed update with less than this share of the strongest one's pull may be chance, and its node is not named."""
 
 _MOST_FOLLOWED = 8
 _MOST_NODES = 1024
+"""The directions and the norms of so many nodes are remembered."""
 
 
 class Change(NamedTuple):
@@ -56,7 +54,7 @@ class Change(NamedTuple):
 
 
 class _Direction(BaseModel):
-    """A sketch of a node's last update, and the cosines of its last two with the one before each."""
+    """A sketch of a node's last update, and the cosines of its last three with the one before each."""
 
     model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
 
@@ -94,19 +92,6 @@ class ChangeWatch(BaseModel):
             why = printable(one_line(error))
             raise ConfigurationError(f"the nodes' changes must be as a checkpoint keeps them, got others: {why}") from error
 
-    def measure(self, round_: Round, norms: Mapping[int, float], weights: Sequence[float]) -> dict[int, Move]:
-        """Return the moves of the updates that enter the step with these ``weights``. A dropped one can spoil nothing."""
-        pulls = {node: weight * norms.get(node, 0.0) for node, weight in zip(round_.nodes, weights, strict=True)}
-        pulls = {node: pull for node, pull in pulls.items() if 0 < pull < math.inf}
-        least = _FOLLOWED * sum(pulls.values())
-        followed = [node for node, pull in pulls.items() if pull > least or node in self.directions]
-        sketches = {}
-        if followed:
-            from flwr_robustcomp.strategies.core.packed_updates import sketch_directions  # noqa: PLC0415 - not for many nodes
-
-            sketches = sketch_directions(round_, followed)
-        return {node: Move(norms[node], pull, sketches.get(node)) for node, pull in pulls.items()}
-
     def update(self, round_: int, evidence: Evidence) -> None:
         """Follow a round's fresh replies. A node without a past has changed if it joins the others with a symptom."""
         self.changes = [change for change in self.changes if round_ - RECENT <= change.round_ < round_]
@@ -121,7 +106,7 @@ class ChangeWatch(BaseModel):
         changed += [node for node in evidence.symptoms if node in moves and node not in growths]
 
         strongest = max((moves[node].pull for node in changed), default=0.0)
-        nodes = sorted(node for node in changed if moves[node].pull > _HEAVY * strongest)
+        nodes = sorted(node for node in changed if moves[node].pull > _BYSTANDER * strongest)
         pull = sum(moves[node].pull for node in nodes)
         whole_pull = sum(move.pull for move in all_moves.values())
         if usual_growth > _GROWTH or 2 * len(nodes) > len(moves):
