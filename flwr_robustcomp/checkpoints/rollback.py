@@ -21,7 +21,7 @@ from flwr_robustcomp.checkpoints.kept import KeptRounds
 from flwr_robustcomp.checkpoints.lock import locked
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, read_snapshot, write_snapshot
 from flwr_robustcomp.checkpoints.spending import carry_spending, ledger_path
-from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable, require
+from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.roster import node_key
 from flwr_robustcomp.strategies.nodes.exclusion import KnownNodes
@@ -175,7 +175,7 @@ def _check_known(key: str, known: KnownNodes) -> None:
     valid = [key for keys in keys_by_node for key in keys]
     if valid and key not in valid:
         nodes = listed([" = ".join(map(printable, keys)) for keys in keys_by_node], _MOST_LISTED)
-        raise ConfigurationError(f"without must be a node of this run ({nodes}), got {key!r}{did_you_mean(key, valid)}")
+        raise ConfigurationError(f"without must be a node of this run ({nodes}), got {key!r}")
 
 
 def _keys(field: str, nodes: Collection[int | str]) -> list[str]:

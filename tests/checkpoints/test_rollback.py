@@ -72,7 +72,7 @@ def test_a_backdoor_planted_from_round_20_is_gone_after_going_back_as_its_findin
     strategy, _ = run(sites, folder)
     shutil.copytree(folder, onwards)
     finding = next(finding for report in strategy.reports for finding in report.findings if finding.node == FIRST)
-    roll_back(folder, int(re.search(r"round (\d+) or earlier", finding.advice)[1]), without=["partition-0"])
+    roll_back(folder, int(re.search(r"before round (\d+)", finding.advice)[1]) - 1, without=["partition-0"])
     roll_back(onwards, without=["partition-0"])
     again, accuracy = run(sites, folder)
     run(replace(sites, rounds=45), onwards)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 import numpy as np
@@ -51,6 +51,11 @@ class Change(NamedTuple):
     round_: int
     nodes: tuple[int, ...]
     pull: float  # the sum of their weights times their norms
+    joined: bool = False  # whether the nodes are new, so that their data may simply differ
+
+    def is_within(self, nodes: Collection[int]) -> bool:
+        """Whether only some of these nodes changed."""
+        return bool(self.nodes) and {*self.nodes} <= {*nodes}
 
 
 class _Direction(BaseModel):
@@ -93,7 +98,7 @@ class ChangeWatch(BaseModel):
             raise ConfigurationError(f"the nodes' changes must be as a checkpoint keeps them, got others: {why}") from error
 
     def update(self, round_: int, evidence: Evidence) -> None:
-        """Follow a round's fresh replies. A node without a past has changed if it joins the others with a symptom."""
+        """Follow a round's fresh replies."""
         self.changes = [change for change in self.changes if round_ - RECENT <= change.round_ < round_]
         all_moves = evidence.moves or {}
         moves = {node: all_moves[node] for node in evidence.fresh if node in all_moves}
@@ -103,16 +108,18 @@ class ChangeWatch(BaseModel):
             return
         usual_growth = max(1.0, statistics.median_low([growths.get(node, 1.0) for node in moves]))
         changed = [node for node, growth in growths.items() if self._has_changed(node, growth / usual_growth)]
-        changed += [node for node in evidence.symptoms if node in moves and node not in growths]
-
         strongest = max((moves[node].pull for node in changed), default=0.0)
-        nodes = sorted(node for node in changed if moves[node].pull > _BYSTANDER * strongest)
-        pull = sum(moves[node].pull for node in nodes)
+        changed = [node for node in changed if moves[node].pull > _BYSTANDER * strongest]
         whole_pull = sum(move.pull for move in all_moves.values())
-        if usual_growth > _GROWTH or 2 * len(nodes) > len(moves):
+        if usual_growth > _GROWTH or 2 * len(changed) > len(moves):
             self.changes.append(Change(round_, (), whole_pull))
-        elif pull > _HEAVY * whole_pull:
-            self.changes.append(Change(round_, tuple(nodes), pull))
+            return
+        newcomers = [node for node in moves if node not in growths]
+        for nodes, joined in ((changed, False), (newcomers, True)):
+            pull = sum(moves[node].pull for node in nodes)
+            if pull > _HEAVY * whole_pull and 2 * len(nodes) <= len(moves):
+                self.changes.append(Change(round_, tuple(sorted(nodes)), pull, joined))
+                return
 
     def _has_changed(self, node: int, growth: float) -> bool:
         turn = self.directions[node].turn if node in self.directions else 0.0
@@ -129,10 +136,14 @@ class ChangeWatch(BaseModel):
             del self.directions[node]
 
     def since(self, good_round: int) -> list[Change]:
-        """Return the changes that may have begun the trouble after a round that still looked good, the first one first."""
-        return [change for change in self.changes if change.round_ > good_round - _HIDDEN]
+        """Return the changes that may have begun the trouble after a round that still looked good, the first one first.
 
-    def may_have_spoilt(self, round_: int, nodes: Sequence[int]) -> bool:
+        That nodes joined says no more once they have changed too.
+        """
+        recent = [change for change in self.changes if change.round_ > good_round - _HIDDEN]
+        changed = {node for change in recent if not change.joined for node in change.nodes}
+        return [change for change in recent if not (change.joined and change.is_within(changed))]
+
+    def may_have_spoilt(self, round_: int, nodes: Collection[int]) -> bool:
         """Whether others than these ``nodes`` changed shortly before a round."""
-        earlier = [change for change in self.changes if change.round_ < round_]
-        return any(not change.nodes or not {*change.nodes} <= {*nodes} for change in earlier)
+        return any(change.round_ < round_ and not change.is_within(nodes) for change in self.changes)

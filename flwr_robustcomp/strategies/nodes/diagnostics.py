@@ -61,7 +61,7 @@ _MISPLACED = 0.2
 """Warn when a group of nodes' share of the data exceeds its share of the aggregation weight by at least this much."""
 
 _TO_GO_BACK = "To go back, stop the app, and start it again after this command:"
-_IF_AT_FAULT = "If it is at fault, go back to round {} or earlier without it (docs/operations.md#go-back-without-a-site)."
+_IF_AT_FAULT = "If it is at fault, go back to before round {} without it (docs/operations.md#go-back-without-a-site)."
 _AFTER_COLLAPSE = "The model has been in trouble since round {}, which may be the only cause: follow the alarm first."
 
 _MOST_LINES = 8
@@ -168,7 +168,7 @@ class NodeWatch(BaseModel):
         if first.level == "broken" and 2 * len(nodes) <= repliers and not changes.may_have_spoilt(onset, nodes):
             command = way_back(onset - 1, nodes, False)
         if command is None:
-            return f"{first.advice} {_IF_AT_FAULT.format(onset - 1)}"
+            return f"{first.advice} {_IF_AT_FAULT.format(onset)}"
         return f"{first.advice} {_TO_GO_BACK} {command}"
 
     def _announce(self, group: Sequence[Finding], roster: Roster | None, advice: str) -> str:

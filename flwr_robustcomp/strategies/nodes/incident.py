@@ -17,6 +17,7 @@ class Incident(NamedTuple):
     latest_round: int  # the last one with an alarm, or with a collapsed metric
     suspects: tuple[int, ...] = ()
     widespread: bool = False  # whether most nodes changed at once
+    newcomers: tuple[int, ...] = ()  # the nodes that joined when it began
 
     @classmethod
     def traced(cls, round_: int, good_round: int, changes: ChangeWatch, far_out: Collection[int] = ()) -> Incident:
@@ -27,10 +28,12 @@ class Incident(NamedTuple):
         if not recent:
             return cls(good_round, round_)
         first = recent[0]
-        has_rival = any(later.pull > first.pull and not {*later.nodes} <= {*first.nodes} for later in recent)
-        if first.nodes and not has_rival:
-            return cls(first.round_ - 1, round_, first.nodes)
-        return cls(min(good_round, first.round_ - 1), round_, widespread=not first.nodes)
+        rivals = [later for later in recent if later.nodes and later.pull > first.pull and not later.is_within(first.nodes)]
+        if rivals or not first.nodes:
+            return cls(min(good_round, first.round_ - 1), round_, widespread=not first.nodes)
+        if first.joined:
+            return cls(first.round_ - 1, round_, newcomers=first.nodes)
+        return cls(first.round_ - 1, round_, first.nodes)
 
     def lasts(self, round_: int) -> bool:
         """Whether a round is close enough to be a part of the incident."""
@@ -44,10 +47,15 @@ class Incident(NamedTuple):
         """Return the suspects and the last good round as sentences, without the last full stop."""
         if self.suspects:
             who = f"These nodes changed when the trouble began: {listed(self.suspects)}"
+        elif self.newcomers:
+            who = (
+                f"These nodes joined when the trouble began, with a bug or just other data: {listed(self.newcomers)}. "
+                "Check them, and add --without for those at fault when you go back"
+            )
         elif self.widespread:
-            who = "Most nodes changed at once, so look for a common cause, such as a new release or setting"
+            who = "Most nodes changed at once, so first look for a common cause, such as a new release or setting"
         else:
-            who = "It is unclear which node is the cause, if any"
+            who = "It is unclear which node is the cause, so first check the heaviest ones and the learning rate"
         if self.good_round:
             return f"{who}. The last good round is {self.good_round}"
         return f"{who}. The last good model is the initial one"

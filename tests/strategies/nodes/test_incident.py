@@ -10,7 +10,7 @@ from flwr_robustcomp import Checkpointed, ConfigurationError, Identity
 from flwr_robustcomp.strategies.nodes.changes import RECENT, Change, ChangeWatch
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from flwr_robustcomp.strategies.nodes.incident import Incident
-from flwr_robustcomp.strategies.nodes.symptoms import Evidence, Move, Symptom
+from flwr_robustcomp.strategies.nodes.symptoms import Evidence, Move
 from tests.strategies.core.test_weighting import similar, strategy_of
 from tests.strategies.nodes.sites import FIRST, Site, Sites
 from tests.strategies.rounds import MODEL, answer, ask
@@ -84,11 +84,11 @@ def test_damaged_changes_in_a_checkpoint_are_refused():
         strategy.restore(state)
 
 
-def watched(*pulls, symptoms=()):
+def watched(*pulls):
     watch = ChangeWatch()
     for round_, of_round in enumerate(pulls, 1):
         moves = {node: Move(norm, weight * norm) for node, (weight, norm) in enumerate(of_round)}
-        watch.update(round_, Evidence(fresh=[*moves], moves=moves, symptoms=dict.fromkeys(symptoms, Symptom("long"))))
+        watch.update(round_, Evidence(fresh=[*moves], moves=moves))
     return watch
 
 
@@ -99,10 +99,13 @@ def test_a_change_counts_only_if_it_moves_the_model_and_is_forgotten_in_time():
     assert not watched([*calm, (1, 1)], *[[*calm, (1, 9)]] * (RECENT + 2)).changes
 
 
-def test_a_symptom_is_a_change_only_in_a_node_that_has_just_joined():
+def test_a_heavy_node_that_joins_may_be_sound_and_is_a_suspect_only_once_it_changes():
     calm = [(1, 1)] * 4
-    assert watched(calm, [*calm, (1, 9)], symptoms=[4]).changes == [Change(2, (4,), 9)]
-    assert not watched([*calm, (1, 9)], [*calm, (1, 9)], symptoms=[4]).changes
+    joined = Incident.traced(3, 1, watched(calm, [*calm, (1, 9)], [*calm, (1, 9)]))
+    assert (joined.good_round, joined.suspects, joined.newcomers) == (1, (), (4,))
+    changed = Incident.traced(3, 2, watched(calm, [*calm, (1, 9)], [*calm, (1, 30)]))
+    assert (changed.good_round, changed.suspects) == (2, (4,))
+    assert not watched(calm[:1], calm).changes
 
 
 @pytest.mark.parametrize(
@@ -117,5 +120,5 @@ def test_a_symptom_is_a_change_only_in_a_node_that_has_just_joined():
     ids=["reactions", "two plausible causes", "an old change", "far out on a spoilt model", "far out on a good one"],
 )
 def test_the_first_change_names_the_suspects_unless_another_outweighs_it(changes, far_out, good, suspects):
-    incident = Incident.traced(12, 10, ChangeWatch(changes=[*map(Change._make, changes)]), far_out)
+    incident = Incident.traced(12, 10, ChangeWatch(changes=[Change(*change) for change in changes]), far_out)
     assert (incident.good_round, incident.suspects) == (good, suspects)
