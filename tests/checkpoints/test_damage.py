@@ -169,7 +169,7 @@ MANIFESTS: dict[str, tuple[Callable[[Any], Any], str]] = {
         "its 'robustcomp.ledger', a ConfigRecord, got MetricRecord",
     ),
     "a moment that is none": (
-        lambda m: replaced(m, ("records", "strategy", 1, 2, 0, 1, "stype"), "?"),
+        lambda m: replaced(m, ("records", "strategy", 2, 2, 0, 1, "stype"), "?"),
         "stype must be",
     ),
 }

@@ -17,7 +17,10 @@ from tests.support.federation import Federation, descend, noise
 
 HERE = Path(__file__).parent
 
-NEVER_CALLED = (".:Checkpointed.start", ".:RoundReport.log", ".filters:Vectors.of_gram", ".simulations:Scenario.from_toml")
+NEVER_CALLED = (
+    *(".:Checkpointed.start", ".:RoundReport.log", ".filters:Vectors.of_gram", ".simulations:Scenario.from_toml"),
+    *(".:Aggregator.__call__", ".:Aggregator.preview"),
+)
 """The package calls these on its own classes alone."""
 
 ALWAYS_PASSED = {"begin": {"timeout"}}

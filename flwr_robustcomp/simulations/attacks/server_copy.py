@@ -168,7 +168,7 @@ class _SilentGrid(PassingGrid):
     """The Grid of a copy: it lists the nodes, and exchanges no messages with them."""
 
     def push_messages(self, *args: object, **options: object) -> NoReturn:
-        raise RuntimeError("a copy of the server cannot exchange messages with the nodes")
+        raise ConfigurationError("a copy of the server cannot exchange messages with the nodes")
 
     pull_messages = send_and_receive = push_messages
 

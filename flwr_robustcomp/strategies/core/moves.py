@@ -32,11 +32,11 @@ def measure_moves(
     heavy_pull = _HEAVY * sum(pulls.values())
     sketched = [node for node, pull in pulls.items() if pull > heavy_pull or node in followed]
     sketches = _sketch_directions(round_, sketched) if sketched else {}
-    return {node: Move(norms[node], pull, sketches.get(node)) for node, pull in pulls.items()}
+    return {node: Move(norms[node], pull, sketches.get(node, ())) for node, pull in pulls.items()}
 
 
 @np.errstate(all="ignore")  # an update that overflows as it is decoded gets zeros
-def _sketch_directions(round_: Round, nodes: Sequence[int]) -> dict[int, bytes]:
+def _sketch_directions(round_: Round, nodes: Sequence[int]) -> dict[int, tuple[int, ...]]:
     """Return count sketches of some nodes' directions, in int8. All rounds sample and sketch a model's coordinates alike."""
     layout = round_.layout
     arrays = len(layout.shapes)
@@ -48,4 +48,4 @@ def _sketch_directions(round_: Round, nodes: Sequence[int]) -> dict[int, bytes]:
     sketch = CountSketch(rows.shape[1], _SKETCHED, 0)
     sketches = np.array([sketch(row) for row in rows])
     levels = np.nan_to_num(127 * sketches / np.abs(sketches).max(axis=1, keepdims=True)).round().astype(np.int8)
-    return {node: row.tobytes() for node, row in zip(nodes, levels, strict=True)}
+    return {node: tuple(row.tolist()) for node, row in zip(nodes, levels, strict=True)}

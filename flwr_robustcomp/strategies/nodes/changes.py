@@ -9,10 +9,10 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import numpy as np
-from pydantic import BaseModel, ConfigDict, PositiveFloat, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, PositiveFloat, ValidationError
 
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable
@@ -61,15 +61,13 @@ class Change(NamedTuple):
 class _Direction(BaseModel):
     """A sketch of a node's last update, and the cosines of its last three with the one before each."""
 
-    model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
-
-    sketch: bytes  # int8
+    sketch: tuple[Annotated[int, Field(ge=-127, le=127)], ...] = ()
     cosines: tuple[float, ...] = ()
 
-    def after(self, sketch: bytes) -> _Direction:
+    def after(self, sketch: tuple[int, ...]) -> _Direction:
         if len(sketch) != len(self.sketch):
             return _Direction(sketch=sketch)
-        last, new = (np.frombuffer(values, np.int8).astype(float) for values in (self.sketch, sketch))
+        last, new = np.array([self.sketch, sketch], float)
         cosine = last @ new / max(1.0, float(np.linalg.norm(last) * np.linalg.norm(new)))
         return _Direction(sketch=sketch, cosines=(*self.cosines[-2:], cosine))
 
@@ -129,7 +127,7 @@ class ChangeWatch(BaseModel):
         for node, move in sorted(moves.items(), key=lambda item: item[1].pull):
             self.norms[node] = (*self.norms.pop(node, ())[-1:], move.norm)
             if move.sketch:
-                self.directions[node] = self.directions.pop(node, _Direction(sketch=b"")).after(move.sketch)
+                self.directions[node] = self.directions.pop(node, _Direction()).after(move.sketch)
         for node in list(self.norms)[:-_MOST_NODES]:
             del self.norms[node]
         for node in list(self.directions)[:-_MOST_FOLLOWED]:

@@ -87,7 +87,7 @@ class Move(NamedTuple):
 
     norm: float
     pull: float
-    sketch: bytes | None = None
+    sketch: tuple[int, ...] = ()
 
 
 @dataclass

@@ -119,12 +119,15 @@ def test_what_the_inner_start_and_its_helpers_leave_is_found() -> None:
 
 
 def test_a_start_that_raises_gives_the_methods_back() -> None:
+    class Mine(Exception):
+        pass
+
     class Raising(Super):
         def aggregate_train(self, *args: Any) -> Any:
-            raise RuntimeError("mine")
+            raise Mine
 
     inner = Raising()
-    with _grid() as grid, pytest.raises(RuntimeError, match="mine"):
+    with _grid() as grid, pytest.raises(Mine):
         Decompressed(inner, compressor=L1Sign()).start(grid, to_arrays(MODEL), 1)
     assert "aggregate_train" not in vars(inner) and "summary" not in vars(inner)
     assert "train_metrics_aggr_fn" in vars(inner) and "_check_and_log_replies" not in vars(inner)
