@@ -55,6 +55,7 @@ _ONCE_FREE = {
     "leniency",
     "input-watch",
     "input-screen",
+    "lookalike-screen",
     "shaped-backdoor",
 }
 """Built-in names that a user's class may have, because an earlier release allowed them. None of them travels on the wire."""

@@ -19,7 +19,7 @@ from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
 from flwr_robustcomp.strategies.defence.leniency import Leniency
 from flwr_robustcomp.strategies.defence.limits import ArrayLimit, CoordinateLimit, NormLimit
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.weighting import Lookalikes, Overreach, Reputation, SizeFading
+from flwr_robustcomp.strategies.defence.weighting import Lookalikes, LookalikeScreen, Overreach, Reputation, SizeFading
 
 __all__ = ["LEARNT", "STAGES", "WITNESS", "Chain", "default_defence", "in_running_order", "parse_chain"]
 
@@ -30,7 +30,7 @@ Chain = str | Filter | Stage | Sequence[Filter | Stage | str]
 def default_defence(*, strict: bool = False) -> tuple[Filter | Stage, ...]:
     """Return the default stages of `RobustCompressed`. They run after its length screen.
 
-    The ``strict`` ones lack `Leniency`, and drop the nodes with other inputs instead of only naming them.
+    The ``strict`` ones lack `Leniency`, and drop colluders and the nodes with other inputs.
 
     Examples
     --------
@@ -45,7 +45,7 @@ def default_defence(*, strict: bool = False) -> tuple[Filter | Stage, ...]:
         # How much does each node count?
         Leniency(),
         SizeFading(),
-        Lookalikes(),
+        LookalikeScreen() if strict else Lookalikes(),
         Reputation(),
         InputScreen() if strict else InputWatch(),
         # What is their sum?
@@ -64,7 +64,7 @@ LEARNT = "learnt-weights"
 """The stage that did so in release 0.5.0."""
 
 STAGES = ChainMap[str, Any](
-    {stage.name: type(stage) for stage in (*default_defence(), InputScreen())},
+    {stage.name: type(stage) for stage in (*default_defence(), *default_defence(strict=True))},
     Registry.of(
         {
             WITNESS: "strategies.defence.root_witness:RootWitness",

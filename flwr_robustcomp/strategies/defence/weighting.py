@@ -20,7 +20,7 @@ from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_byte
 from flwr_robustcomp.strategies.defence.summation import clipped_sum
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
-__all__ = ["Lookalikes", "Overreach", "Reputation", "SizeFading"]
+__all__ = ["LookalikeScreen", "Lookalikes", "Overreach", "Reputation", "SizeFading"]
 
 
 @dataclass(frozen=True)
@@ -72,14 +72,34 @@ class Lookalikes(Stage):
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Weight the updates."""
+        return survivors.weighted(self._factors(survivors), self.name), state
+
+    def _factors(self, survivors: Survivors) -> dict[int, float]:
         directions = survivors.directions
         if directions is None:
-            return survivors, state
+            return {}
         counts = directions.cosines.lookalikes()
         trim = min(survivors.expected(self.trim), (len(counts) - 1) // 2)
         allowed = max(self.margin * float(np.median(counts)), float(np.sort(counts)[-2 - trim]))
         factors = shortening(counts, allowed) ** 2
-        return survivors.weighted(dict(zip(directions.nodes, factors.tolist(), strict=True)), self.name), state
+        return dict(zip(directions.nodes, factors.tolist(), strict=True))
+
+
+@dataclass(frozen=True)
+class LookalikeScreen(Lookalikes):
+    """Like `Lookalikes`, but drop up to t updates that would keep less than ``least`` of their weight.
+
+    A lower weight only delays a backdoor. Honest nodes seldom fall that low, unless a few share classes that the others lack.
+    """
+
+    least: float = tuned(0.5, least=0, most=1)
+
+    name: ClassVar[str] = "lookalike-screen"
+
+    def _factors(self, survivors: Survivors) -> dict[int, float]:
+        factors = super()._factors(survivors)
+        suspects = survivors.suspects({node: self.least - factor for node, factor in factors.items()}, self.trim)
+        return factors | dict.fromkeys(suspects, 0.0)
 
 
 class _Scores(NamedTuple):

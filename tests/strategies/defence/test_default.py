@@ -157,6 +157,16 @@ def test_colluders_lose_weight_in_their_first_round(m):
     assert run.report.filtered[1000].filter == "lookalikes"
 
 
+@pytest.mark.parametrize(("m", "colluders"), [(10, 0), (10, 2), (10, 3), (100, 20)])
+def test_a_strict_run_drops_colluders_but_no_more_than_the_trim(m, colluders):
+    rows = iid(0, m)
+    rows[:colluders] = rows[0]
+    run = Run(strict=True)
+    run.play(rows)
+    assert np.count_nonzero(run.shares[:colluders] == 0) == min(colluders, m // 5)
+    assert run.shares[colluders:].min() > 0.9
+
+
 class Lowering(Stage):
     name = "lowering"
 

@@ -17,7 +17,7 @@ from tests.strategies.defence.test_sizes_and_lengths import TRIMS
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise
 
-STRICT = DEFENCE.replace("+leniency", "").replace("input-watch", "input-screen")
+STRICT = DEFENCE.replace("+leniency", "").replace("input-watch", "input-screen").replace("lookalikes", "lookalike-screen")
 
 
 def with_agreement(cosine, round_=0, m=10):
@@ -273,9 +273,10 @@ def test_a_root_alone_decides_the_standing_of_an_excused_site(score, kept):
 @pytest.mark.parametrize(("compressor", "root"), [(Identity(), None), (TopK(ratio=0.01), None), (Identity(), print)])
 def test_strict_lacks_leniency_and_screens_inputs(compressor, root):
     strategy = RobustCompressed(compressor=compressor, root=root, strict=True)
-    default = default_filters([compressor], rooted=root is not None).replace("input-watch", "input-screen").split("+")
+    default = default_filters([compressor], rooted=root is not None).split("+")
+    screens = {"input-watch": "input-screen", "lookalikes": "lookalike-screen"}
     assert "leniency" in default
-    assert [stage.name for stage in strategy.clipping] == [name for name in default if name != "leniency"]
+    assert [stage.name for stage in strategy.clipping] == [screens.get(name, name) for name in default if name != "leniency"]
 
 
 @pytest.mark.parametrize(("before", "after", "chain"), [(False, False, DEFENCE), (False, True, STRICT), (True, False, STRICT)])
