@@ -62,6 +62,9 @@ _DERIVED = re.compile(
 _FORMULA = re.compile(r"[+*^~\N{MINUS SIGN}\N{EN DASH}]|[<>]=? ?[\d.]|(^|[^a-z\d])-|(^|[^a-z\d-])\d+-\D|(^|[^\w-])1 ?/")
 """Arithmetic, as in "-loss", "1-accuracy", "1/loss" and "error<0.1", but not "top-1-accuracy"."""
 
+_AMBIGUOUS = re.compile(r"(?<!neg )\bmax error")
+"""Before version 1.6, scikit-learn's scorer "max_error" is the negative of its function of that name."""
+
 _WORD = re.compile(rf"(?i:(?:{_SPLITS})(?=loss|acc))|[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+|[^\W_]+")
 
 
@@ -72,7 +75,7 @@ def _parse(name: str) -> tuple[int, int | None]:
     words = " ".join(_WORD.findall(name)).lower()
     endings = [re.search(rf"\b({pattern})( ({_QUALIFIERS}))*$", words) for pattern, _ in KINDS]
     starts = [(ending.start(), kind) for kind, ending in enumerate(endings) if ending]
-    if not starts or _FORMULA.search(name.lower()):
+    if not starts or _FORMULA.search(name.lower()) or _AMBIGUOUS.search(words):
         return unknown
     start, kind = min(starts)  # the longest: a "d2_log_loss_score" is no loss
     sign = SIGNS[KINDS[kind][1]]

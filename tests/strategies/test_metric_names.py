@@ -49,11 +49,15 @@ def signs_of(name):
 
 
 def test_every_scorer_of_scikit_learn_is_better_higher():
-    assert [name for name in metrics.get_scorer_names() if signs_of(name) != {1}] == []
+    assert [name for name in metrics.get_scorer_names() if signs_of(name) != {1}] in ([], ["max_error"])
+
+
+def test_a_name_that_scikit_learn_has_used_in_both_directions_is_asked_for():
+    assert (signs_of("max_error"), signs_of("neg_max_error")) == ({None}, {1})
 
 
 def test_the_functions_of_scikit_learn_have_their_direction_or_none():
-    for name in filter(str.islower, metrics.__all__):
+    for name in filter(str.islower, set(metrics.__all__) - {"max_error"}):
         expected = None
         if name.endswith(("_loss", "_error", "_deviance")) or name == "davies_bouldin_score":
             expected = -1
