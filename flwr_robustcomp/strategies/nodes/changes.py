@@ -136,7 +136,7 @@ class ChangeWatch(BaseModel):
     def since(self, good_round: int) -> list[Change]:
         """Return the changes that may have begun the trouble after a round that still looked good, the first one first.
 
-        That nodes joined says no more once they have changed too.
+        The joining of nodes is left out if those nodes have since changed too.
         """
         recent = [change for change in self.changes if change.round_ > good_round - _HIDDEN]
         changed = {node for change in recent if not change.joined for node in change.nodes}

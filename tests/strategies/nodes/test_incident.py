@@ -1,5 +1,6 @@
 """An incident has one command, which leaves out the sites that changed when it began, or none if that is unclear."""
 
+import pickle
 import re
 
 import numpy as np
@@ -8,6 +9,7 @@ import torch
 
 from flwr_robustcomp import Checkpointed, ConfigurationError, Identity
 from flwr_robustcomp.strategies.nodes.changes import RECENT, Change, ChangeWatch
+from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from flwr_robustcomp.strategies.nodes.incident import Incident
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence, Move
@@ -82,6 +84,12 @@ def test_damaged_changes_in_a_checkpoint_are_refused():
     state[LEDGER_RECORD]["changes"] = '{"norms": {"1": [0.0]}}'
     with pytest.raises(ConfigurationError, match="changes"):
         strategy.restore(state)
+
+
+def test_the_pair_that_release_0_6_stored_for_a_collapse_opens_as_an_incident():
+    from_checkpoint = NodeWatch.restored('{"collapse": [3, 5]}')
+    from_pickle = pickle.loads(pickle.dumps(NodeWatch.model_construct(collapse=(3, 5))))
+    assert from_checkpoint.collapse == from_pickle.collapse == Incident(good_round=3, latest_round=5)
 
 
 def watched(*pulls):
