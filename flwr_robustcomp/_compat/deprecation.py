@@ -87,8 +87,11 @@ REMOVED_NAMES = {
         "check_granularity": "_compat.helpers:check_granularity Packing",
     },
     "simulations.setup": {"make_compressor": "_compat.helpers:make_compressor make_packing"},
-    "strategies.trusted_root": {"AskedRoot": "strategies.root.reference:AskedRoot"},
-    "strategies.defended": {"Decoded": "strategies.decoding:AcceptedUpdates", "Defended": "strategies.decoding:KeptUpdates"},
+    "strategies.root.trusted_root": {"AskedRoot": "strategies.root.reference:AskedRoot"},
+    "strategies.defended": {
+        "Decoded": "strategies.hosting.decoding:AcceptedUpdates",
+        "Defended": "strategies.hosting.decoding:KeptUpdates",
+    },
     "strategies.nodes.findings": {"Findings": "strategies.nodes.symptom_tracker:SymptomTracker"},
     "strategies.server": {"Defence": "strategies.server:AggregationPlan"},
     "strategies.aggregation": {

@@ -118,11 +118,11 @@ def _transport(state: dict[str, Any]) -> Any:
         keys |= {name: former[name] for name in ("norm_order", "weight_required")}
         receiver = _ours("strategies.replies.receiver:UpdateReceiver")(_packing_of(former), **keys)
         options = {"on_round": account["on_round"], "policy": account["policy"], "downlink": None, "arrivals": None}
-        transport = _ours("strategies.transport:Transport")(receiver, **options)
+        transport = _ours("strategies.server.transport:Transport")(receiver, **options)
         transport.evaluation.weight_required = True
         vars(transport.history).update({name: account[name] for name in ("ledger", "reports", "_without_quorum")})
     else:
-        transport = object.__new__(_ours("strategies.transport:Transport"))
+        transport = object.__new__(_ours("strategies.server.transport:Transport"))
         history, arrivals = state["history"], state.pop("arrivals", None) or _ours("strategies:Arrivals")()
         outgoing = state.pop("outgoing", None) or _ours("strategies.downlink.outgoing:Outgoing")(None, "arrays", history)
         vars(transport).update(

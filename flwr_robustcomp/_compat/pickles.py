@@ -63,7 +63,7 @@ UPGRADES: dict[str, dict[str, _Upgrade]] = {
     "strategies.nodes.ledger": {"Ledger": _later("ledger")},
     "strategies.old_api.decompressed_fit": {"DecompressedFit": _later("decompressed_fit")},
     "strategies.old_api.protected_fit": {"ProtectedFit": _later("protected")},
-    "strategies.packed_strategy": {"PackedStrategy": _later("packed_strategy")},
+    "strategies.server.packed_strategy": {"PackedStrategy": _later("packed_strategy")},
     "strategies.protected": {"Protected": _later("protected")},
     "strategies.replies.common": {"Update": _later("default_fields")},
     "strategies.replies.evaluation": {"EvaluationReceiver": _later("evaluation_receiver")},

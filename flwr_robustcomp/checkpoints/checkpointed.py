@@ -37,9 +37,9 @@ from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.nodes.sampling import Need, ask_remaining
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.observer import MetricNames
-from flwr_robustcomp.strategies.packed_strategy import PackedStrategy
 from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.report import RolledBack
+from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 
 __all__ = ["Checkpointed", "KeepsNodeStates"]
 

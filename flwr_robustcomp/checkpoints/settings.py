@@ -13,9 +13,9 @@ from flwr_robustcomp._compat.defaults import Release, with_former_defaults
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.flower.builtin import is_user_code, layers_of
-from flwr_robustcomp.strategies.packed_strategy import PackedStrategy
 from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.registry import OURS
+from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 
 __all__ = ["differences", "settings_of", "warn_of_changes"]
 

@@ -23,7 +23,7 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import RobustCompressed
 from flwr_robustcomp.strategies.defence.default import LEARNT, WITNESS, parse_chain
-from flwr_robustcomp.strategies.trusted_root import TrustedRoot
+from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
 from flwr_robustcomp.theory import label, shortfall
 from flwr_robustcomp.theory.advice import Advice, advise
 from flwr_robustcomp.theory.coverage import Coverage

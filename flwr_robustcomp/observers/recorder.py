@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
+from flwr_robustcomp._internal.metric_names import better_of
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG
@@ -13,7 +14,6 @@ from flwr_robustcomp.records.record import Recorder as Lines
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.records.round_record import deployed_record
 from flwr_robustcomp.records.schema import BY_ROUND, FORMAT
-from flwr_robustcomp.strategies.metric_names import better_of
 from flwr_robustcomp.strategies.observer import Metrics, Observer
 from flwr_robustcomp.strategies.report import RoundReport
 

@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from flwr_robustcomp.strategies.research.fed_nl import FedNL
     from flwr_robustcomp.strategies.research.node_momentum import NodeMomentum
     from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
+    from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
     from flwr_robustcomp.strategies.server_step import Adam, DampedNewton, Momentum, Plain, ServerStep
     from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
-    from flwr_robustcomp.strategies.trusted_root import TrustedRoot
 else:
     __getattr__, __dir__ = lazy_exports(__name__)
 

@@ -31,7 +31,6 @@ from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import tensors_in
 from flwr_robustcomp.strategies.nodes.sampling import Need, gather_nodes
-from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, of_transport
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.common import shown
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
@@ -40,9 +39,10 @@ from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.server import AggregationPlan
+from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, of_transport
+from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.server_step import check_vectors
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
-from flwr_robustcomp.strategies.transport import Transport
 
 __all__ = ["CompressedStrategy", "FedAvgOptions", "RoundOptions", "SharedOptions"]
 

@@ -22,14 +22,14 @@ from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.hosting import Host
 from flwr_robustcomp.strategies.nodes.sampling import Need
-from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, StandsFor, start_inside
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.server import AggregationPlan
+from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, StandsFor, start_inside
+from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
-from flwr_robustcomp.strategies.transport import Transport
 
 __all__ = ["Decompressed"]
 

@@ -16,7 +16,7 @@ from flwr_robustcomp.strategies.flower.builtin import has_rule, layers_of
 from flwr_robustcomp.strategies.flower.private import is_private
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.hosting import Host
-from flwr_robustcomp.strategies.packed_strategy import StandsFor, start_inside
+from flwr_robustcomp.strategies.server.packed_strategy import StandsFor, start_inside
 
 __all__ = ["Facade", "Protected", "server_of"]
 

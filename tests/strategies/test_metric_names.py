@@ -4,9 +4,9 @@ import pytest
 from sklearn import metrics
 
 from flwr_robustcomp import ConfigurationError, Policy
+from flwr_robustcomp._internal.metric_names import main_metrics, sign_of, with_sign
 from flwr_robustcomp.simulations.apps.metric import choose_metric, mean_metrics
 from flwr_robustcomp.simulations.scenario.attacker_data import loss_of
-from flwr_robustcomp.strategies.metric_names import main_metrics, sign_of, with_sign
 
 KERAS_HIGHER = """
     accuracy acc binary_accuracy categorical_accuracy sparse_categorical_accuracy top_k_categorical_accuracy

@@ -19,7 +19,7 @@ from flwr_robustcomp import configured_mod, configured_strategy
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.simulations import InProcessGrid, run_server_app
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.decoding import KeptUpdates
+from flwr_robustcomp.strategies.hosting.decoding import KeptUpdates
 from tests.support.federation import Federation, descend, noise, record, values
 
 NODES = 5

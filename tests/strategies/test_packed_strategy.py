@@ -8,7 +8,7 @@ from flwr.serverapp.strategy import Bulyan, FedAvg
 from flwr_robustcomp import Decompressed, L1Sign, NormThreshold, RobustCompressed, Sign, SignMajorityVote
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.strategies.packed_strategy import PackedStrategy
+from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 from tests.strategies.rounds import MODEL, SAMPLING
 
 LAYOUT = Layout.of(MODEL)

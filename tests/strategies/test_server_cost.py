@@ -182,7 +182,7 @@ def test_nodes_that_forget_the_model_share_one_packing_of_it(monkeypatch, downli
 @pytest.mark.parametrize("stock", [FedAvg, FedAdam, FedAvgM])
 def test_flowers_own_code_gets_the_mean_without_a_reply_for_any_node(monkeypatch, decoded, stock):
     strategy = configured_strategy(stock(), {"robustcomp.compressor": "drive"})
-    monkeypatch.setattr("flwr_robustcomp.strategies.handed.reply_content", None)
-    monkeypatch.setattr("flwr_robustcomp.strategies.decoding.KeptUpdates._decode", None)
+    monkeypatch.setattr("flwr_robustcomp.strategies.hosting.handed.reply_content", None)
+    monkeypatch.setattr("flwr_robustcomp.strategies.hosting.decoding.KeptUpdates._decode", None)
     _, model = play(strategy, decoded)
     assert model.any()

@@ -8,9 +8,9 @@ from typing import Any
 
 from flwr.app import RecordDict
 
+from flwr_robustcomp._internal.metric_names import better_of, kind_of, numbers_in
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.records.sites import Evaluation
-from flwr_robustcomp.strategies.metric_names import better_of, kind_of, numbers_in
 
 __all__ = ["better_of", "choose_metric", "mean_metrics", "node_evaluation"]
 

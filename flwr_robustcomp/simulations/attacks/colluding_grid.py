@@ -28,7 +28,7 @@ from flwr_robustcomp.simulations.attacks.rehearsal import Rehearsal
 from flwr_robustcomp.simulations.attacks.sent import Form, Sent, read_sent
 from flwr_robustcomp.simulations.attacks.server_copy import Aggregator
 from flwr_robustcomp.strategies.flower.builtin import layers_of
-from flwr_robustcomp.strategies.packed_strategy import PackedStrategy
+from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 
 __all__ = ["Adversary", "ColludingGrid", "KnownRound"]
 

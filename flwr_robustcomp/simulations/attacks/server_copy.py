@@ -20,7 +20,6 @@ from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations.attacks.isolation import unnoticed
-from flwr_robustcomp.strategies.collector import Collected
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.downlink.contents import Contents
 from flwr_robustcomp.strategies.downlink.outgoing import Sent
@@ -31,8 +30,9 @@ from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.observer import Observer
 from flwr_robustcomp.strategies.replies.screening import RoundRequest
 from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.server.collector import Collected
+from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.streaming.grid import Overdue
-from flwr_robustcomp.strategies.transport import Transport
 
 __all__ = ["Aggregator", "ServerCopy"]
 

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Literal
 
+from flwr_robustcomp._internal.metric_names import SIGNS, better_of, kind_of
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.records.sites import Evaluation, evaluations_in
 from flwr_robustcomp.simulations.report.estimate import Estimate
@@ -18,7 +19,6 @@ from flwr_robustcomp.simulations.report.tables import Table
 from flwr_robustcomp.simulations.report.verdicts import Defence
 from flwr_robustcomp.simulations.report.words import name_of
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
-from flwr_robustcomp.strategies.metric_names import SIGNS, better_of, kind_of
 
 __all__ = ["COLUMNS", "WorstSite", "worst_site", "worst_sites"]
 

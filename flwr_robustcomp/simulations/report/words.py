@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
+from flwr_robustcomp._internal.metric_names import SIGNS
 from flwr_robustcomp.records.course import milestones
 from flwr_robustcomp.records.findings import findings_in
 from flwr_robustcomp.simulations.report.estimate import quantity
@@ -12,7 +13,6 @@ from flwr_robustcomp.simulations.report.filtering import most_left_out
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.verdicts import Defence, Verdicts
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
-from flwr_robustcomp.strategies.metric_names import SIGNS
 from flwr_robustcomp.strategies.nodes.symptoms import OTHER_INPUTS
 from flwr_robustcomp.strategies.report import listed
 

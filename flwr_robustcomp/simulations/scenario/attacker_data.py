@@ -9,11 +9,11 @@ from typing import Any
 
 import torch
 
+from flwr_robustcomp._internal.metric_names import is_loss, main_metrics
 from flwr_robustcomp.clients import BackdoorTrigger, Poison
 from flwr_robustcomp.simulations.attacks.base import AttackerData, Model
 from flwr_robustcomp.simulations.problems import Classification, Problem, Relabel, true_labels
 from flwr_robustcomp.simulations.scenario.scenario import Scenario
-from flwr_robustcomp.strategies.metric_names import is_loss, main_metrics
 
 __all__ = ["attacker_data", "loss_of"]
 

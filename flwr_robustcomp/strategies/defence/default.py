@@ -67,7 +67,7 @@ STAGES = ChainMap[str, Any](
     {stage.name: type(stage) for stage in (*default_defence(), *default_defence(strict=True))},
     Registry.of(
         {
-            WITNESS: "strategies.defence.root_witness:RootWitness",
+            WITNESS: "strategies.root.witness:RootWitness",
             LEARNT: "strategies.defence.earlier.learnt_weights:LearntWeights",
             "array-clipping": "strategies.defence.earlier.clipping:ArrayClipping",
             "coordinate-clipping": "strategies.defence.earlier.clipping:CoordinateClipping",

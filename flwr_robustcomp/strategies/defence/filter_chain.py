@@ -20,7 +20,7 @@ from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.sketch import choose_runs, misleading, shown
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
-from flwr_robustcomp.strategies.trusted_root import TrustedRoot
+from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.defence.earlier.agreement import Agreement

@@ -13,7 +13,7 @@ from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, federatio
 from flwr_robustcomp.strategies.core.memory import Memory
 from flwr_robustcomp.strategies.defence.pipeline import Pipeline, root_stage
 from flwr_robustcomp.strategies.defence.sizes import Sizes
-from flwr_robustcomp.strategies.trusted_root import TrustedRoot
+from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
 
 __all__ = ["leniency_notice", "log_settings", "setup_warnings", "strict_notice"]
 

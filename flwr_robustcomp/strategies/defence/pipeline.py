@@ -17,12 +17,12 @@ from flwr_robustcomp.strategies.defence.filter_chain import FilterChain, HonestM
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
 from flwr_robustcomp.strategies.defence.sizes import Sizes
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.trusted_root import TrustedRoot
+from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.defence.earlier.agreement import Agreement
     from flwr_robustcomp.strategies.defence.earlier.learnt_weights import LearntWeights
-    from flwr_robustcomp.strategies.defence.root_witness import RootWitness
+    from flwr_robustcomp.strategies.root.witness import RootWitness
 
 __all__ = ["Pipeline", "has_learnt_weights", "root_stage"]
 

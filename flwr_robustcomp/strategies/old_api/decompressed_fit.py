@@ -13,11 +13,11 @@ from flwr_robustcomp.protocol.old_api_records import WEIGHT_KEY
 from flwr_robustcomp.strategies.decompressed import Decompressed
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.old_api.protected_fit import HostedFit, OldHost
-from flwr_robustcomp.strategies.packed_strategy import StandsFor
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
-from flwr_robustcomp.strategies.transport import Transport
+from flwr_robustcomp.strategies.server.packed_strategy import StandsFor
+from flwr_robustcomp.strategies.server.transport import Transport
 
 __all__ = ["DecompressedFit"]
 

@@ -16,13 +16,13 @@ from flwr_robustcomp.flower import ClientManager, FitRes, OldApiStrategy, Parame
 from flwr_robustcomp.flower.old_strategies import OldFedAvg
 from flwr_robustcomp.protocol.old_api_records import WEIGHT_KEY, numbers_of
 from flwr_robustcomp.strategies.base import CompressedStrategy
-from flwr_robustcomp.strategies.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.flower.builtin import SAMPLING
 from flwr_robustcomp.strategies.flower.dense_replies import readable
 from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
 from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further
-from flwr_robustcomp.strategies.handed import Handed
 from flwr_robustcomp.strategies.hosting import NO_RESULT, Aggregate, Combined, Host
+from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
+from flwr_robustcomp.strategies.hosting.handed import Handed
 from flwr_robustcomp.strategies.old_api.replies import (
     AvailableClients,
     metrics_of,

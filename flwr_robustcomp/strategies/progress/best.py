@@ -11,8 +11,8 @@ from typing import Any
 from flwr.app import ArrayRecord
 from pydantic import Field
 
+from flwr_robustcomp._internal.metric_names import numbers_in
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.strategies.metric_names import numbers_in
 from flwr_robustcomp.strategies.progress.state import State
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from flwr_robustcomp.strategies.metric_names import is_loss
+from flwr_robustcomp._internal.metric_names import is_loss
 from flwr_robustcomp.strategies.progress.state import State
 
 __all__ = ["Curve", "ends_collapsed"]

@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from pydantic import Field
 
+from flwr_robustcomp._internal.metric_names import numbers_in
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.strategies.metric_names import numbers_in
 from flwr_robustcomp.strategies.progress.falls import Curve
 from flwr_robustcomp.strategies.progress.state import State
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationSample

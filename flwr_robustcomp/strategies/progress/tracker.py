@@ -9,11 +9,11 @@ from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from flwr.serverapp.strategy import Result
 from pydantic import BaseModel, ValidationError
 
+from flwr_robustcomp._internal.metric_names import main_metrics, numbers_in, sign_of, with_sign
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.callers import local_of
-from flwr_robustcomp.strategies.metric_names import main_metrics, numbers_in, sign_of, with_sign
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.best import BestModel
 from flwr_robustcomp.strategies.progress.falls import Curve

@@ -17,7 +17,7 @@ from flwr.serverapp import strategy as new
 from flwr_robustcomp import Checkpointed, ConfigurationError, RobustCompressed, configured_mod, configured_strategy
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.simulations import InProcessGrid, run_server_app
-from flwr_robustcomp.strategies import decoding
+from flwr_robustcomp.strategies.hosting import decoding
 from tests.support.federation import noise, record, values
 
 START = {"w": noise(0), "bias": noise(0, shape=40), "bn.running_var": np.ones(8, np.float32)}

@@ -10,8 +10,8 @@ import pytest
 from flwr.app import Message
 
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies import transport
 from flwr_robustcomp.strategies.replies import receiver
+from flwr_robustcomp.strategies.server import transport
 from flwr_robustcomp.strategies.streaming import grid as overdue
 from flwr_robustcomp.strategies.streaming import grid as streaming_grid
 

@@ -24,13 +24,13 @@ from flwr_robustcomp.strategies.defence.earlier.agreement import RECORD, Agreeme
 from flwr_robustcomp.strategies.defence.earlier.root_reputation import Evidence, Reputation, Standing, middle_third
 from flwr_robustcomp.strategies.defence.filter_chain import FilterChain
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
-from flwr_robustcomp.strategies.defence.root_measures import full_norms
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Survivors
 from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffers
+from flwr_robustcomp.strategies.root.measures import full_norms
 from flwr_robustcomp.strategies.root.training import trained_update
-from flwr_robustcomp.strategies.trusted_root import TrustedRoot
+from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
 
 __all__ = ["Learnt", "LearntWeights"]
 

@@ -32,8 +32,8 @@ from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.server import Server
+from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
-from flwr_robustcomp.strategies.transport import Transport
 
 __all__ = ["EvaluateFn", "PackedStrategy", "StandsFor", "of_transport", "start_inside"]
 

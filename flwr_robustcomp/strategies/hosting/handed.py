@@ -14,12 +14,12 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.flower import UNKNOWN_ERROR, Parameters, error_reply, reply_to
 from flwr_robustcomp.flower.aggregates import pending_aggregates
-from flwr_robustcomp.strategies.decoding import AcceptedUpdates, KeptUpdates
-from flwr_robustcomp.strategies.defence.attachments import Outlier
 from flwr_robustcomp.strategies.flower.consensus import Consensus
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent, model_key, reply_content, with_content
 from flwr_robustcomp.strategies.flower.optimisers import Pin
 from flwr_robustcomp.strategies.flower.private import NORM_BIT
+from flwr_robustcomp.strategies.hosting.attachments import Outlier
+from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.replies.common import RESERVED, Update
 from flwr_robustcomp.strategies.replies.metrics import medians
 from flwr_robustcomp.wire.dense import each_stored, record_of

@@ -17,7 +17,6 @@ from flwr_robustcomp.errors import in_words, printable, where
 from flwr_robustcomp.flower import LOG, private_copy
 from flwr_robustcomp.strategies.core.finish import NextModel
 from flwr_robustcomp.strategies.core.round import SkippedRound
-from flwr_robustcomp.strategies.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.flower.builtin import (
     flower_class,
     is_finite_state,
@@ -39,6 +38,7 @@ from flwr_robustcomp.strategies.flower.handing_over import (
 from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further, with_names_of
 from flwr_robustcomp.strategies.flower.private import check_model, is_private, leave_out
 from flwr_robustcomp.strategies.flower.stopping import ends_run
+from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
@@ -46,7 +46,7 @@ from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
 from flwr_robustcomp.strategies.report import Reason, Rejection, listed
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.handed import Handed
+    from flwr_robustcomp.strategies.hosting.handed import Handed
 
 __all__ = ["NO_RESULT", "Aggregate", "Combined", "Host", "attributes_of", "reject"]
 
@@ -211,7 +211,7 @@ class Host:
 
             warn_of_updates(screened.accepted, expected, self.wrapper)
         if trim and self.has_own_code and not self.private:
-            from flwr_robustcomp.strategies.defence.attachments import clip_further_arrays  # noqa: PLC0415 - for own code
+            from flwr_robustcomp.strategies.hosting.attachments import clip_further_arrays  # noqa: PLC0415 - for own code
 
             contents = [private_copy(update.message.content) for update in screened.accepted]
             changed, faulty = clip_further_arrays(contents, trim)

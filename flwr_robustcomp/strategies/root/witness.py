@@ -26,17 +26,17 @@ from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.context import RootVerdict
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen, claimed_sizes
 from flwr_robustcomp.strategies.defence.limits import ArrayLimit, NormLimit
-from flwr_robustcomp.strategies.defence.root_measures import alignments, chance_cosine, cosines_with, full_norms
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, masked
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffers
 from flwr_robustcomp.strategies.root.judge import Judge
+from flwr_robustcomp.strategies.root.measures import alignments, chance_cosine, cosines_with, full_norms
 from flwr_robustcomp.strategies.root.statistics import Model, moved_statistics, renewal_rates
 from flwr_robustcomp.strategies.root.testimony import FAVOURED, Records, Testimony, Trust, middle_third
 from flwr_robustcomp.strategies.root.training import trained_update
-from flwr_robustcomp.strategies.trusted_root import TrustedRoot
+from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
 
 __all__ = ["RootWitness"]
 

@@ -18,7 +18,6 @@ from flwr_robustcomp.flower import LOG, check_internals
 from flwr_robustcomp.flower.callers import callers
 from flwr_robustcomp.flower.grids import grids_in, is_simulated
 from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.strategies.collector import Collected, Collector, Reader
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
@@ -30,6 +29,7 @@ from flwr_robustcomp.strategies.replies.evaluation import Evaluation, Evaluation
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.server.collector import Collected, Collector, Reader
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.streaming.grid import Link
 

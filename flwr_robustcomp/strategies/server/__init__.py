@@ -20,13 +20,13 @@ from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.moves import measure_moves
 from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
-from flwr_robustcomp.strategies.decoding import AcceptedUpdates, KeptUpdates, sizes_of
 from flwr_robustcomp.strategies.flower.builtin import has_rule, is_optimiser
 from flwr_robustcomp.strategies.hosting import Combined, Host
+from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates, sizes_of
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import NO_GARBAGE, RoundReport
-from flwr_robustcomp.strategies.transport import Transport
+from flwr_robustcomp.strategies.server.transport import Transport
 
 __all__ = ["AggregationPlan", "RoundResult", "Server"]
 
@@ -243,7 +243,7 @@ class Server:
         """Aggregate with the app's strategy. If it raises, the round is skipped, unless the exception `ends_run`."""
         if isinstance(decoded, KeptUpdates) and host.stays_packed:
             return host.attempt(functools.partial(host.combine_packed, decoded))
-        from flwr_robustcomp.strategies.dense_aggregation import DenseAggregation  # noqa: PLC0415 - not for the default
+        from flwr_robustcomp.strategies.hosting.dense_aggregation import DenseAggregation  # noqa: PLC0415 - not for the default
 
         return DenseAggregation(host, self.transport.history.roster or Roster()).combine(decoded, trim)
 

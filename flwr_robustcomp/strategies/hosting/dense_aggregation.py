@@ -19,8 +19,6 @@ from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.finish import NextModel
 from flwr_robustcomp.strategies.core.next_model import is_finite_model
-from flwr_robustcomp.strategies.decoding import AcceptedUpdates, KeptUpdates
-from flwr_robustcomp.strategies.defence.attachments import Outlier, outliers, rare_texts
 from flwr_robustcomp.strategies.flower.builtin import (
     flower_class,
     is_optimiser,
@@ -31,8 +29,10 @@ from flwr_robustcomp.strategies.flower.handing_over import odd_ones
 from flwr_robustcomp.strategies.flower.hooks import Hooks
 from flwr_robustcomp.strategies.flower.optimisers import Pin, follow, hold
 from flwr_robustcomp.strategies.flower.private import is_clipped
-from flwr_robustcomp.strategies.handed import Handed
 from flwr_robustcomp.strategies.hosting import NO_RESULT, Combined, Host, attributes_of, reject
+from flwr_robustcomp.strategies.hosting.attachments import Outlier, outliers, rare_texts
+from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
+from flwr_robustcomp.strategies.hosting.handed import Handed
 from flwr_robustcomp.strategies.replies.common import RESERVED
 
 __all__ = ["DenseAggregation"]
