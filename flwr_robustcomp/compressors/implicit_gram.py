@@ -5,6 +5,7 @@ They are for decisions, not for the model: the dense side is rounded to 12 bits 
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 
 import numpy as np
@@ -12,15 +13,15 @@ import torch
 
 from flwr_robustcomp.compressors.arraywise import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import Piece
-from flwr_robustcomp.compressors.arraywise.form import Coded, Form
-from flwr_robustcomp.compressors.arraywise.planes import Doubles, bitmaps_of
+from flwr_robustcomp.compressors.arraywise.planes import Doubles
+from flwr_robustcomp.compressors.arraywise.stack import Quantised, Stack
 from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.ops.hadamard import unrotate
 from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots
 from flwr_robustcomp.compressors.payload import Payload
-from flwr_robustcomp.kernels.library import Pinned, address, kernel
+from flwr_robustcomp.kernels.library import address, addresses, kernel
 
 __all__ = ["ImplicitGram", "rough_dots", "rounded_dots"]
 
@@ -34,8 +35,11 @@ class ImplicitGram:
     def __init__(self, parts: Sequence[tuple[Compressor, Sequence[Payload]]], norms: Doubles) -> None:
         self._parts = parts
         self._norms = norms
-        self._stacks = [_Stack(*part) for part in parts]
         self._known: list[tuple[Doubles, Doubles]] = []
+
+    @functools.cached_property
+    def _stacks(self) -> list[_Stack]:
+        return [_Stack(*part) for part in self._parts]
 
     def cross(self, weights: Doubles) -> Doubles:
         """Return each update's inner product with the weighted sum of the others. Answers are kept for later stages."""
@@ -76,7 +80,8 @@ class _Stack:
         self._pieces = []
         if coded and isinstance(q, Arraywise):
             self._form = q.form(payloads[0])
-            self._pieces = [_Piece(self._form, piece, coded) for piece in self._form.blocks.pieces]
+            stack = Stack(self._form, [*coded.values()])
+            self._pieces = [_Piece(stack, self._coded, piece) for piece in self._form.blocks.pieces]
 
     def dots(self, x: torch.Tensor) -> Doubles:
         products = np.zeros(len(self._coded) + len(self._others))
@@ -109,31 +114,18 @@ class _Stack:
 class _Piece:
     """A slice of one array, in the vectors that have quantised it and in those that send it exactly."""
 
-    def __init__(self, form: Form, piece: Piece, vectors: dict[int, Coded]) -> None:
-        self._form = form
+    def __init__(self, stack: Stack, indices: Integers, piece: Piece) -> None:
+        self._form = stack.form
         self._piece = piece
-        self._exact = {}
-        quantised = {}
-        for i, vector in vectors.items():
-            values = vector.values(piece)
-            if values is not None:
-                self._exact[i] = values
-            planes = vector.quantised(piece)
-            if planes is not None:
-                quantised[i] = planes
-        self._owners = np.repeat(list(quantised), form.bits)
-        if quantised:
-            bitmaps, self._scales = bitmaps_of(list(quantised.values()))
-        else:
-            bitmaps = []
-            self._scales = np.zeros(0)
-        self._bitmaps = Pinned(bitmaps)
+        self._exact = {int(indices[row]): values for row, values in stack.exact(piece).items()}
+        quantised = stack.quantised(piece)
+        self._signs = None if quantised is None else _Signs(quantised, indices)
 
     def add_dots(self, products: Doubles, x: Floats) -> None:
         """Add each vector's product with x in this slice."""
         part = x[self._piece.coordinates]
-        if self._bitmaps:
-            self._add_quantised(products, self._form.rotate(part.astype(np.float32, copy=False), self._piece))
+        if self._signs is not None:
+            self._signs.add_dots(products, self._form.rotate(part.astype(np.float32, copy=False), self._piece))
         self._add_exact(products, part)
 
     def add_products(self, products: Doubles, total: Doubles, weights: Doubles, *, alone: bool) -> None:
@@ -146,28 +138,44 @@ class _Piece:
         part = total[self._piece.coordinates]
         for i, values in self._exact.items():
             part += weights[i] * values
-        if self._bitmaps:
+        if self._signs is not None:
             mixed = self._exact or not alone
             if mixed:
                 rotated = form.rotate(part.astype(np.float32), piece)
             else:
                 rotated = np.zeros(piece.size, np.float32)
-            accumulate_block_signs(rotated, self._bitmaps, self._scales * weights[self._owners, None], piece.sizes)
-            self._add_quantised(products, rotated)
+            self._signs.add_products(products, rotated, weights)
             if mixed:
                 part[:] = unrotate(rotated, form.seed, form.round_, first=piece.first_sign)
         self._add_exact(products, part)
-
-    def _add_quantised(self, products: Doubles, rotated: Floats) -> None:
-        dots = rounded_dots(self._bitmaps, rotated, np.array(self._piece.sizes, np.int64))
-        products += np.bincount(self._owners, (self._scales * dots).sum(axis=1), len(products))
 
     def _add_exact(self, products: Doubles, part: Floats) -> None:
         for i, values in self._exact.items():
             products[i] += np.einsum("j,j", values, part, dtype=float)
 
 
-def rounded_dots(bitmaps: Pinned, x: Floats, sizes: Integers) -> Doubles:
+class _Signs:
+    """Quantised blocks in their rotated basis. ``indices`` are the places of their stack's vectors among all updates."""
+
+    def __init__(self, quantised: Quantised, indices: Integers) -> None:
+        self._quantised = quantised
+        self._owners = np.repeat(indices[quantised.rows], quantised.bits)
+
+    def add_products(self, products: Doubles, rotated: Floats, weights: Doubles) -> None:
+        """Add the vectors' weighted sum to ``rotated``, and each vector's product with the result to ``products``."""
+        quantised = self._quantised
+        scales = quantised.plane_scales() * weights[self._owners, None]
+        accumulate_block_signs(rotated, quantised.bitmaps, scales, quantised.sizes)
+        self.add_dots(products, rotated)
+
+    def add_dots(self, products: Doubles, rotated: Floats) -> None:
+        """Add each vector's product with a rotated vector."""
+        quantised = self._quantised
+        dots = rounded_dots(quantised.bitmaps, rotated, np.array(quantised.sizes, np.int64))
+        products += np.bincount(self._owners, (quantised.plane_scales() * dots).sum(axis=1), len(products))
+
+
+def rounded_dots(bitmaps: Sequence[bytes], x: Floats, sizes: Integers) -> Doubles:
     """Return `sign_dots` for x rounded to 12 bits in each block, which is several times as fast.
 
     A rotated block has no outliers, so a cosine changes by about 0.001 / sqrt(d): a thousandth of what chance does.
@@ -179,5 +187,5 @@ def rounded_dots(bitmaps: Pinned, x: Floats, sizes: Integers) -> Doubles:
     if dot is None:
         return np.asarray(sign_dots(bitmaps, rounded.astype(float), sizes.tolist()) * units)
     dots = np.empty((len(bitmaps), sizes.size), np.int32)
-    dot(address(dots), bitmaps.pointers, len(bitmaps), address(rounded), address(sizes), sizes.size)
+    dot(address(dots), addresses(bitmaps), len(bitmaps), address(rounded), address(sizes), sizes.size)
     return np.asarray(dots * units.astype(float))

@@ -208,54 +208,87 @@ static inline __attribute__((always_inline)) void NAME(add_clipped)(REAL *restri
   }
 }
 
-static inline __attribute__((always_inline)) void NAME(clip)(REAL *out, const NAME(Rows) rows, const uint8_t *exempt, REAL *bounds,
-                                                             size_t count, double *sums, WORD *keys, const REAL *weights,
-                                                             const uint8_t *spared, const REAL *limits, size_t m, size_t half,
-                                                             size_t trim) {
-  REAL *below = bounds, *above = bounds + count;
+/* What a clipped sum of m rows needs besides them. sums is (m, 4), and limits has the widening and the floor. keys, shape
+ * (2 half + 1, TILE), and lanes are room; half is a power of two, at least GROUP and m / 2. */
+typedef struct {
+  double *sums;
+  WORD *keys;
+  REAL (*lanes)[4][TILE];
+  const REAL *weights, *limits;
+  const uint8_t *spared;
+  size_t m, half, trim;
+} NAME(Clipping);
+
+static inline NAME(Clipping) NAME(begun)(NAME(Clipping) how) {
+  how.keys += -(uintptr_t)how.keys % 64 / sizeof *how.keys; /* to a cache line */
+  memset(how.lanes, 0, how.m * sizeof *how.lanes);
+  return how;
+}
+
+static inline void NAME(add_lanes)(const NAME(Clipping) how) {
+  for (size_t i = 0; i < how.m; i++)
+    for (size_t j = 0; j < TILE; j++)
+      for (size_t k = 0; k < 4; k++) how.sums[4 * i + k] += how.lanes[i][k][j];
+}
+
+static inline __attribute__((always_inline)) void NAME(clip)(REAL *out, const NAME(Rows) rows, const uint8_t *exempt, REAL *below,
+                                                             REAL *above, size_t count, const NAME(Clipping) how) {
   const size_t whole = count - count % TILE;
-  keys += -(uintptr_t)keys % 64 / sizeof *keys; /* to a cache line */
-  for (size_t j = 0; j < 2 * half * TILE; j++) keys[j] = LARGEST_KEY;
-#define RANGES(c, n) NAME(ranges)(below + c, above + c, rows, exempt + c, c, n, keys, m, half, trim, limits[0], limits[1])
+  for (size_t j = 0; j < 2 * how.half * TILE; j++) how.keys[j] = LARGEST_KEY;
+#define RANGES(c, n) \
+  NAME(ranges)(below + c, above + c, rows, exempt + c, c, n, how.keys, how.m, how.half, how.trim, how.limits[0], how.limits[1])
   for (size_t c = 0; c < whole; c += TILE) RANGES(c, TILE);
   if (whole < count) RANGES(whole, count - whole);
 #undef RANGES
   memset(out, 0, count * sizeof *out);
-  for (size_t i = 0; i < m; i++) {
-    REAL lanes[4][TILE] = {{0}};
-#define ADD(c, n, spared) NAME(add_clipped)(out, lanes, rows, i, c, n, below, above, weights[i], spared)
-    if (spared[i]) for (size_t c = 0; c < whole; c += TILE) ADD(c, TILE, 1);
+  for (size_t i = 0; i < how.m; i++) {
+    REAL lanes[4][TILE];
+    memcpy(lanes, how.lanes[i], sizeof lanes);
+#define ADD(c, n, spared) NAME(add_clipped)(out, lanes, rows, i, c, n, below, above, how.weights[i], spared)
+    if (how.spared[i]) for (size_t c = 0; c < whole; c += TILE) ADD(c, TILE, 1);
     else for (size_t c = 0; c < whole; c += TILE) ADD(c, TILE, 0);
-    ADD(whole, count - whole, spared[i]);
+    ADD(whole, count - whole, how.spared[i]);
 #undef ADD
-    for (size_t j = 0; j < TILE; j++)
-      for (size_t k = 0; k < 4; k++) sums[4 * i + k] += lanes[k][j];
+    memcpy(how.lanes[i], lanes, sizeof lanes);
   }
 }
 
-/* Writes the clipped sum of values, shape (m, count), to out, and adds each row's lanes to sums, shape (m, 4). bounds, shape
- * (2, count), and keys, shape (2 half + 1, TILE), are room; half is a power of two, at least GROUP and m / 2. */
-RC_EXPORT void RC(NAME(clipped_sum))(REAL *out, const uint8_t *exempt, REAL *bounds, double *sums, WORD *keys, const REAL *weights,
-                                     const uint8_t *spared, const REAL *limits, size_t m, size_t half, size_t trim,
-                                     const REAL *values, size_t count) {
+/* Writes the clipped sum of values, shape (m, count), to out, and their ranges to bounds, shape (2, count). */
+RC_EXPORT void RC(NAME(clipped_sum))(REAL *out, const uint8_t *exempt, REAL *bounds, double *sums, WORD *keys, void *lanes,
+                                     const REAL *weights, const uint8_t *spared, const REAL *limits, size_t m, size_t half,
+                                     size_t trim, const REAL *values, size_t count) {
+  const NAME(Clipping) how = NAME(begun)((NAME(Clipping)){sums, keys, lanes, weights, limits, spared, m, half, trim});
   const NAME(Rows) rows = {.stride = count, .values = values};
-  NAME(clip)(out, rows, exempt, bounds, count, sums, keys, weights, spared, limits, m, half, trim);
+  NAME(clip)(out, rows, exempt, bounds, bounds + count, count, how);
+  NAME(add_lanes)(how);
 }
 
-/* The same for the full block at `start` of m vectors, with the planes of unpack_planes and a factor each. The rows stay integers,
- * which halves what passes through the caches. room holds m PADDED of them and a cache line. */
-RC_EXPORT void RC(NAME(clipped_planes))(REAL *out, const uint8_t *exempt, REAL *bounds, double *sums, WORD *keys, const REAL *weights,
-                                        const uint8_t *spared, const REAL *limits, size_t m, size_t half, size_t trim, int16_t *room,
-                                        const uint8_t *const *planes, const REAL *factors, size_t bits, size_t start, size_t first,
-                                        uint64_t seed) {
+/* The same for full blocks of m vectors, given as to unpack_planes. A vector without planes is zero, and so is a coordinate that
+ * is not touched. The rows stay integers, which halves what passes through the caches. room holds m PADDED of them, m factors
+ * and a cache line. */
+RC_EXPORT void RC(NAME(clipped_planes))(REAL *out, const uint8_t *exempt, REAL *bounds, double *sums, WORD *keys, void *lanes,
+                                        const REAL *weights, const uint8_t *spared, const REAL *limits, size_t m, size_t half,
+                                        size_t trim, REAL *room, const uint8_t *const *planes, const REAL *scales,
+                                        const uint8_t *touched, size_t bits, size_t blocks, size_t start, size_t count,
+                                        size_t first, uint64_t seed) {
+  const NAME(Clipping) how = NAME(begun)((NAME(Clipping)){sums, keys, lanes, weights, limits, spared, m, half, trim});
   _Alignas(64) REAL signs[MAX_BLOCK];
-  NAME(write_signs)(signs, first + start, seed);
-  room += -(uintptr_t)room % 64 / sizeof *room; /* to a cache line */
-  for (size_t i = 0; i < m; i++) {
-    for (size_t k = 0; k < bits && i + 1 < m; k++)
-      for (size_t at = 0; at < MAX_BLOCK / 8; at += 64) __builtin_prefetch(planes[(i + 1) * bits + k] + start / 8 + at);
-    transform(room + i * PADDED, planes + i * bits, start / 8, bits);
+  REAL *factors = room;
+  int16_t *levels = (int16_t *)(room + m);
+  levels += -(uintptr_t)levels % 64 / sizeof *levels; /* to a cache line */
+  for (size_t c = 0; c < count; c += MAX_BLOCK) {
+    const size_t from = (start + c) / 8;
+    NAME(write_signs)(signs, first + start + c, seed);
+    for (size_t j = 0; j < MAX_BLOCK; j++) signs[j] *= touched[c + j];
+    for (size_t i = 0; i < m; i++) {
+      for (size_t k = 0; k < bits && i + 1 < m && planes[(i + 1) * bits]; k++)
+        for (size_t at = 0; at < MAX_BLOCK / 8; at += 64) __builtin_prefetch(planes[(i + 1) * bits + k] + from + at);
+      factors[i] = scales[i * blocks + (start + c) / MAX_BLOCK];
+      if (planes[i * bits]) transform(levels + i * PADDED, planes + i * bits, from, bits);
+      else memset(levels + i * PADDED, 0, MAX_BLOCK * sizeof *levels);
+    }
+    const NAME(Rows) rows = {.packed = 1, .stride = PADDED, .signs = signs, .factors = factors, .sums = levels};
+    NAME(clip)(out + c, rows, exempt + c, bounds + c, bounds + count + c, MAX_BLOCK, how);
   }
-  const NAME(Rows) rows = {.packed = 1, .stride = PADDED, .signs = signs, .factors = factors, .sums = room};
-  NAME(clip)(out, rows, exempt, bounds, MAX_BLOCK, sums, keys, weights, spared, limits, m, half, trim);
+  NAME(add_lanes)(how);
 }

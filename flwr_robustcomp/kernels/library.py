@@ -7,7 +7,6 @@ Each kernel has a NumPy fallback with the same summation order, and so the same 
 from __future__ import annotations
 
 import ctypes
-import functools
 import os
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -53,15 +52,17 @@ _ARGUMENTS = {
     "add_uncut": "pnnppnppppnp",
     "add_words": "pnnnppppnn",
     "any_in_runs": "ppppn",
-    "clipped_planes": "ppppppppnnnpppnnnu",
-    "clipped_sum": "ppppppppnnnpn",
+    "clipped_planes": "pppppppppnnnppppnnnnnu",
+    "clipped_sum": "pppppppppnnnpn",
     "copy_runs": "pppppnn",
     "count_codes": "ppnn",
     "count_levels": "ppnp",
     "dot_signs": "pnnpnpp",
     "dot_signs_short": "ppnppn",
+    "folded_squares": "ppn",
     "large_entries": "pnpp",
     "largest": "ppnn",
+    "level_squares": "ppnnpn",
     "magnitudes": "pppnn",
     "make_words": "pppnp",
     "measure_words": "ppnnnnppp",
@@ -164,21 +165,43 @@ def address(array: npt.NDArray[Any]) -> int:
         raise ConfigurationError("an array for a kernel must be contiguous, got strides")
     if array.flags.writeable:  # in a third of the time
         return ctypes.addressof(_NO_BYTES.from_buffer(array))  # type: ignore[arg-type]
-    return int(array.__array_interface__["data"][0])
+    return int(array.ctypes.data)
 
 
-class Pinned(tuple[bytes, ...]):
-    """Byte strings that many kernel calls read, so that their `addresses` are worth keeping."""
+class Pinned(Sequence[bytes]):
+    """Byte strings of one ``size`` that kernels read in place, given by their ``addresses``. ``owner`` keeps them alive."""
 
-    @functools.cached_property
-    def pointers(self) -> ctypes.Array[ctypes.c_char_p]:
-        """The C array of their addresses."""
-        return addresses([*self])
+    def __init__(self, addresses: npt.NDArray[np.uintp], size: int, owner: object) -> None:
+        self.addresses = addresses
+        self._size = size
+        self._owner = owner
+
+    @classmethod
+    def of_rows(cls, rows: npt.NDArray[Any]) -> Pinned:
+        """Return the rows of a contiguous matrix."""
+        size = rows.shape[1] * rows.itemsize
+        return cls(address(rows) + size * np.arange(len(rows), dtype=np.uintp), size, rows)
+
+    def __len__(self) -> int:
+        return len(self.addresses)
+
+    def __getitem__(self, index: Any) -> Any:
+        """Return a copy of a string, or for a slice the strings in place."""
+        if isinstance(index, slice):
+            return Pinned(self.addresses[index].copy(), self._size, self._owner)
+        return ctypes.string_at(int(self.addresses[index]), self._size)
+
+    def sliced(self, start: int, size: int) -> Pinned:
+        """Return ``size`` bytes of each string, from ``start`` on."""
+        return Pinned(self.addresses + start, size, self._owner)
 
 
 def addresses(bodies: Sequence[bytes]) -> ctypes.Array[ctypes.c_char_p]:
     """Return a C array of pointers to the byte strings, without copying; the caller must keep them alive."""
-    return bodies.pointers if isinstance(bodies, Pinned) else (ctypes.c_char_p * len(bodies))(*map(_pointer, bodies))
+    pointers = ctypes.c_char_p * len(bodies)
+    if isinstance(bodies, Pinned):
+        return pointers.from_buffer(bodies.addresses)  # type: ignore[arg-type]
+    return pointers(*map(_pointer, bodies))
 
 
 def _pointer(body: bytes) -> ctypes.c_char_p:

@@ -127,3 +127,22 @@ RC_EXPORT void RC(multiply_signs)(double *out, size_t from, size_t to, const uin
       }
   }
 }
+
+/* out[b] = the sum of the squared levels of block b, for n blocks of one vector whose `bits` planes have `words` words each. */
+RC_EXPORT void RC(level_squares)(double *out, const uint8_t *planes, size_t bits, size_t words, const int64_t *sizes, size_t n) {
+  const int64_t top = ((int64_t)1 << bits) - 1;
+  for (size_t b = 0, start = 0; b < n; start += (size_t)sizes[b++] / 64) {
+    int64_t sum = sizes[b] * top * top;
+    for (size_t j = 0; j < bits; j++)
+      for (size_t k = j + 1; k < bits; k++) {
+        uint64_t differ = 0;
+        _Pragma("GCC unroll 4") for (size_t w = start; w < start + (size_t)sizes[b] / 64; w++) {
+          uint64_t x, y;
+          memcpy(&x, planes + 8 * (j * words + w), 8), memcpy(&y, planes + 8 * (k * words + w), 8);
+          differ += count_ones(x ^ y);
+        }
+        sum -= (int64_t)(differ << (j + k + 2));
+      }
+    out[b] = (double)sum;
+  }
+}

@@ -15,6 +15,17 @@ ROWS(wide_squares_f32, float, double, SQUARE_f64)
 ROWS(wide_magnitudes_f64, double, double, ABS_f64)
 ROWS(wide_squares_f64, double, double, SQUARE_f64)
 
+/* *sum = the total of the squares of n <= 4096 entries, see _LONG in compressors/ops/norms.py. */
+#define FOLDED_SQUARES(name, real)                                         \
+  RC_EXPORT void RC(name)(double *sum, const real *x, size_t n) {          \
+    double parts[4096];                                                    \
+    for (size_t j = 0; j < n; j++) parts[j] = (double)x[j] * (double)x[j]; \
+    *sum = total(parts, n);                                                \
+  }
+
+FOLDED_SQUARES(folded_squares_f32, float)
+FOLDED_SQUARES(folded_squares_f64, double)
+
 /* max |x| of each bucket, or NaN: without their signs, numbers are ordered as their bits are, and NaN is above infinity. */
 #define LARGEST(name, real, word)                                                     \
   RC_EXPORT void RC(name)(real *largest, const real *x, size_t d, size_t bucket) {    \

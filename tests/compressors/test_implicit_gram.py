@@ -8,7 +8,6 @@ from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors import Arraywise, vector_norm
 from flwr_robustcomp.compressors.implicit_gram import ImplicitGram, rough_dots, rounded_dots
 from flwr_robustcomp.compressors.ops.signs import sign_dots
-from flwr_robustcomp.kernels.library import Pinned
 from flwr_robustcomp.packing import Packing
 from tests.support.effort import effort
 
@@ -17,7 +16,7 @@ from tests.support.effort import effort
 def test_every_kernel_gives_the_same_rounded_dots(kind):
     rng, sizes = np.random.default_rng(0), np.array([4096, 4096, 1024, 128, 64])
     x = np.float32({"normal": rng.normal(size=9408), "ones": 1, "minus ones": -1, "zeros": 0}[kind] * np.ones(9408))
-    bitmaps = Pinned([b"\xff" * 1176, bytes(1176), *(rng.bytes(1176) for _ in range(260))])  # two batches
+    bitmaps = [b"\xff" * 1176, bytes(1176), *(rng.bytes(1176) for _ in range(260))]  # two batches
     results = []
     for target in kernels.available():
         with kernels.using(target):

@@ -276,10 +276,15 @@ class Arraywise(ShapeAware):
         return Form(blocks_of(self._shapes(shape)), dtype, self.bits, self.seed, self.round_)
 
     def _shapes(self, shape: Sequence[int]) -> tuple[tuple[int, ...], ...]:
-        return self.shapes if tuple(shape) == (sum(map(math.prod, self.shapes)),) else (tuple(shape),)
+        return self.shapes if tuple(shape) == (_total_size(self.shapes),) else (tuple(shape),)
 
     def _parameters(self, shape: Sequence[int]) -> Scalars:
         return self.seed, self.round_, self.bits, len(self._shapes(shape))
+
+
+@functools.lru_cache(maxsize=256)
+def _total_size(shapes: tuple[tuple[int, ...], ...]) -> int:
+    return sum(map(math.prod, shapes))
 
 
 @functools.lru_cache(maxsize=4)

@@ -27,14 +27,16 @@ _PIECE = 64 * MAX_BLOCK
 class Piece:
     """A run of consecutive rotation blocks of one array, which is processed as a unit to bound memory.
 
-    ``array`` is the array's index. ``coordinates`` slices the flat vector, and ``blocks`` slices the list of all blocks.
+    ``number`` and ``array`` are the piece's index and the array's. ``coordinates`` slices the flat vector, and ``blocks``
+    slices the list of all blocks.
     """
 
+    number: int
     array: int
     coordinates: slice
     blocks: slice
 
-    @property
+    @functools.cached_property
     def size(self) -> int:
         """Number of coordinates."""
         return int(self.coordinates.stop - self.coordinates.start)
@@ -65,6 +67,10 @@ class Blocks:
         The runs of blocks that are processed at a time. Together they cover the bodies.
     sizes, arrays : numpy.ndarray, shape (blocks,)
         The size of each block, and the index of its array.
+    words : numpy.ndarray, shape (blocks,)
+        The length of each block's bitmaps, in 64-bit words.
+    tail_arrays : numpy.ndarray
+        The index of the array of each entry in the tails.
     """
 
     def __init__(self, shapes: tuple[tuple[int, ...], ...]) -> None:
@@ -83,12 +89,16 @@ class Blocks:
         for array, (start, stop) in enumerate(zip(starts.tolist(), self.tails.starts.tolist(), strict=True)):
             for first in range(start, stop, _PIECE):
                 sizes = block_sizes(min(_PIECE, stop - first))
-                self.pieces.append(Piece(array, slice(first, first + sum(sizes)), slice(len(table), len(table) + len(sizes))))
+                coordinates = slice(first, first + sum(sizes))
+                self.pieces.append(Piece(len(self.pieces), array, coordinates, slice(len(table), len(table) + len(sizes))))
                 table += [(size, array) for size in sizes]
         self.sizes, self.arrays = np.array(table, np.int64).reshape(-1, 2).T.copy()
         ends = np.cumsum(self.sizes) + (np.cumsum(self.tails.lengths) - self.tails.lengths)[self.arrays]
         self._first_rows = np.searchsorted(self.rows.edges, ends - self.sizes, side="right") - 1
         self._end_rows = np.searchsorted(self.rows.edges, ends)
+        self.words = self.sizes // WORD
+        self.tail_arrays = np.repeat(np.arange(len(shapes)), self.tails.lengths)
+        self._piece_edges = np.array([0, *(piece.blocks.stop for piece in self.pieces)])
 
     @functools.cached_property
     def pieces_of(self) -> list[list[Piece]]:
@@ -102,15 +112,33 @@ class Blocks:
         """Return two masks: which arrays, and which rotation blocks, overlap the model rows marked in ``rows`` (None: all)."""
         if rows is None:
             return np.ones(self.edges.size - 1, np.bool_), np.ones(self.sizes.size, np.bool_)
-        before = np.append(0, np.cumsum(rows))
+        before = _sums_before(rows)
         return np.logical_or.reduceat(rows, self.rows.firsts), before[self._end_rows] > before[self._first_rows]
+
+    def word_offsets(self, sent: Mask) -> Integers:
+        """Return where each block begins in a bitmap of the ``sent`` ones, then its end; in words, shape (blocks + 1,)."""
+        return _sums_before(self.words * sent)
+
+    def piece_offsets(self, sent: Mask) -> Integers:
+        """Return the `word_offsets` of the pieces, shape (pieces + 1,)."""
+        return self.word_offsets(sent)[self._piece_edges]
 
     def untouched_in(self, piece: Piece, rows: Mask) -> Runs:
         """Return the coordinate ranges of the model rows not marked in ``rows``, within and relative to the slice ``piece``."""
-        first, end = self._first_rows[piece.blocks.start], self._end_rows[piece.blocks.stop - 1]
-        changes = np.flatnonzero(np.diff(rows[first:end], prepend=True, append=True))
-        bounds = np.clip(self.rows.edges[first + changes] - piece.coordinates.start, 0, piece.size)
+        first = self._first_rows[piece.blocks.start]
+        end = self._end_rows[piece.blocks.stop - 1]
+        padded = np.ones(end - first + 2, np.bool_)
+        padded[1:-1] = rows[first:end]
+        (changes,) = (padded[1:] != padded[:-1]).nonzero()
+        bounds = np.minimum(np.maximum(self.rows.edges[first + changes] - piece.coordinates.start, 0), piece.size)
         return Runs(bounds[::2].copy(), bounds[1::2] - bounds[::2])
+
+
+def _sums_before(values: Integers | Mask) -> Integers:
+    """Return the sum of the values before each one, then that of all."""
+    sums = np.zeros(values.size + 1, np.int64)
+    np.add.accumulate(values, dtype=np.int64, out=sums[1:])
+    return sums
 
 
 blocks_of = functools.lru_cache(maxsize=256)(Blocks)

@@ -8,25 +8,21 @@ docs/wire-format.md has the details.
 
 from __future__ import annotations
 
-import ctypes
 import functools
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, Blocks, Piece
 from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes, level_norms, quantise
-from flwr_robustcomp.compressors.coding.masks import Floats, Mask, read_mask, write_mask
-from flwr_robustcomp.compressors.ops.clipping import PackedBlock
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, rotate, unrotate
+from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask, read_mask, write_mask
+from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, rotate
 from flwr_robustcomp.compressors.ops.norms import array_norm, total, wide_squares
 from flwr_robustcomp.errors import WireError, require
-from flwr_robustcomp.randomness import signs_seed
 
 __all__ = ["QUIET", "Coded", "Form", "exact_numbers"]
 
@@ -76,18 +72,12 @@ class Coded:
         start = piece.coordinates.start - self.blocks.edges[piece.array]
         return body[start : start + piece.size]
 
-    def quantised(self, piece: Piece) -> tuple[Planes, Doubles] | None:
-        """Return the levels (one bitmap per bit) and block scales of a slice of an array; None if none of it is quantised."""
-        start = self._words[piece.blocks.start]
-        stop = self._words[piece.blocks.stop]
-        if start == stop:
-            return None
-        planes = self.planes[:, start:stop]
-        if stop - start < piece.size // WORD:
-            planes = np.zeros((len(planes), piece.size // WORD), np.uint64)
-            sent_words = np.repeat(self.sent[piece.blocks], self.blocks.sizes[piece.blocks] // WORD)
-            planes[:, sent_words] = self.planes[:, start:stop]
-        return planes, self._scales[piece.blocks]
+    def copy_planes(self, out: Planes, piece: Piece) -> None:
+        """Copy the bitmaps of the quantised blocks of a piece to their places in ``out``, shape (bits, the piece's words)."""
+        start, stop = self.piece_offsets[piece.number : piece.number + 2]
+        sent_words = self.sent[piece.blocks].repeat(self.blocks.words[piece.blocks])
+        for target, plane in zip(out, self.planes, strict=True):
+            target[sent_words] = plane[start:stop]
 
     @functools.cached_property
     def norm(self) -> float:
@@ -100,11 +90,13 @@ class Coded:
         return [*map(array_norm, self.exact.values())]
 
     @functools.cached_property
-    def _words(self) -> npt.NDArray[np.int64]:
-        return np.append(0, np.cumsum(self.blocks.sizes // WORD * self.sent))
+    def piece_offsets(self) -> Integers:
+        """The word of the bitmaps at which each piece begins, then their length."""
+        return self.blocks.piece_offsets(self.sent)
 
     @functools.cached_property
-    def _scales(self) -> Doubles:
+    def scales(self) -> Doubles:
+        """The factor on each block's levels, shape (blocks,); zero for a block that is not quantised."""
         scales = np.zeros(self.sent.size)
         scales[self.sent] = self.norms / level_norms(self.planes, self.blocks.sizes[self.sent])
         return scales
@@ -123,47 +115,6 @@ class Form:
     def rotate(self, x: Floats, piece: Piece) -> Floats:
         """Apply the round's shared Hadamard rotation to x, the slice of an array that ``piece`` describes."""
         return rotate(x, self.seed, self.round_, first=piece.first_sign)
-
-    def unpacker(
-        self, piece: Piece, vectors: Sequence[tuple[Planes, Doubles] | None], factors: Doubles, dtype: np.dtype[np.floating]
-    ) -> Callable[[Floats, int, bool], Floats | PackedBlock]:
-        """Return a function ``unpack(out, start, lazy)`` that decodes n coordinates of m quantised updates into ``out`` (m, n).
-
-        ``vectors`` holds each update's (bitmaps, block scales) for the array slice ``piece``, or None if it has none. Each is
-        multiplied by its factor. ``start`` is an offset into the slice and a multiple of `MAX_BLOCK`. The function returns
-        ``out``, or if ``lazy`` it may leave the decoding to `ClippedSum`.
-        """
-        planes = {}
-        scales = np.zeros((len(vectors), len(piece.sizes)), dtype)
-        for i, vector in enumerate(vectors):
-            if vector is not None:
-                planes[i], block_scales = vector
-                scales[i] = factors[i] * block_scales
-        kernel = kernels.kernel(f"unpack_planes_f{8 * dtype.itemsize}")
-        seed = signs_seed(self.seed, self.round_)
-        pointers = (ctypes.c_void_p * (len(vectors) * self.bits))()
-        for i, rows in planes.items():
-            first = kernels.address(rows[0])
-            pointers[i * self.bits : (i + 1) * self.bits] = [first + k * rows.strides[0] for k in range(self.bits)]
-
-        def unpack(out: Floats, start: int, lazy: bool) -> Floats | PackedBlock:
-            m, n = out.shape
-            if kernel is not None and lazy and n == MAX_BLOCK and len(planes) == m and self.bits < 4:
-                return PackedBlock(out, pointers, scales[:, start // n].copy(), self.bits, start, piece.first_sign, seed)
-            if kernel is not None:
-                place = kernels.address
-                kernel(place(out), pointers, place(scales), m, self.bits, scales.shape[1], start, n, piece.first_sign, seed)
-                return out
-            for i, rows in planes.items():
-                words = np.ascontiguousarray(rows[:, start // WORD : (start + n) // WORD])
-                bits = np.unpackbits(words.view(np.uint8), axis=1, bitorder="little")
-                out[i] = sum(plane << k + 1 for k, plane in enumerate(bits))
-                out[i] -= 2**self.bits - 1
-                block_scales = scales[i, start // MAX_BLOCK :]
-                unrotate(out[i], self.seed, self.round_, first=piece.first_sign + start, factors=block_scales, out=out[i])
-            return out
-
-        return unpack
 
     def encode(self, x: Floats, exact: Collection[int] = (), *, least_error: bool = False) -> Coded:
         """Quantise a vector, shape (d,), except the arrays at the indices ``exact``. Raise ValueError if it is not finite.
@@ -239,21 +190,29 @@ class Form:
             if not (are_ascending and are_large and arrays[numbers].all()):
                 raise WireError(f"exact arrays must be ascending, large and touched, got {numbers[:8].tolist()}")
             sent &= ~np.isin(blocks.arrays, numbers)
-        in_tails = np.repeat(arrays, blocks.tails.lengths)
-        entries = self._take_entries(cursor, int(np.count_nonzero(in_tails)))
-        tails = np.zeros(in_tails.size, entries.dtype)
-        tails[in_tails] = entries
+        tails = self._take_tails(cursor, arrays)
         bodies = {array: self._take_entries(cursor, int(blocks.bodies.lengths[array])) for array in numbers.tolist()}
-        words = blocks.sizes[sent] // WORD
+        words = blocks.words[sent]
         norms = cursor.take(words.size, "<f4").copy()
         planes = cursor.take(self.bits * int(words.sum()), "u8").reshape(self.bits, -1)
         if cursor.offset != len(body):
             raise WireError(f"the body must be {cursor.offset} bytes, got {len(body)}")
-        if np.signbit(norms).any() or not (norms <= self._largest_norm).all():
+        # As unsigned integers, floats keep their order, and NaN and anything with a sign come after infinity.
+        if norms.view("<u4").max(initial=0) > np.float32(self._largest_norm).view(np.uint32):
             raise WireError(f"block norms must be in [0, {self._largest_norm:g}]")
-        if not norms.all() and planes[:, np.repeat(norms == 0, words)].any():
+        if np.count_nonzero(norms) < norms.size and planes[:, np.repeat(norms == 0, words)].any():
             raise WireError("a block of norm zero must have no bit set")
         return Coded(blocks, rows, tails, bodies, sent, norms, planes)
+
+    def _take_tails(self, cursor: _Cursor, touched_arrays: Mask) -> Floats:
+        """Read the entries outside the blocks. Those of untouched arrays are not sent, and are zero."""
+        in_tails = touched_arrays[self.blocks.tail_arrays]
+        entries = self._take_entries(cursor, int(np.count_nonzero(in_tails)))
+        if entries.size == in_tails.size:
+            return entries
+        tails = np.zeros(in_tails.size, entries.dtype)
+        tails[in_tails] = entries
+        return tails
 
     @property
     def _largest_norm(self) -> float:

@@ -7,8 +7,6 @@ At two bits, uniform levels have 1 % more error than Lloyd-Max levels. All arith
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
-from typing import cast
 
 import numpy as np
 import numpy.typing as npt
@@ -19,7 +17,7 @@ from flwr_robustcomp.compressors.coding.masks import Floats, Integers
 from flwr_robustcomp.compressors.ops.hadamard import block_sizes, runs_of_blocks
 from flwr_robustcomp.compressors.ops.norms import magnitudes, squares
 
-__all__ = ["STEPS", "Doubles", "Planes", "bitmaps_of", "level_norms", "quantise", "worst_error"]
+__all__ = ["STEPS", "Doubles", "Planes", "level_norms", "quantise", "worst_error"]
 
 Planes = npt.NDArray[np.uint64]
 """The bit planes of a vector quantised to b bits, one packed bitmap per bit: shape (b, coordinates / 64)."""
@@ -56,7 +54,7 @@ def quantise(y: Floats, bits: int, *, least_error: bool) -> tuple[Planes, Double
         products[blocks] = 2 * magnitudes(rows) * (spread > _NEGLIGIBLE)
     if not products.all():
         planes[:, np.repeat(products == 0, np.array(sizes) // WORD)] = 0
-    projections = products / level_norms(planes, np.array(sizes))
+    projections = products / level_norms(planes, np.array(sizes, np.int64))
     if least_error:
         return planes, projections
     return planes, np.minimum(energies / np.where(products > 0, projections, 1.0), _MAX_GAIN * projections)
@@ -80,21 +78,17 @@ def _round(planes: Planes, rows: Floats, factors: Floats) -> None:
 
 def level_norms(planes: Planes, sizes: Integers) -> Doubles:
     """Return the l2 norm of each block's integer levels. ``planes`` holds one bitmap per bit, ``sizes`` the block sizes."""
-    starts, total = (np.cumsum(sizes) - sizes) // WORD, sizes * (2 ** len(planes) - 1) ** 2
+    kernel = kernels.kernel("level_squares")
+    if kernel is not None:
+        sums = np.empty(sizes.size)
+        kernel(kernels.address(sums), kernels.address(planes), *planes.shape, kernels.address(sizes), sizes.size)
+        return np.sqrt(sums)
+    starts = (np.cumsum(sizes) - sizes) // WORD
+    total = sizes * (2 ** len(planes) - 1) ** 2
     for j, k in itertools.combinations(range(len(planes)), 2):
         distances = np.add.reduceat(np.bitwise_count(planes[j] ^ planes[k]), starts, dtype=np.uint16)
         total -= distances.astype(np.int64) << (j + k + 2)
     return np.asarray(np.sqrt(total))
-
-
-def bitmaps_of(vectors: Sequence[tuple[Planes, Doubles]]) -> tuple[list[bytes], Doubles]:
-    """Rewrite m vectors quantised to b bits as weighted sums of sign vectors, so that one-bit kernels can process them.
-
-    Each vector is (b bitmaps, block scales). Returns all m b bitmaps and their weights per block, shape (m b, blocks).
-    """
-    bitmaps = [cast("bytes", plane) for planes, _ in vectors for plane in planes.view(np.uint8)]
-    powers = 2.0 ** np.arange(len(bitmaps) // len(vectors))
-    return bitmaps, (np.array([scales for _, scales in vectors])[:, None] * powers[:, None]).reshape(len(bitmaps), -1)
 
 
 def worst_error(bits: int) -> float:

@@ -3,35 +3,44 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
+from collections.abc import Sequence
 
 import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, Piece
 from flwr_robustcomp.compressors.arraywise.form import Coded, Form
-from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes, bitmaps_of
+from flwr_robustcomp.compressors.arraywise.planes import Doubles
+from flwr_robustcomp.compressors.arraywise.stack import Quantised, Stack, Unpacker
 from flwr_robustcomp.compressors.coding.masks import Floats, Mask
 from flwr_robustcomp.compressors.ops.columns import Signs
 from flwr_robustcomp.compressors.ops.hadamard import unrotate
 from flwr_robustcomp.compressors.ops.products import dense_dots, scale_of
 from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots, sign_products
 
-__all__ = ["accumulate", "array_norms", "decode", "decode_array", "dots", "exact_entries", "gram"]
+__all__ = [
+    "accumulate",
+    "array_norms",
+    "decode",
+    "decode_array",
+    "dots",
+    "exact_entries",
+    "gram",
+    "gram_of_pieces",
+    "quantised_gram",
+]
 
 _COLUMNS = 1 << 13
 """Entries per vector that are converted to float64 at a time for the Gram matrix of the unquantised values."""
-
-T = TypeVar("T")
 
 
 def decode(form: Form, vector: Coded) -> Floats:
     """Decode a parsed payload into a dense vector. It is bit-identical on every processor, as scaling is done last."""
     out = np.empty(form.blocks.edges[-1], vector.tails.dtype)
     form.blocks.tails.scatter(out, vector.tails)
+    stack = Stack(form, [vector])
     for piece in form.blocks.pieces:
-        _decode_piece(form, out[piece.coordinates], vector, piece, vector.rows)
+        _decode_piece(out[piece.coordinates], stack, piece, vector.rows)
     return out
 
 
@@ -40,15 +49,16 @@ def decode_array(form: Form, out: Floats, vector: Coded, array: int, rows: Mask 
 
     A ``weight`` is applied before the rotation, so that the product is rounded as in `accumulate`.
     """
+    stack = Stack(form, [vector])
     start = 0
     for piece in form.blocks.pieces_of[array]:
         part = out[start : start + piece.size]
         start += piece.size
         if weight == 1:
-            _decode_piece(form, part, vector, piece, rows)
+            _decode_piece(part, stack, piece, rows)
         else:
             part[:] = 0
-            _add_piece(form, part, [vector], np.array([weight]), piece, rows)
+            _add_piece(part, stack, np.array([weight]), piece, rows)
     out[start:] = weight * _tail(vector, array).astype(np.float64)
 
 
@@ -59,19 +69,15 @@ def _tail(vector: Coded, array: int) -> Floats:
     return vector.tails[start : start + lengths[array]]
 
 
-def _decode_piece(form: Form, out: Floats, vector: Coded, piece: Piece, rows: Mask | None) -> None:
-    values = vector.values(piece)
+def _decode_piece(out: Floats, stack: Stack, piece: Piece, rows: Mask | None) -> None:
+    """Decode a piece of a stack's only vector."""
+    values = stack.vectors[0].values(piece)
     if values is not None:
         out[:] = values
         return
-    quantised = vector.quantised(piece)
-    if quantised is None:
-        out[:] = 0
-        return
-    unpack = form.unpacker(piece, [quantised], np.ones(1), out.dtype)
-    unpack(out[None], 0, False)
+    Unpacker(stack, piece, np.ones(1), out.dtype).write(out[None], 0)
     if rows is not None:
-        form.blocks.untouched_in(piece, rows).clear(out)
+        stack.form.blocks.untouched_in(piece, rows).clear(out)
 
 
 def exact_entries(vector: Coded, array: int) -> Floats | None:
@@ -87,10 +93,9 @@ def exact_entries(vector: Coded, array: int) -> Floats | None:
 def array_norms(vector: Coded) -> Doubles:
     """Return the l2 norm of each array from the stored block norms and unquantised entries, without decoding."""
     blocks = vector.blocks
-    count = vector.blocks.edges.size - 1
-    owners = np.concatenate([np.repeat(np.arange(count), blocks.tails.lengths), blocks.arrays[vector.sent], [*vector.exact]])
+    owners = np.concatenate([blocks.tail_arrays, blocks.arrays[vector.sent], np.array([*vector.exact], np.intp)])
     parts = np.concatenate([vector.tails, vector.norms, vector.exact_norms], dtype=np.float64)
-    return np.sqrt(np.bincount(owners.astype(np.intp), np.square(parts), count))
+    return np.sqrt(np.bincount(owners, np.square(parts), blocks.edges.size - 1))
 
 
 def accumulate(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubles) -> None:
@@ -104,35 +109,37 @@ def accumulate(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubl
     weights = np.broadcast_to(weights.reshape(len(vectors), -1), (len(vectors), blocks.edges.size - 1))
     tails = blocks.tails.gather(out).astype(np.float64)
     for vector, weight in zip(vectors, weights, strict=True):
-        tails += np.repeat(weight, blocks.tails.lengths) * vector.tails
+        tails += weight.repeat(blocks.tails.lengths) * vector.tails
     blocks.tails.scatter(out, tails.astype(out.dtype))
+    stack = Stack(form, vectors)
     for piece in blocks.pieces:
-        _add_piece(form, out[piece.coordinates], vectors, weights[:, piece.array], piece, touched)
+        _add_piece(out[piece.coordinates], stack, weights[:, piece.array], piece, touched)
 
 
-def _add_piece(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubles, piece: Piece, touched: Mask | None) -> None:
-    quantised = _present(Coded.quantised, vectors, piece)
-    if quantised:
+def _add_piece(out: Floats, stack: Stack, weights: Doubles, piece: Piece, touched: Mask | None) -> None:
+    form = stack.form
+    quantised = stack.quantised(piece)
+    if quantised is not None:
         total = np.zeros(piece.size, out.dtype)
-        bitmaps, scales = bitmaps_of([*quantised.values()])
-        scales *= np.repeat(weights[[*quantised]], form.bits)[:, None]
-        accumulate_block_signs(total, bitmaps, scales, piece.sizes)
+        scales = quantised.plane_scales() * np.repeat(weights[quantised.rows], form.bits)[:, None]
+        accumulate_block_signs(total, quantised.bitmaps, scales, piece.sizes)
         unrotate(total, form.seed, form.round_, first=piece.first_sign, out=total)
         if touched is not None:
             form.blocks.untouched_in(piece, touched).clear(total)
         out += total
-    for i, values in _present(Coded.values, vectors, piece).items():
+    for i, values in stack.exact(piece).items():
         out += float(weights[i]) * values
 
 
 def dots(form: Form, vectors: Sequence[Coded], x: Floats) -> Doubles:
     """Return the inner product of each of m compressed updates with the dense vector x, shape (m,)."""
     products = dense_dots((vector.tails for vector in vectors), form.blocks.tails.gather(x).astype(np.float64))
+    stack = Stack(form, vectors)
     for piece in form.blocks.pieces:
-        quantised = _present(Coded.quantised, vectors, piece)
-        if quantised:
-            products[[*quantised]] += _quantised_dots(form, piece, quantised.values(), x[piece.coordinates])
-        exact = _present(Coded.values, vectors, piece)
+        quantised = stack.quantised(piece)
+        if quantised is not None:
+            products[quantised.rows] += _quantised_dots(form, piece, quantised, x[piece.coordinates])
+        exact = stack.exact(piece)
         if exact:
             products[[*exact]] += dense_dots(exact.values(), x[piece.coordinates].astype(np.float64))
     return products
@@ -143,47 +150,47 @@ def gram(form: Form, vectors: Sequence[Coded], chosen: npt.NDArray[np.intp] | No
 
     ``chosen``, if given, indexes runs of 64 coordinates. Products of quantised arrays are then estimated from these runs alone.
     """
-    products = _dense_gram([vector.tails for vector in vectors])
-    for piece in form.blocks.pieces:
-        quantised = _present(Coded.quantised, vectors, piece)
-        exact = _present(Coded.values, vectors, piece)
-        if quantised:
-            products[np.ix_([*quantised], [*quantised])] += _quantised_gram(form, piece, quantised.values(), chosen)
+    return gram_of_pieces(Stack(form, vectors), form.blocks.pieces, chosen)
+
+
+def gram_of_pieces(stack: Stack, pieces: Sequence[Piece], chosen: npt.NDArray[np.intp] | None = None) -> Doubles:
+    """Return the part of `gram` that comes from some pieces, and from the entries outside the blocks."""
+    form = stack.form
+    products = _dense_gram([vector.tails for vector in stack.vectors])
+    for piece in pieces:
+        quantised = stack.quantised(piece)
+        exact = stack.exact(piece)
+        if quantised is not None:
+            products[np.ix_(quantised.rows, quantised.rows)] += _piece_gram(form, piece, quantised, chosen)
             for i, values in exact.items():
-                products[i, [*quantised]] += 2 * _quantised_dots(form, piece, quantised.values(), values)  # for both triangles
+                products[i, quantised.rows] += 2 * _quantised_dots(form, piece, quantised, values)  # for both triangles
         if exact:
             products[np.ix_([*exact], [*exact])] += _dense_gram([*exact.values()])
     return (products + products.T) / 2
 
 
-def _present(part: Callable[[Coded, Piece], T | None], vectors: Sequence[Coded], piece: Piece) -> dict[int, T]:
-    """Return, by index, the quantised or the exact ``part`` of a piece, for the vectors that have it."""
-    contents = {i: part(vector, piece) for i, vector in enumerate(vectors)}
-    return {i: content for i, content in contents.items() if content is not None}
-
-
-def _quantised_dots(form: Form, piece: Piece, vectors: Iterable[tuple[Planes, Doubles]], x: Floats) -> Doubles:
-    bitmaps, scales = bitmaps_of([*vectors])
+def _quantised_dots(form: Form, piece: Piece, quantised: Quantised, x: Floats) -> Doubles:
     rotated = np.asarray(form.rotate(x.astype(np.float64), piece), np.float64)
-    products = scales * sign_dots(bitmaps, rotated, piece.sizes)  # (m bits, blocks)
-    m = len(bitmaps) // form.bits
-    return np.asarray(products.reshape(m, -1).sum(axis=1))
+    products = quantised.plane_scales() * sign_dots(quantised.bitmaps, rotated, piece.sizes)  # (m bits, blocks)
+    return np.asarray(products.reshape(len(quantised.rows), -1).sum(axis=1))
 
 
-def _quantised_gram(
-    form: Form, piece: Piece, vectors: Iterable[tuple[Planes, Doubles]], chosen: npt.NDArray[np.intp] | None
-) -> Doubles | float:
+def _piece_gram(form: Form, piece: Piece, quantised: Quantised, chosen: npt.NDArray[np.intp] | None) -> Doubles | float:
     runs = None
     if chosen is not None:
         runs = chosen - piece.coordinates.start // WORD
         runs = runs[(runs >= 0) & (runs < piece.size // WORD)]
         if not runs.size:
             return 0.0
-    bitmaps, scales = bitmaps_of([*vectors])
-    b = form.bits
-    pairs = sign_products(Signs(scales, piece.sizes, bitmaps), runs)  # (m b, m b)
     factor = scale_of(int(form.blocks.edges[-1]), chosen) / scale_of(piece.size, runs)
-    return factor * sum(pairs[j::b, k::b] for j in range(b) for k in range(b))
+    return factor * quantised_gram(quantised, runs)
+
+
+def quantised_gram(quantised: Quantised, runs: npt.NDArray[np.intp] | None = None) -> Doubles:
+    """Return the Gram matrix of k vectors' scaled levels, shape (k, k), or its estimate from some ``runs`` of 64."""
+    b = quantised.bits
+    pairs = sign_products(Signs(quantised.plane_scales(), quantised.sizes, quantised.bitmaps), runs)  # (k b, k b)
+    return np.asarray(sum(pairs[j::b, k::b] for j in range(b) for k in range(b)))
 
 
 def _dense_gram(rows: Sequence[Floats]) -> Doubles:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import functools
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import numpy as np
 
 from flwr_robustcomp.compressors.arraywise.blocks import Blocks, Piece
 from flwr_robustcomp.compressors.arraywise.form import Coded, Form
 from flwr_robustcomp.compressors.arraywise.planes import Doubles
+from flwr_robustcomp.compressors.arraywise.stack import Stack, Unpacker
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
-from flwr_robustcomp.compressors.ops.clipping import PackedBlock
+from flwr_robustcomp.compressors.ops.clipping import PackedBlocks
 from flwr_robustcomp.compressors.ops.columns import Reader
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 
@@ -41,7 +43,7 @@ class Window(NamedTuple):
     ----------
     coordinates : slice
         The range in the flat vector.
-    values : numpy.ndarray, shape (m, n), or PackedBlock
+    values : numpy.ndarray, shape (m, n), or PackedBlocks
         Contiguous, and overwritten by the next window. As in an unclipped sum, a model row that any update changes carries the
         quantisation noise of all updates.
     rare : numpy.ndarray of bool, shape (n,)
@@ -49,7 +51,7 @@ class Window(NamedTuple):
     """
 
     coordinates: slice
-    values: Floats | PackedBlock
+    values: Floats | PackedBlocks
     rare: Mask
 
 
@@ -58,7 +60,7 @@ class Windows:
 
     ``vectors`` are the parsed updates, and ``factors`` (m, arrays) scales their arrays. ``readers`` maps the index of each
     update in another format to its decoder; ``vectors`` then supplies only its row mask and its entries outside rotation
-    blocks. The attribute ``quantised`` (m, arrays) holds the root mean square of each array's quantised part.
+    blocks.
     """
 
     def __init__(
@@ -69,86 +71,105 @@ class Windows:
         factors: Doubles,
         dtype: np.dtype[np.floating],
     ) -> None:
-        self._form, self._vectors, self._readers, self._factors, self._dtype = form, vectors, readers, factors, dtype
-        blocks, touches = form.blocks, np.zeros(len(form.blocks.rows), np.int64)
-        for vector in vectors:
+        self._stack = Stack(form, vectors)
+        self._blocks = form.blocks
+        self._readers = readers
+        self._factors = factors
+        self._dtype = dtype
+
+    @functools.cached_property
+    def quantised(self) -> Doubles:
+        """The root mean square of each array's quantised part, shape (m, arrays)."""
+        blocks = self._blocks
+        arrays = self._factors.shape[1]
+        squares = [np.bincount(blocks.arrays[v.sent], np.square(v.norms, dtype=float), arrays) for v in self._stack.vectors]
+        return np.asarray(self._factors * np.sqrt(squares / np.diff(blocks.edges)))
+
+    @functools.cached_property
+    def _row_masks(self) -> tuple[Mask, Mask]:
+        """The model rows that any update changes, and those that over half of them change."""
+        touches = np.zeros(len(self._blocks.rows), np.int64)
+        for vector in self._stack.vectors:
             touches += 1 if vector.rows is None else vector.rows
-        self._touched, self._common = touches > 0, 2 * touches > len(vectors)
-        tails = np.array([vector.tails for vector in vectors], dtype)
-        self._tails = np.split(tails, np.cumsum(blocks.tails.lengths)[:-1], axis=1)
-        squares = [np.bincount(blocks.arrays[v.sent], np.square(v.norms, dtype=float), factors.shape[1]) for v in vectors]
-        self.quantised = factors * np.sqrt(squares / np.diff(blocks.edges))
+        return touches > 0, 2 * touches > len(self._stack)
 
     def of(self, array: int) -> Iterator[Window]:
         """Yield all updates' values in the array at this index, range by range in order. All-zero ranges may be skipped."""
-        m, tail, start = len(self._vectors), self._tails[array], int(self._form.blocks.tails.starts[array])
+        m = len(self._stack)
         buffer = np.empty((m, max(1, _ENTRIES // (m * MAX_BLOCK)) * MAX_BLOCK), self._dtype)
-        for piece in self._form.blocks.pieces_of[array]:
+        for piece in self._blocks.pieces_of[array]:
             yield from self._of_piece(piece, buffer, range(0, piece.size, buffer.shape[1]))
-        if size := tail.shape[1]:
-            values = tail * self._factors[:, array, None].astype(self._dtype)
-            yield Window(slice(start, start + size), values, np.zeros(size, np.bool_))
+        start = int(self._blocks.tails.starts[array])
+        size = int(self._blocks.tails.lengths[array])
+        if size:
+            yield Window(slice(start, start + size), self._tail(array), np.zeros(size, np.bool_))
 
     def sample(self, array: int, draw: int = 0) -> Iterator[Window]:
         """Yield all updates' values in evenly spaced blocks of the array at this index; nothing if the array is small."""
-        if len(pieces := self._form.blocks.pieces_of[array]) > 1:
-            buffer = np.empty((len(self._vectors), MAX_BLOCK), self._dtype)
+        if len(pieces := self._blocks.pieces_of[array]) > 1:
+            buffer = np.empty((len(self._stack), MAX_BLOCK), self._dtype)
             for piece in pieces[draw % 2 :: 2]:
                 yield from self._of_piece(piece, buffer, _sampled_starts(piece.size, draw))
 
     def _of_piece(self, piece: Piece, room: Floats, starts: range) -> Iterator[Window]:
         """Decode all updates into the buffer ``room`` and yield it, at the ``starts`` in the array slice ``piece``."""
-        (m, width), first = room.shape, piece.coordinates.start
-        decode = self._decoder(piece)
-        touched, rare = _inside(self._form, piece, self._touched), ~_inside(self._form, piece, self._common)
-        whole = touched.all()
+        m, width = room.shape
+        first = piece.coordinates.start
+        unpacker = self._unpacker(piece)
+        only_quantised = not self._readers and not self._stack.exact(piece)
+        touched_rows, common_rows = self._row_masks
+        touched = _inside(self._blocks, piece, touched_rows)
+        rare = ~_inside(self._blocks, piece, common_rows)
         for start in starts:
             part = slice(start, min(start + width, piece.size))
-            if not (whole or touched[part].any()):
+            if not np.count_nonzero(touched[part]):
                 continue
             values = room.reshape(-1)[: m * (part.stop - start)].reshape(m, -1)
-            unmasked = whole or touched[part].all()
-            decoded = decode(values, start, bool(unmasked))
-            if not unmasked:
-                values *= touched[part]
-            yield Window(slice(first + start, first + part.stop), decoded, rare[part])
+            packed = unpacker.deferred(values, start, touched[part]) if only_quantised else None
+            if packed is None:
+                self._decode(values, piece, unpacker, start)
+                if not touched[part].all():
+                    values *= touched[part]
+            yield Window(slice(first + start, first + part.stop), values if packed is None else packed, rare[part])
 
-    def _decoder(self, piece: Piece) -> Callable[[Floats, int, bool], Floats | PackedBlock]:
-        """Return a function like that of `Form.unpacker`, which also fills in the updates that are not quantised."""
-        m = len(self._vectors)
+    def _unpacker(self, piece: Piece) -> Unpacker:
+        return Unpacker(self._stack, piece, self._factors[:, piece.array], self._dtype)
+
+    def _decode(self, out: Floats, piece: Piece, unpacker: Unpacker, start: int) -> None:
+        """Write all updates' values from an offset in a piece on, also of those that are not quantised."""
+        unpacker.write(out, start)
         first = piece.coordinates.start
+        stop = start + out.shape[1]
         factors = self._factors[:, piece.array]
-        quantised = [vector.quantised(piece) for vector in self._vectors]
-        exact = {i: entries for i, vector in enumerate(self._vectors) if (entries := vector.values(piece)) is not None}
-        silent = [i for i in range(m) if quantised[i] is None and i not in exact and i not in self._readers]
-        unpack = self._form.unpacker(piece, quantised, factors, self._dtype)
+        for i, entries in self._stack.exact(piece).items():
+            np.multiply(entries[start:stop], self._dtype.type(factors[i]), out=out[i])
+        for i, read in self._readers.items():
+            np.multiply(read(first + start, first + stop), self._dtype.type(factors[i]), out=out[i])
 
-        def decode(values: Floats, start: int, lazy: bool) -> Floats | PackedBlock:
-            part = slice(start, start + values.shape[1])
-            decoded = unpack(values, start, lazy and not self._readers)
-            for i, entries in exact.items():
-                np.multiply(entries[part], self._dtype.type(factors[i]), out=values[i])
-            for i, read in self._readers.items():
-                np.multiply(read(first + start, first + part.stop), self._dtype.type(factors[i]), out=values[i])
-            if silent:
-                values[silent] = 0
-            return decoded
-
-        return decode
+    def _tail(self, array: int) -> Floats:
+        """Return all updates' scaled entries outside the blocks of the array at this index."""
+        lengths = self._blocks.tails.lengths
+        start = lengths[:array].sum()
+        entries = self._stack.tails[:, start : start + lengths[array]].astype(self._dtype, copy=False)
+        return entries * self._factors[:, array, None].astype(self._dtype)
 
     def at(self, array: int, ranges: Sequence[slice]) -> Iterator[Floats]:
         """Yield all updates' values, without row masks, in ascending ranges of an array: blocks of one piece, or its tail."""
         offset = 0
-        for piece in self._form.blocks.pieces_of[array]:
+        for piece in self._blocks.pieces_of[array]:
             inside = [part for part in ranges if offset <= part.start < offset + piece.size]
             if inside:
-                decode = self._decoder(piece)
+                unpacker = self._unpacker(piece)
             for part in inside:
-                shape = (len(self._vectors), part.stop - part.start)
-                yield cast("Floats", decode(np.empty(shape, self._dtype), part.start - offset, False))
+                yield self._decoded(piece, unpacker, part.start - offset, part.stop - part.start)
             offset += piece.size
         if ranges[-1].start == offset:
-            yield self._tails[array] * self._factors[:, array, None].astype(self._dtype)
+            yield self._tail(array)
+
+    def _decoded(self, piece: Piece, unpacker: Unpacker, start: int, size: int) -> Floats:
+        values = np.empty((len(self._stack), size), self._dtype)
+        self._decode(values, piece, unpacker, start)
+        return values
 
 
 class DecodedWindows:
@@ -219,9 +240,9 @@ def _fill_zeros(values: Floats, firsts: Integers) -> None:
         values += (~moved & (np.repeat(common, lengths) & moved.any(axis=0))) * values.dtype.type(_TINY)
 
 
-def _inside(form: Form, piece: Piece, rows: Mask) -> Mask:
+def _inside(blocks: Blocks, piece: Piece, rows: Mask) -> Mask:
     """Return a mask of the coordinates of ``piece``, a slice of one array, that lie in the rows marked in ``rows``."""
     inside = np.ones(piece.size, np.bool_)
     if not rows.all():
-        form.blocks.untouched_in(piece, rows).clear(inside)
+        blocks.untouched_in(piece, rows).clear(inside)
     return inside

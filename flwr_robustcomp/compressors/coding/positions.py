@@ -286,7 +286,7 @@ def read_fixed(data: bytes, k: int, d: int) -> Positions:
         index = np.flatnonzero(unpack_bits(data, d)).astype(np.int64, copy=False)
     else:
         index = unpack_uints(data, k, _width(d)).astype(np.int64)
-    if index.size != k or index[-1] >= d or bool((np.diff(index) <= 0).any()):
+    if index.size != k or index[-1] >= d or np.count_nonzero(index[1:] <= index[:-1]):
         raise WireError(f"positions must be {k} ascending distinct numbers below {d}")
     return index
 

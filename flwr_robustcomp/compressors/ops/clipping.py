@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import math
+from dataclasses import dataclass
+from typing import ClassVar
 
 import numpy as np
 import numpy.typing as npt
@@ -10,22 +12,54 @@ import numpy.typing as npt
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.masks import Floats, Mask
 
-__all__ = ["ClippedSum", "PackedBlock"]
+__all__ = ["ClippedSum", "PackedBlocks"]
 
-_TILE, _GROUP = 16, 16
-"""How many coordinates, and how many vectors, the C clipping kernel handles at once; they must match kernels/clipping.c."""
+_TILE = 16
+"""The C kernel sorts so many coordinates at once. It must match kernels/clipping.c."""
+
+_GROUP = 16
+"""The C kernel sorts so many vectors in registers. It must match kernels/clipping.c."""
+
+_STATISTICS = 4
+"""The sums that are kept of each vector x: ||x||_1, ||clip(x)||_1, ||x||_2^2 and ||x - clip(x)||_2^2."""
 
 
-class PackedBlock(NamedTuple):
-    """A full rotation block of m quantised vectors, which the kernel ``clipped_planes`` decodes as it clips."""
+@dataclass(frozen=True, slots=True)
+class PackedBlocks:
+    """Consecutive full rotation blocks of m quantised vectors, n coordinates in all, which the kernel decodes as it clips.
+
+    Attributes
+    ----------
+    room : numpy.ndarray, shape (m, n)
+        Scratch memory.
+    planes : numpy.ndarray, shape (m, bits)
+        The addresses of the vectors' bitmaps of a piece; zeros for a vector that has none.
+    scales : numpy.ndarray, shape (m, blocks)
+        The factor on the levels in each block of the piece.
+    touched : numpy.ndarray of bool, shape (n,)
+        The other coordinates decode to zero.
+    start : int
+        The offset of the first block in the piece.
+    first_sign, seed : int
+        The piece's offset in the rotation's random signs, and their seed.
+    """
 
     room: Floats
-    planes: object
-    factors: Floats
-    bits: int
+    planes: npt.NDArray[np.uintp]
+    scales: Floats
+    touched: Mask
     start: int
     first_sign: int
     seed: int
+
+    MOST_BITS: ClassVar[int] = 3  # the kernel's sums of levels have 16 bits
+
+    def arguments(self) -> tuple[int, ...]:
+        """Return the last arguments of the kernel ``clipped_planes``."""
+        pointers = map(kernels.address, (self.room, self.planes, self.scales, self.touched))
+        bits = self.planes.shape[1]
+        blocks = self.scales.shape[1]
+        return (*pointers, bits, blocks, self.start, self.touched.size, self.first_sign, self.seed)
 
 
 class ClippedSum:
@@ -60,56 +94,93 @@ class ClippedSum:
     """
 
     def __init__(self, weights: Floats, spared: Mask, trim: int, margin: float, floor: float = 0.0) -> None:
-        self._weights, self._spared, self._trim = weights, spared, trim
-        m, self._limits = weights.size, np.array([margin - 1, floor], weights.dtype)
-        half = max(_GROUP, 1 << (m - 1).bit_length() >> 1)
-        self._sums, self._keys = np.zeros((m, 4)), np.empty((2 * half + 1, _TILE), weights.dtype)
-        self._arguments = (*map(kernels.address, (self._sums, self._keys, weights, spared, self._limits)), m, half, trim)
+        m = weights.size
+        self._weights = weights
+        self._spared = spared
+        self._trim = trim
+        self._limits = np.array([margin - 1, floor], weights.dtype)
+        self._sums = np.zeros((m, _STATISTICS))
+
+        padded_count = 1 << (m - 1).bit_length()  # the kernel sorts the two halves of a power of two
+        half = max(_GROUP, padded_count // 2)
+        self._keys = np.empty((2 * half + 1, _TILE), weights.dtype)
+        self._lanes = np.empty((m, _STATISTICS, _TILE), weights.dtype)
+        pointers = map(kernels.address, (self._sums, self._keys, self._lanes, weights, spared, self._limits))
+        self._kernel_arguments = (*pointers, m, half, trim)
 
     def shares(self) -> npt.NDArray[np.float64]:
         """Return the fraction of each vector's l1 norm that remains after clipping, shape (m,)."""
-        before, after, _, _ = self._sums.T
-        return np.asarray(np.divide(after, before, out=np.ones_like(before), where=(before > 0) & (before < np.inf)))
+        norms, clipped_norms, _, _ = self._sums.T
+        is_defined = (norms > 0) & (norms < np.inf)
+        return np.asarray(np.divide(clipped_norms, norms, out=np.ones_like(norms), where=is_defined))
 
     def cuts(self) -> npt.NDArray[np.float64]:
         """Return each vector's relative clipping error ||x - clip(x)||_2 / ||x||_2, shape (m,)."""
-        _, _, squares, cut = self._sums.T
-        return np.asarray(np.divide(cut, squares, out=np.zeros_like(cut), where=(squares > 0) & (squares < np.inf)) ** 0.5)
+        _, _, squares, error_squares = self._sums.T
+        is_defined = (squares > 0) & (squares < np.inf)
+        relative_squares = np.divide(error_squares, squares, out=np.zeros_like(squares), where=is_defined)
+        return np.asarray(np.sqrt(relative_squares))
 
     def typical(self) -> npt.NDArray[np.float64]:
         """Return each vector's ||x||_2^2 / ||x||_1, shape (m,). It measures the size of the entries, and ignores zeros."""
-        before, _, squares, _ = self._sums.T
-        return np.asarray(np.divide(squares, before, out=np.zeros_like(before), where=(before > 0) & (squares < np.inf)))
+        norms, _, squares, _ = self._sums.T
+        is_defined = (norms > 0) & (squares < np.inf)
+        return np.asarray(np.divide(squares, norms, out=np.zeros_like(norms), where=is_defined))
 
-    def write(self, out: Floats, values: Floats | PackedBlock, exempt: Mask) -> Floats:
+    def write(self, out: Floats, values: Floats | PackedBlocks, exempt: Mask) -> Floats:
         """Write the weighted sum of the rows of contiguous ``values`` to ``out``, after clipping outliers in each column.
 
         Columns marked in ``exempt`` are not clipped. The statistics on how much each row was clipped are updated. Returns each
         column's lower and upper bound, shape (2, n).
         """
-        m, n, place = self._weights.size, out.size, kernels.address
-        name, rows = ("clipped_planes", values) if isinstance(values, PackedBlock) else ("clipped_sum", (values, n))
-        if (kernel := kernels.kernel(f"{name}_f{8 * out.itemsize}")) is not None:
-            bounds, given = np.empty((2, n), out.dtype), [place(x) if isinstance(x, np.ndarray) else x for x in rows]
-            kernel(place(out), place(exempt), place(bounds), *self._arguments, *given)
-            return bounds
-        values = np.asarray(values)
-        out.fill(0)
+        if isinstance(values, PackedBlocks):
+            name = "clipped_planes"
+            rows = values.arguments()
+        else:
+            name = "clipped_sum"
+            rows = (kernels.address(values), out.size)
+        kernel = kernels.kernel(f"{name}_f{8 * out.itemsize}")
+        if kernel is None:
+            return self._write_with_numpy(out, np.asarray(values), exempt)
+        bounds = np.empty((2, out.size), out.dtype)
+        kernel(*map(kernels.address, (out, exempt, bounds)), *self._kernel_arguments, *rows)
+        return bounds
+
+    def _write_with_numpy(self, out: Floats, values: Floats, exempt: Mask) -> Floats:
         bounds = self._bounds(values, exempt)
         clipped = np.where(self._spared[:, None], values, np.clip(values, *bounds))
+        out.fill(0)
         for weight, row in zip(self._weights, clipped, strict=True):
             out += weight * row
-        sizes = np.zeros((m, 4, -(n // -_TILE), _TILE), values.dtype)
-        flat = sizes.reshape(m, 4, -1)[:, :, :n]
-        flat[:, 0], flat[:, 1], flat[:, 2], flat[:, 3] = abs(values), abs(clipped), values**2, (values - clipped) ** 2
-        for lane in np.cumsum(sizes, axis=2)[:, :, -1].transpose(2, 0, 1):  # by tile, then by lane, as the kernel does
-            self._sums += lane
+        self._add_statistics(values, clipped)
         return bounds
 
     def _bounds(self, values: Floats, exempt: Mask) -> Floats:
-        m, (widening, floor) = len(values), self._limits
-        low, high = np.sort(values, axis=0)[[self._trim, m - 1 - self._trim]]
-        size = np.maximum(high, -low)
-        room, quiet = widening * size, np.where(size < floor, floor + widening * floor, 0)
-        least = np.where(exempt | (2 * np.count_nonzero(values, axis=0) <= m), np.inf, quiet).astype(values.dtype)
-        return np.array([-np.fmax(room - low, least), np.fmax(high + room, least)])
+        m = len(values)
+        widening, floor = self._limits
+        ascending = np.sort(values, axis=0)
+        low = ascending[self._trim]
+        high = ascending[m - 1 - self._trim]
+        magnitude = np.maximum(high, -low)
+        allowance = widening * magnitude
+
+        widened_floor = floor + widening * floor
+        least_radius = np.where(magnitude < floor, widened_floor, 0).astype(values.dtype)
+        mostly_zero = 2 * np.count_nonzero(values, axis=0) <= m
+        least_radius[exempt | mostly_zero] = np.inf
+        lower = -np.fmax(allowance - low, least_radius)
+        upper = np.fmax(high + allowance, least_radius)
+        return np.array([lower, upper])
+
+    def _add_statistics(self, values: Floats, clipped: Floats) -> None:
+        """Add up each vector's `_STATISTICS` in the kernel's order: tile by tile within each lane, then lane by lane."""
+        m, n = values.shape
+        tiles = math.ceil(n / _TILE)
+        terms = np.zeros((m, _STATISTICS, tiles * _TILE), values.dtype)
+        terms[:, 0, :n] = abs(values)
+        terms[:, 1, :n] = abs(clipped)
+        terms[:, 2, :n] = values**2
+        terms[:, 3, :n] = (values - clipped) ** 2
+        running_sums = np.cumsum(terms.reshape(m, _STATISTICS, tiles, _TILE), axis=2)
+        for lane in range(_TILE):
+            self._sums += running_sums[:, :, -1, lane]

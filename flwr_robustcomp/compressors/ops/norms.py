@@ -8,6 +8,7 @@ the error grows with the logarithm of the length.
 from __future__ import annotations
 
 import math
+import operator
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -159,6 +160,8 @@ _SHORT_VECTOR = 256
 _LONG = 4096
 """The norm of a vector longer than this is computed in float64 chunks. Up to it, converting all at once is twice as fast."""
 
+_REALS = (np.dtype(np.float32), np.dtype(np.float64))
+
 
 def vector_norm(x: Tensor, order: float) -> float:
     """Return the l1, l2 or max norm (``order`` 1, 2 or inf) of a finite floating tensor of any shape, summed in float64.
@@ -201,9 +204,16 @@ def _sum(x: npt.NDArray[np.floating], of: np.ufunc) -> float:
     if x.size > _LONG:
         return float((wide_magnitudes if of is np.abs else wide_squares)(x[None])[0])
     if x.size > _SHORT_VECTOR:
+        if of is np.square and x.dtype in _REALS and x.flags.c_contiguous:
+            kernel = kernels.kernel(f"folded_squares_f{8 * x.itemsize}")
+            if kernel is not None:
+                result = np.empty(1)
+                kernel(kernels.address(result), kernels.address(x), x.size)
+                return float(result[0])
         with np.errstate(over="ignore", under="ignore"):
             return float(total(of(x.astype(np.float64))))
-    terms = map(abs, x.tolist()) if of is np.abs else [entry * entry for entry in x.tolist()]
+    entries = x.tolist()
+    terms = map(abs, entries) if of is np.abs else map(operator.mul, entries, entries)
     try:
         return math.fsum(terms)
     except OverflowError:  # the terms are finite, and their sum is not
