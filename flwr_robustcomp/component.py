@@ -57,6 +57,7 @@ _ONCE_FREE = {
     "input-screen",
     "lookalike-screen",
     "shaped-backdoor",
+    "comparison",
 }
 """Built-in names that a user's class may have, because an earlier release allowed them. None of them travels on the wire."""
 

@@ -88,6 +88,11 @@ REMOVED_NAMES = {
     },
     "simulations.setup": {"make_compressor": "_compat.helpers:make_compressor make_packing"},
     "strategies.root.trusted_root": {"AskedRoot": "strategies.root.reference:AskedRoot"},
+    "strategies.defence.context": {
+        "Directions": "strategies.defence.notes:Directions",
+        "RootVerdict": "strategies.root.witness:RootVerdict",
+    },
+    "strategies.defence.weighting": {"_Scores": "strategies.defence.reputation:_Scores"},
     "strategies.defended": {
         "Decoded": "strategies.hosting.decoding:AcceptedUpdates",
         "Defended": "strategies.hosting.decoding:KeptUpdates",

@@ -188,6 +188,7 @@ MOVED = {
     "strategies.defence.root_measures": "strategies.root.measures",
     "strategies.defence.root_witness": "strategies.root.witness",
     "strategies.defence.stages": "strategies.defence.filter_chain",
+    "strategies.defence.weighting": "stages",
     "strategies.defended": "strategies.hosting.decoding",
     "strategies.dense_aggregation": "strategies.hosting.dense_aggregation",
     "strategies.downlink.debts": "strategies.downlink.nodes",

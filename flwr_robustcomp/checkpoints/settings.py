@@ -41,10 +41,18 @@ def settings_of(strategy: Strategy) -> dict[str, Any]:
             filters = vars(layer)["filters"]
             options["filters"] = "+".join(stage.name for stage in (*filters, *vars(layer).get("clipping", ())))
             settings["filters"] = {stage.name: _as_json(stage) for stage in filters}
+            settings["stages"] = {stage.name: _parameters_of(stage) for stage in vars(layer).get("clipping", ())}
         if isinstance(layer, PackedStrategy):
             settings |= _as_json(layer.packing) | {"downlink": _as_json(layer.outgoing.downlink)}
         settings["strategy"] |= options
     return settings
+
+
+def _parameters_of(stage: object) -> dict[str, Any]:
+    """Return a built-in stage's parameters. The strategy's ``trim`` is compared already."""
+    if is_user_code(stage):
+        return {}
+    return {name: value for name, value in _as_json(stage).items() if name != "trim"}
 
 
 def _as_json(value: object) -> Any:

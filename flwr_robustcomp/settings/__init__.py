@@ -108,7 +108,7 @@ class Settings(ClientSettings):
         ``on_round``, ``root`` (trusted data on the server), and ``roster`` (the declared nodes, as a mapping or a path).
         """
         table_keys = {"trim", "filters", "step_size", "radius", "length_screen", "sketch", "memory", "seed", "rule"}
-        table_keys |= {name for name in ("roster", "weighting") if name in self.strategy.params}
+        table_keys |= {name for name in ("roster", "stages", "weighting") if name in self.strategy.params}
         if twice := sorted(options.keys() & table_keys):
             key = f"{TABLE}.strategy.{twice[0]}"
             raise ConfigurationError(f"{twice[0]} is set by the table, as {key}: put it in the run config, not in a keyword")

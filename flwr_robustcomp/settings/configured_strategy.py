@@ -82,7 +82,7 @@ def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: An
     run_config : mapping
         The run config, with the table that `configured_mod` reads on the clients.
     **options
-        As for `Settings.make_strategy`, such as ``root``, ``roster`` and ``on_round``.
+        As for `Settings.make_strategy`, such as ``root``, ``roster``, ``stages`` and ``on_round``.
 
     Notes
     -----
@@ -239,7 +239,7 @@ def _voiding_privacy(strategy: Any, settings: Settings, options: Mapping[str, An
         voiding.append(f"{TABLE}.strategy.roster")
     if options.get("weighting", "equal") != "equal":
         voiding.append(f"{TABLE}.strategy.weighting")
-    voiding += sorted(options.keys() & {"root", "step"})
+    voiding += sorted(options.keys() & {"root", "stages", "step"})
 
     if settings.step is not None and settings.step.name != "plain":
         voiding.append(f"{TABLE}.step")

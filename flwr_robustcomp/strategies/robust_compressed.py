@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from logging import INFO
 from typing import Any, ClassVar, Literal, Self, Unpack, get_args
 
+import numpy as np
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from flwr.serverapp import Grid
@@ -17,7 +18,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp._compat.strategies import robust_aliases
 from flwr_robustcomp.component import resolve
-from flwr_robustcomp.compressors import Compressor, vector_norm
+from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.compressors.by_array import has_ranges
 from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.compressors.payload import Adversary
@@ -41,19 +42,18 @@ from flwr_robustcomp.strategies.core.filtering import (
 )
 from flwr_robustcomp.strategies.core.finish import NextModel
 from flwr_robustcomp.strategies.core.memory import Memory, checked_memory, memory_in
-from flwr_robustcomp.strategies.core.next_model import new_buffers
 from flwr_robustcomp.strategies.core.order import in_content_order
 from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.changes import StageChanges, with_changes
 from flwr_robustcomp.strategies.defence.checks import check_filters, check_round_size
 from flwr_robustcomp.strategies.defence.context import RunContext
-from flwr_robustcomp.strategies.defence.default import Chain, default_defence, parse_chain
+from flwr_robustcomp.strategies.defence.default import Chain, default_defence, in_running_order, parse_chain, with_root_stage
+from flwr_robustcomp.strategies.defence.faults import run_stage
 from flwr_robustcomp.strategies.defence.filter_chain import Sketch
-from flwr_robustcomp.strategies.defence.inputs import InputScreen, watched_in
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
-from flwr_robustcomp.strategies.defence.leniency import Leniency
-from flwr_robustcomp.strategies.defence.notices import leniency_notice, log_settings, setup_warnings, strict_notice
-from flwr_robustcomp.strategies.defence.outcome import compute_step, note_evidence, outcome_of, skipped_round, with_sizes
-from flwr_robustcomp.strategies.defence.pipeline import Pipeline, has_learnt_weights, root_stage
+from flwr_robustcomp.strategies.defence.notices import log_settings, roster_warnings
+from flwr_robustcomp.strategies.defence.outcome import compute_step, outcome_of, skipped_round, with_reports
+from flwr_robustcomp.strategies.defence.pipeline import Pipeline, root_stage
 from flwr_robustcomp.strategies.defence.recorded_chain import (
     FORMER,
     FORMER_RECORD,
@@ -61,15 +61,15 @@ from flwr_robustcomp.strategies.defence.recorded_chain import (
     RECIPE,
     chain_record,
     default_chain,
+    former_stages,
     is_strict,
     recorded_chain,
 )
 from flwr_robustcomp.strategies.defence.sizes import Sizes
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.summation import clipped_sum
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.nodes.sampling import Need
-from flwr_robustcomp.strategies.root.trusted_root import RootFunction, TrustedRoot, checked_root
+from flwr_robustcomp.strategies.root.trusted_root import RootFunction, TrustedRoot, checked_root, root_filters
 from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep
 
@@ -82,7 +82,10 @@ DEFENCE = "+".join(stage.name for stage in default_defence())
 _WANTED_NODES = 5
 """The first round waits briefly for this many nodes to connect, so that early Byzantine nodes are not a majority."""
 
-_MOMENTUM = "catch-up begins to add momentum, because the nodes differ in their data or sizes. Early rounds can overshoot"
+_EQUAL_WEIGHTS = (
+    "The nodes report different sizes, but count equally, because no stage in filters clips norms. "
+    'Set weighting to "vouched" or "equal", or remove stages with the option stages'
+)
 
 _UNDEFENDED = (
     f"none, because it takes {FEWEST_DEFENDED} nodes to outvote a Byzantine one. Updates are still compressed and screened. "
@@ -103,8 +106,7 @@ def default_filters(compressors: Iterable[Compressor], *, rooted: bool = False, 
 class RobustCompressed(CompressedStrategy):
     """The default Byzantine-robust strategy: it filters, clips and aggregates compressed updates, then takes a server step.
 
-    Updates are never fully decompressed. Filters use norms and the m x m Gram matrix, computed on the compressed data, and
-    the sum decodes a few blocks at a time.
+    The updates stay packed: norms and sums come from their bits, and the rest is decoded a few blocks at a time.
 
     Parameters
     ----------
@@ -124,10 +126,14 @@ class RobustCompressed(CompressedStrategy):
         declared sizes; a Byzantine node that passes the filters can then take all the weight.
     filters : str or Filter or Stage or sequence of them
         Names or import paths joined by "+", or objects, applied in order. They inherit ``trim`` unless they set it.
-        Stages, such as "norm-limit" and "reputation", end the chain. Empty for none. The default is
-        `default_defence`, for sparse updates without "coordinate-limit". With another rule, and for "byz-ef21",
-        "node-momentum" and "fed-nl", it is "loose-clipping+directions+spectral". With a ``root``,
-        "root-witness" comes first, and "fl-trust" replaces that other default.
+        Stages (`flwr_robustcomp.stages`) end the chain. Empty for none. The default is `default_defence`, for sparse updates
+        without "coordinate-limit". With another rule, and for "byz-ef21", "node-momentum" and "fed-nl", it is
+        "loose-clipping+directions+spectral", or with a ``root`` "fl-trust". If no filter uses a ``root``, "root-witness" goes
+        before the other stages.
+    stages : mapping, optional
+        Changes to single stages of that chain, by name. False removes a stage, and a mapping sets some of its parameters, as in
+        ``{"catch-up": False, "reputation": {"memory": 0.9}}``. A `Stage`, its name or import path, or a mapping of that
+        ``name`` and parameters replaces the stage under its key, or else is added at the end.
     rule : str or Rule
         How the kept updates are combined: "mean", "trimmed-mean", "median", an import path or a `Rule`.
     root : callable or TrustedRoot, optional
@@ -159,8 +165,9 @@ class RobustCompressed(CompressedStrategy):
 
     Notes
     -----
-    Beyond the sum, a round costs m (m - 1) / 2 inner products of packed vectors, and eigenvectors of an m x m matrix. Each
-    filter's guarantee is in its docstring.
+    For m updates, the default compares each one with at most 32 others, so its time is nearly linear in m. Filters that compare
+    all pairs cost m (m - 1) / 2 inner products of packed vectors, and the spectral ones also eigenvectors of an m x m matrix.
+    Each filter's guarantee is in its docstring.
 
     *Too few replies.* With an integer ``trim``, a round with fewer replies than a filter needs is skipped. A fractional
     ``trim`` is reduced instead, as long as some filter keeps a non-zero trim (`RoundReport.weakened`). An integer ``trim`` is
@@ -191,6 +198,8 @@ class RobustCompressed(CompressedStrategy):
     _before_round: tuple[int, Mapping[str, Any]] | None = None  # the latest round, and the states before it
     _default_filters = False  # whether the user has left the choice to this class
     _default_weighting = False
+    _stage_changes: StageChanges | None = None
+    _unchanged_stages: tuple[Stage, ...] | None = None  # ``clipping`` before these changes, if there are any
     _former_stages = False  # whether the run began before release 0.4.0
 
     state_record: ClassVar[str] = "robustcomp.step"
@@ -207,6 +216,7 @@ class RobustCompressed(CompressedStrategy):
         roster: RosterSource | None = None,
         weighting: Weighting | None = None,
         filters: Chain | None = None,
+        stages: StageChanges | None = None,
         rule: str | Rule = "mean",
         step: ServerStep | None = None,
         step_size: float = 1.0,
@@ -235,6 +245,7 @@ class RobustCompressed(CompressedStrategy):
         self.weighting = weighting or "equal"
         self._default_weighting = weighting is None
         self._default_filters = filters is None
+        self._stage_changes = stages
         self._warned: set[str] = set()
         self._connected: list[int] = []
 
@@ -244,7 +255,7 @@ class RobustCompressed(CompressedStrategy):
         if filters is None:
             require(root is None or not self.rule.by_coordinate, "rule", self.rule.name, "mean with a root")
             filters = self._default_chain(rooted=root is not None)
-        self._set_chain(filters)
+        self._set_chain(filters, rooted=root is not None)
         if strict:
             allowed = "false without the default stages, as beside other filters, a robust rule or a DP wrapper"
             require(is_strict(self._chain), "strict", strict, allowed)
@@ -264,7 +275,7 @@ class RobustCompressed(CompressedStrategy):
         factor = None
         if setting != "auto":
             factor = checked_length_screen(setting)
-        elif self._trims and not has_learnt_weights(self.clipping):
+        elif self._trims and self._needs_screen:
             factor = LengthScreen.factor
         if any(filter_.trusts_root for filter_ in self.filters):
             return None  # the median norm is meaningless if most nodes may be Byzantine
@@ -277,21 +288,31 @@ class RobustCompressed(CompressedStrategy):
             return RECIPE
         return default_filters(self.packing.compressors, rooted=rooted, strict=self.strict)
 
-    def _set_chain(self, chain: Chain) -> None:
-        """Parse a defence specification, such as names joined by "+", and set the filters and clipping stages from it."""
+    def _set_chain(self, chain: Chain, *, rooted: bool) -> None:
+        """Set the filters and the stages from a specification, such as names joined by "+", and the user's changes to it."""
         self.filters, self.clipping = parse_chain(chain, self.trim)
+        if rooted and not root_filters(self.filters):
+            self.clipping = with_root_stage(self.clipping, self.trim)
+        if self._stage_changes is not None:
+            self._unchanged_stages = self.clipping
+            _, self.clipping = parse_chain(with_changes(self.clipping, self._stage_changes), self.trim)
         names = "+".join(stage.name for stage in self.clipping)
         require(not names or type(self.rule) is Mean, "rule", self.rule.name, f"mean with the filters {names}")
         if self._default_weighting:
-            self.weighting = "vouched" if self._limits_norms else "equal"
+            self.weighting = "vouched" if self._is_made_for_sizes else "equal"
 
     @property
     def _limits_norms(self) -> bool:
         return any(stage.limits_norms for stage in self.clipping)
 
     @property
-    def _screens_inputs(self) -> bool:
-        return any(isinstance(stage, InputScreen) for stage in self.clipping)
+    def _is_made_for_sizes(self) -> bool:
+        """Whether the chain clips norms, or did before the user's changes. Removing a stage must not change other settings."""
+        return self._limits_norms or any(stage.limits_norms for stage in self._unchanged_stages or ())
+
+    @property
+    def _needs_screen(self) -> bool:
+        return all(stage.needs_screen for stage in self.clipping)
 
     @property
     def _sparse(self) -> bool:
@@ -313,6 +334,8 @@ class RobustCompressed(CompressedStrategy):
             sampled=sampled,
             caps_sizes=self.weighting == "vouched",
             screened=bool(self.length_screen or self._root_stage),
+            reads_sizes=self.weighting != "equal",
+            root=self.root,
         )
 
     def _pipeline(self, attackers: int = 0) -> Pipeline:
@@ -326,14 +349,17 @@ class RobustCompressed(CompressedStrategy):
             screen=LengthScreen(attackers, self.length_screen, factor_of_two, lenient=self._limits_norms, deferred=deferred),
             sketch=Sketch(attackers, self.sketch, self.seed),
             filters=self.filters,
-            configured_stages=self.clipping,
+            chain=in_running_order(self.clipping, self.sketch),
             configured_trim=self.trim,
-            root=self.root,
             context=self._context(attackers),
             compressors=self.packing.compressors,
             remember=self.remember,
-            former=self._former_stages,
         )
+
+    def _running_stages(self, pipeline: Pipeline) -> list[Stage]:
+        if self._former_stages:
+            return former_stages(pipeline.stages())
+        return pipeline.stages()
 
     def _state_of(self, stage: Stage) -> Any:
         if stage.name in self._states:
@@ -409,7 +435,7 @@ class RobustCompressed(CompressedStrategy):
         LOG.info("\t├──> RobustCompressed settings:")
         LOG.info("\t│\t├── Compressor: %s", self.packing)
         omits_coordinates = self._default_filters and bool(self.clipping) and self._sparse
-        log_settings(self._pipeline(), self.rule, self.memory, omits_coordinates=omits_coordinates)
+        log_settings(self._pipeline(), self.clipping, self.rule, self.memory, omits_coordinates=omits_coordinates)
         LOG.info("\t│\t└── Step: %s | radius: %s", self.step, self.radius)
         super().summary()
 
@@ -427,7 +453,10 @@ class RobustCompressed(CompressedStrategy):
         self._connected = []
         if self.roster.sites or self.history.believed:
             self._connected = list(grid.get_node_ids())
-        for topic, warning in setup_warnings(self._pipeline(), self._trims, len(messages)):
+        if self._root_stage and self.root and self.root.has_filter_options:
+            unused = f'{self._root_stage.name} ignores the loss and the share of the root: filters = "fl-trust" uses them'
+            self._log_once("unused", unused)
+        for topic, warning in roster_warnings(self._pipeline(), self._trims, len(messages)):
             self._log_once(topic, warning)
         return messages
 
@@ -448,18 +477,17 @@ class RobustCompressed(CompressedStrategy):
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         """Run the defence stages on the updates, aggregate the survivors, and compute the server step."""
         self._rewind_states(round_.number)
-        budget = replace(round_.budget, rounds_down=self._limits_norms)
+        budget = replace(round_.budget, rounds_down=self._is_made_for_sizes)
         attackers = max(map(budget.expected, self._trims), default=0)
         pipeline = self._pipeline(attackers)
-        sizes_stage, *later_stages = pipeline.stages()
+        stages = self._running_stages(pipeline)
 
         updates = WeightedUpdates.equal(round_.nodes, round_.norms())
         survivors = Survivors(round_, updates, budget, max(len(round_), round_.asked), context=pipeline.context)
-        survivors = self._run_stage(sizes_stage, survivors)
+        survivors = self._run_stage(stages[0], survivors)
         norms = survivors.by_node(survivors.updates.lengths)  # for the report, which lists the dropped updates too
-        sizes = survivors.by_node(survivors.updates.sizes)
         try:
-            for stage in later_stages:
+            for stage in stages[1:]:
                 survivors = self._run_stage(stage, survivors)
             any_left = len(survivors.round_) > 0 and len(survivors.combinations) > 0
             require(any_left, "updates left by the stages", 0, "at least 1")
@@ -467,19 +495,13 @@ class RobustCompressed(CompressedStrategy):
         except ConfigurationError as error:
             raise skipped_round(str(error), survivors, norms) from error
 
-        after_step = self._after_step(pipeline, survivors)  # it reads the sum before the step scales it
+        after_step = self._after_step(stages, survivors)  # it reads the sum before the step scales it
         step = compute_step(survivors, self.rule, self.trim, self.step, dict(state))
         outcome = replace(outcome_of(survivors, step, norms, self.filters), after_step=after_step)
-        if self.weighting != "equal" or self.roster.smallest or survivors.learnt or survivors.verdict:
-            outcome = with_sizes(outcome, survivors, sizes | survivors.by_node(survivors.updates.sizes))
-        if survivors.lenient and outcome.buffers is None and round_.has_statistics:  # a median ignores a site that differs
-            buffers = new_buffers(round_.updates, round_.layout, round_.model, outcome.weights, trim=max(attackers, 1))
-            outcome = replace(outcome, buffers=buffers)
+        outcome = with_reports(outcome, stages, round_, survivors, self.history.evidence)
         if self._trims and survivors.asked < FEWEST_DEFENDED and self.root is None:
             outcome = replace(outcome, weakened=_UNDEFENDED)
-        note_evidence(self.history.evidence, survivors, outcome, self.filters)
-        self.history.evidence.strict = self._screens_inputs
-        self._log_notices(survivors)
+        self._log_notices(stages, survivors)
         return outcome
 
     def _rewind_states(self, server_round: int) -> None:
@@ -492,39 +514,39 @@ class RobustCompressed(CompressedStrategy):
                 self._states = states
         self._before_round = (server_round, self._states)
 
-    def _after_step(self, pipeline: Pipeline, survivors: Survivors) -> Callable[[NextModel], NextModel] | None:
-        """Return the function that shows the root the step that the strategy takes."""
-        witness = pipeline.witness
-        round_ = survivors.round_
-        verdict = survivors.verdict
-        if witness is None or verdict is None:
+    def _after_step(self, stages: Sequence[Stage], survivors: Survivors) -> Callable[[NextModel], NextModel] | None:
+        """Return the function that shows the stages the step that the strategy takes, if any of them asks for that."""
+        offered = {stage.name: stage.step_correction(survivors) for stage in stages}
+        corrections = {name: correct for name, correct in offered.items() if correct is not None}
+        if not corrections:
             return None
-        aggregate_norm = vector_norm(clipped_sum(survivors).total, 2)
 
         def after_step(model: NextModel) -> NextModel:
-            model, state = witness.after_step(round_, verdict, aggregate_norm, model, self._state_of(witness))
-            self._states = {**self._states, witness.name: state}
+            for name, correct in corrections.items():
+                model, state = correct(model, self._states[name])
+                self._states = {**self._states, name: state}
             return model
 
         return after_step
 
     def _run_stage(self, stage: Stage, survivors: Survivors) -> Survivors:
-        survivors, state = stage.run(survivors, self._state_of(stage))
+        survivors, state = run_stage(stage, survivors, self._state_of(stage))
         self._states = {**self._states, stage.name: state}
         return survivors
 
-    def _log_notices(self, survivors: Survivors) -> None:
-        leniency = next((stage for stage in self.clipping if isinstance(stage, Leniency)), None)
-        if survivors.directions is not None and leniency is not None:
-            needed = leniency.needed_agreement(survivors.round_, survivors.directions)
-            self._log_once(*leniency_notice(survivors.directions.agreement, needed, lenient=survivors.lenient), logging.INFO)
-        if self._screens_inputs and survivors.directions is not None:
-            self._log_once(*strict_notice(len(watched_in(survivors))))
-        if survivors.learnt is not None:
-            for topic, warning in survivors.learnt.warnings.items():
-                self._log_once(topic, warning)
-        elif survivors.momentum is not None and survivors.directions is not None:
-            self._log_once("momentum", _MOMENTUM, logging.INFO)
+    def _log_notices(self, stages: Sequence[Stage], survivors: Survivors) -> None:
+        for stage in stages:
+            for notice in stage.round_notices(survivors):
+                self._log_once(*notice)
+        if self._ignores_sizes and np.ptp(survivors.claimed_sizes) > 0:
+            self._log_once("equal weights", _EQUAL_WEIGHTS)
+
+    @property
+    def _ignores_sizes(self) -> bool:
+        """Whether the weights are equal only because the user has listed a part of the default's stages."""
+        if not self._default_weighting or self.weighting != "equal" or self.roster.smallest:
+            return False
+        return any(stage.name in DEFENCE.split("+") for stage in self.clipping)
 
     def remember(self, round_: Round) -> Callable[[], Matrix] | None:
         """Add the round's updates to the nodes' histories (moving averages of their sketched updates).
@@ -546,7 +568,7 @@ class RobustCompressed(CompressedStrategy):
             state[FORMER_RECORD] = ConfigRecord()
         if self.memory is not None:
             state[self.memory_record] = wire.to_arrays(self.memory.state())
-        for stage in self._pipeline().stages():
+        for stage in self._running_stages(self._pipeline()):
             state.update(stage.save(self._state_of(stage)))
         return state
 
@@ -572,10 +594,10 @@ class RobustCompressed(CompressedStrategy):
             chain = recorded_chain(state, sparse=self._sparse, rooted=rooted)
             if type(self.rule) is not Mean or self.sees_dense or self.strict:
                 chain = self._default_chain(rooted=rooted)
-            self._set_chain(chain)
-            if chain == FORMER_ROOTED or (has_learnt_weights(self.clipping) and self._auto_screen):
+            self._set_chain(chain, rooted=rooted)
+            if chain == FORMER_ROOTED or (self._auto_screen and not self._needs_screen):
                 self.length_screen = None
-        self._states = {stage.name: stage.load(state) for stage in self._pipeline().stages()}
+        self._states = {stage.name: stage.load(state) for stage in self._running_stages(self._pipeline())}
         self._before_round = None
 
     def _check_stages(self, state: RecordDict) -> None:
@@ -589,7 +611,9 @@ class RobustCompressed(CompressedStrategy):
 
     @property
     def _chain(self) -> str:
-        return "+".join([stage.name for stage in self.filters] + [stage.name for stage in self.clipping])
+        """The names of the filters and stages before the user's changes, which a resumed run applies anew."""
+        stages = self.clipping if self._unchanged_stages is None else self._unchanged_stages
+        return "+".join([filter_.name for filter_ in self.filters] + [stage.name for stage in stages])
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless the checkpoint state is valid for this strategy and model."""

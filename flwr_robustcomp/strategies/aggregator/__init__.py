@@ -23,7 +23,8 @@ from flwr_robustcomp.strategies.aggregator.whole_models import WATCHED_ROUNDS, S
 from flwr_robustcomp.strategies.core.next_model import new_buffers
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence.catch_up import CatchUp
-from flwr_robustcomp.strategies.defence.default import default_defence
+from flwr_robustcomp.strategies.defence.changes import StageChanges
+from flwr_robustcomp.strategies.defence.default import Chain, default_defence
 from flwr_robustcomp.strategies.defence.inputs import InputWatch
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.report import Reason, Rejection
@@ -61,6 +62,9 @@ class Aggregator:
     strict : bool
         Whether to drop the nodes whose inputs the others lack, and keep the strict limits in every run, against backdoors.
         That also drops an honest site with another scanner. With flat vectors, it needs ``shapes`` to see the inputs.
+    filters, stages : optional
+        Another chain than the default, and changes to single stages of the chain, as in `RobustCompressed`. A chain of your own
+        takes the place of ``momentum`` and ``strict``.
     seed : int, optional
         Seeds the samples of nodes and coordinates. Secret by default.
 
@@ -95,14 +99,22 @@ class Aggregator:
         shapes: Iterable[Sequence[int]] | None = None,
         momentum: bool = False,
         strict: bool = False,
+        filters: Chain | None = None,
+        stages: StageChanges | None = None,
         seed: int | None = None,
     ) -> None:
         require(isinstance(strict, bool | np.bool_), "strict", strict, "True or False")
         require(isinstance(momentum, bool | np.bool_), "momentum", momentum, "True or False")
-        stages = [stage for stage in default_defence(strict=strict) if momentum or not isinstance(stage, CatchUp)]
-        stages = [stage for stage in stages if stage.name != InputWatch.name]  # nobody would read its findings
+        if filters is None:
+            chain = [stage for stage in default_defence(strict=strict) if momentum or not isinstance(stage, CatchUp)]
+            filters = [stage for stage in chain if stage.name != InputWatch.name]  # nobody would read its findings
+        else:
+            require(not momentum, "momentum", momentum, 'left out beside filters, which can list "catch-up"')
+            require(not strict, "strict", strict, "left out beside filters, which can list the strict stages")
         self.weights: dict[Hashable, float] = {}
-        self._strategy = RobustCompressed(compressor=Identity(), trim=plain(trim), filters=stages, seed=plain(seed))
+        self._strategy = RobustCompressed(
+            compressor=Identity(), trim=plain(trim), filters=filters, stages=stages, seed=plain(seed)
+        )
         self._shapes = None if shapes is None else checked_shapes(shapes)
         self._rounds = 0
         self._warning: str | None = None  # why the last round had a weaker defence, or no step

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
@@ -16,7 +18,7 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.context import RunContext
-from flwr_robustcomp.strategies.defence.stage import Stage, tuned
+from flwr_robustcomp.strategies.defence.stage import Notice, Stage, tuned
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, with_momentum
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
@@ -40,14 +42,15 @@ class _State(NamedTuple):
 
 @dataclass(frozen=True)
 class CatchUp(Stage):
-    """Add momentum of 1 - 1 / gain to the mean. Unlike a wider limit, that gives attackers no larger share.
+    """Regain by momentum the pace that the limits cost non-IID nodes and large nodes. That gives attackers no larger share.
 
-    The limits slow non-IID nodes and large nodes down. The lag from sizes is their `_skew`, or its square if nodes are sampled,
-    because a sample seldom holds enough large nodes to vouch for each other. It counts up to ``most_lag``. The gain is the
-    heterogeneity, or the lag to the power ``exponent`` if that is larger, so it is 1 for equal IID nodes.
+    The *lag* is the (t + 1)-th largest size or norm over the median, whichever ratio is smaller. It is squared if nodes are
+    sampled, because a sample seldom holds enough large nodes to vouch for each other. With h the `Directions.heterogeneity`,
 
-    High momentum takes many rounds to build up, so the mean is also stretched by the root of the lag. The step is at most the
-    lag times the longest clipped update.
+        step = sqrt(lag) mean + (1 - 1 / gain) (the last step),  where gain = max(h, lag^exponent).
+
+    So equal IID nodes get the plain mean. The mean is stretched, because high momentum takes many rounds to build up. The step
+    is at most the lag times the longest clipped update.
 
     There is no momentum:
 
@@ -56,6 +59,23 @@ class CatchUp(Stage):
       chance, and among sampled nodes two. This is the restart of O'Donoghue and Candes (2015), with that patience;
     - under a server optimiser, or if the model is not where the last step led, because the app's code takes its own steps;
     - in a model with running statistics, which attackers could leave behind the weights.
+
+    Parameters
+    ----------
+    exponent : float
+        How fast the momentum grows with the lag.
+    most_lag : float
+        The largest lag that counts.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp import Aggregator
+    >>> from flwr_robustcomp.stages import CatchUp, NormLimit
+    >>> updates = np.array([[1.0], [1.0], [1.0], [2.0], [2.0]])  # the large nodes take longer steps
+    >>> aggregate = Aggregator(trim=1, filters=[NormLimit(), CatchUp(exponent=1)])
+    >>> [round(aggregate(updates, sizes=[10, 10, 10, 20, 20]).item(), 1) for _ in range(3)]
+    [1.6, 3.0, 3.7]
     """
 
     exponent: float = tuned(3.0, least=0)
@@ -102,6 +122,13 @@ class CatchUp(Stage):
         if not math.isfinite(end + progress):
             return survivors, _State(skew)
         return survivors, _State(skew, _LastStep(step, end, progress, opposed))
+
+    def round_notices(self, survivors: Survivors) -> Iterable[Notice]:
+        """Say when the momentum begins."""
+        if survivors.momentum is None:
+            return ()
+        text = "catch-up begins to add momentum, because the nodes differ in their data or sizes. Early rounds can overshoot"
+        return [Notice("momentum", text, logging.INFO)]
 
     def norm_bound(self, bound: float, context: RunContext) -> float:
         """Return the bound times the largest lag, if there can be momentum and a lag."""

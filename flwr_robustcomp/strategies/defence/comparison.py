@@ -14,19 +14,22 @@ import numpy.typing as npt
 from flwr.app import Array, ArrayRecord, RecordDict
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.cosines import Cosines
 from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates, cosines_with_witnesses, draw_blocks
-from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.defence.context import Directions
-from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.notes import Directions
+from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
+from flwr_robustcomp.strategies.defence.unit_updates import unit_updates
+from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 
-__all__ = ["Comparison", "unit_updates"]
+__all__ = ["Comparison"]
 
 
 @dataclass(frozen=True)
@@ -55,10 +58,15 @@ class _State(NamedTuple):
 
 @dataclass(frozen=True)
 class Comparison(Stage):
-    """Take the cosines of this round's and the last round's clipped updates with this round's witnesses.
+    """Measure the `Directions` of the updates for the later stages. It changes no update.
 
-    The witnesses are this round's updates, or a random sample of them. The stage changes no update, and runs before the first
-    one that reads its `Directions`. Its state is one round of packed updates.
+    The *witnesses* are this round's updates, or a random sample of them. For every update x of this round and of the last one,
+    as clipped so far, and every witness w of another node, the stage takes
+
+        cos(x, w) = <x, w> / (||x|| ||w||).
+
+    It runs before the first stage that reads directions, whether or not a chain lists it. Its state is one round of packed
+    updates.
 
     The run's agreement is that of its first round, or the median of the first three if nodes are sampled. Later rounds would
     not do: honest nodes agree less as the model converges, and more while they undo an attack. These rounds also show which
@@ -70,7 +78,7 @@ class Comparison(Stage):
         The most witnesses, and about the most coordinates of all of them together. Beyond these, the secret seed draws a
         sample. More witnesses average its noise out, so each needs fewer coordinates.
     sketch : int, optional
-        The number of coordinates, if the strategy sets one.
+        The number of coordinates of each update, in the place of ``entries``. By default it is the strategy's.
     iid_spread : float
         The heterogeneity is the spread of the cosines as a multiple of this, from 1 up to ``most_heterogeneity``.
         The scores' unit is at least this share of the agreement, so that a harmless difference does not add up to a doubt.
@@ -80,18 +88,35 @@ class Comparison(Stage):
     fresh_change, least_novelty : float
         Updates that hardly change, as under client momentum, repeat their scores, and `Reputation` would add up chance. So
         scores shrink by the root of the novelty: `Cosines.change` over ``fresh_change``, from ``least_novelty`` up to 1.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp import Aggregator
+    >>> from flwr_robustcomp.stages import Comparison, Reputation
+    >>> updates = 1 + np.random.default_rng(0).normal(size=(50, 100))
+    >>> updates[0] *= -1
+    >>> aggregate = Aggregator(trim=1, filters=[Comparison(witnesses=8), Reputation()], seed=0)
+    >>> _ = aggregate(updates)
+    >>> aggregate.weights[0]
+    0.0
     """
 
-    witnesses: int = 32
-    entries: int = 1 << 20
+    witnesses: int = tuned(32, least=3)
+    entries: int = tuned(1 << 20, least=1 << 10)
     sketch: int | None = None
-    iid_spread: float = 0.07
-    most_heterogeneity: float = 4.0
-    iid_leeway: float = 2.0
-    fresh_change: float = 0.05
-    least_novelty: float = 0.05
+    iid_spread: float = tuned(0.07, least=0.001, most=1)
+    most_heterogeneity: float = tuned(4.0, least=1)
+    iid_leeway: float = tuned(2.0, least=1)
+    fresh_change: float = tuned(0.05, least=0.001, most=2)
+    least_novelty: float = tuned(0.05, least=0, most=1)
 
     name: ClassVar[str] = "comparison"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        is_size = self.sketch is None or (isinstance(self.sketch, int) and self.sketch >= RUN)
+        require(is_size, f"sketch of {self.name!r}", self.sketch, f"an integer from {RUN}, or None")
 
     def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
         """Add the `Directions`, unless too few nodes have moved to outvote one."""
@@ -154,6 +179,14 @@ class Comparison(Stage):
         mild_now = set(compress(directions.nodes, directions.cosines.oppose_mildly(directions.agreement)))
         return replace(directions, hindsight=hindsight, differing=(mild_before & mild_now) - typical)
 
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+        """Give the findings each node's mean cosine with the witnesses."""
+        directions = survivors.directions
+        if directions is not None:
+            support = np.tanh(directions.cosines.support).tolist()
+            evidence.agreement = dict(zip(directions.nodes, support, strict=True))
+        return outcome
+
     def save(self, state: _State) -> RecordDict:
         """Serialise the spread, the agreements, the typical nodes, and the last round's updates in their wire format."""
         arrays: dict[str, npt.ArrayLike] = {
@@ -196,22 +229,6 @@ class Comparison(Stage):
         updates = _Stored([*packed.values()], state["factors"])
         last = _LastRound(int(state["round"]), ids_from_bytes(state["nodes"]), updates, state["conformity"], state["lead"])
         return _State(EarlyMean(*state["spread"].tolist()), last, agreements, typical)
-
-
-def unit_updates(survivors: Survivors) -> tuple[list[int], PackedUpdates]:
-    """Return the nodes whose updates have a direction, and these updates as clipped so far, scaled to unit length."""
-    round_ = survivors.round_
-    factors = survivors.factors
-    norms = np.hypot.reduce(round_.array_norms() * factors, axis=1)
-    shortest = math.sqrt(np.finfo(f"f{round_.layout.working_dtype.itemsize}").tiny)
-    compared = (norms > shortest) & (survivors.shares > 0)
-    if survivors.updates.weights is not None:
-        compared &= ~survivors.updates.weights.trusted  # these are often unusual, and would hide an attacker
-    rows = np.flatnonzero(compared)
-    updates = [round_.updates[i] for i in rows.tolist()]
-    payloads = [update.payloads for update in updates]
-    packed = PackedUpdates(round_.layout, round_.spans, payloads, factors[rows] / norms[rows, None])
-    return [update.node_id for update in updates], packed
 
 
 def _comparable(last: _LastRound, round_: Round) -> PackedUpdates | None:

@@ -1,15 +1,38 @@
-"""The read-only inputs of the defence's stages beside the updates: `RunContext`, `Directions` and `RootVerdict`."""
+"""`RunContext`, the read-only facts about a run that a stage may depend on."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Protocol
 
 from torch import Tensor
 
-from flwr_robustcomp.filters.cosines import Cosines
+from flwr_robustcomp.filters import Beside, Filter
+from flwr_robustcomp.strategies.core.round import Round
 
-__all__ = ["Directions", "RootVerdict", "RunContext"]
+__all__ = ["Reference", "Root", "RunContext"]
+
+
+class Reference(Protocol):
+    """The server's own update in one round, which filters such as FLTrust's judge the nodes by."""
+
+    @property
+    def aside(self) -> Mapping[str, Tensor] | None:
+        """Its values of the uncompressed buffers, if a filter trusts it."""
+
+    def beside(self, other: Beside) -> Beside:
+        """Return the filters' extra inputs, with this update added."""
+
+    def joined(self, aggregate: Tensor) -> Tensor:
+        """Mix this update into the aggregate."""
+
+
+class Root(Protocol):
+    """The server's training on clean examples."""
+
+    def asked(self, round_: Round, filters: Sequence[Filter], longest: float) -> Reference:
+        """Train if the ``filters`` need it."""
 
 
 @dataclass(frozen=True)
@@ -23,28 +46,5 @@ class RunContext:
     sampled: bool = False  # whether the round asked only some of the nodes
     caps_sizes: bool = False  # whether the weighting is "vouched"
     screened: bool = False  # whether the length screen or a root limits the norms
-
-
-@dataclass(frozen=True)
-class Directions:
-    """The result of comparing a round's updates with each other and with the last round's (`Comparison`)."""
-
-    nodes: Sequence[int]  # the ids of the rows of ``cosines``: the nodes whose updates have a direction
-    cosines: Cosines
-    hindsight: Mapping[int, float]  # by node id, this round's support for its last update, in standard deviations
-    heterogeneity: float  # over the run so far: 1 for IID nodes, and more for others
-    agreement: float = 0.0  # the `Cosines.agreement` when the run began
-    differing: Collection[int] = ()  # the atypical nodes whose last and present updates both oppose this round mildly
-
-
-@dataclass(frozen=True)
-class RootVerdict:
-    """What `RootWitness` has found in a round, beside the nodes' weights."""
-
-    failure: str | None = None  # why the root's function has failed
-    opposed: bool = False  # whether even the best third of the nodes point against it
-    cosines: Mapping[int, float] = field(default_factory=dict)  # by node id, with the root's update
-    scores: Mapping[int, float] = field(default_factory=dict)  # by node id, for `Reputation`, in standard deviations
-    favoured: Sequence[int] = ()  # the nodes that help it far more than most
-    buffers: Mapping[str, Tensor] | None = None  # the next values of the uncompressed arrays
-    statistics: Mapping[str, Tensor] = field(default_factory=dict)  # the running statistics after the root's training
+    reads_sizes: bool = False  # whether the weighting is other than "equal"
+    root: Root | None = None

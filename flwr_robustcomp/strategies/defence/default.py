@@ -18,16 +18,19 @@ from flwr_robustcomp.strategies.defence.inputs import InputScreen, InputWatch
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
 from flwr_robustcomp.strategies.defence.leniency import Leniency
 from flwr_robustcomp.strategies.defence.limits import ArrayLimit, CoordinateLimit, NormLimit
+from flwr_robustcomp.strategies.defence.lookalikes import Lookalikes, LookalikeScreen
+from flwr_robustcomp.strategies.defence.overreach import Overreach
+from flwr_robustcomp.strategies.defence.reputation import Reputation
+from flwr_robustcomp.strategies.defence.size_fading import SizeFading
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.weighting import Lookalikes, LookalikeScreen, Overreach, Reputation, SizeFading
 
-__all__ = ["LEARNT", "STAGES", "WITNESS", "Chain", "default_defence", "in_running_order", "parse_chain"]
+__all__ = ["LEARNT", "STAGES", "WITNESS", "Chain", "default_defence", "in_running_order", "parse_chain", "with_root_stage"]
 
 Chain = str | Filter | Stage | Sequence[Filter | Stage | str]
 """A defence specification: filters followed by stages, as objects, names or import paths. Strings may be joined by ``+``."""
 
 
-def default_defence(*, strict: bool = False) -> tuple[Filter | Stage, ...]:
+def default_defence(*, strict: bool = False) -> tuple[Stage, ...]:
     """Return the default stages of `RobustCompressed`. They run after its length screen.
 
     The ``strict`` ones lack `Leniency`, and drop colluders and the nodes with other inputs.
@@ -64,7 +67,7 @@ LEARNT = "learnt-weights"
 """The stage that did so in release 0.5.0."""
 
 STAGES = ChainMap[str, Any](
-    {stage.name: type(stage) for stage in (*default_defence(), *default_defence(strict=True))},
+    {stage.name: type(stage) for stage in (*default_defence(), *default_defence(strict=True), Comparison())},
     Registry.of(
         {
             WITNESS: "strategies.root.witness:RootWitness",
@@ -82,11 +85,20 @@ STAGES = ChainMap[str, Any](
 
 
 def in_running_order(stages: Sequence[Stage], sketch: int | None) -> list[Stage]:
-    """Move the stages that change the sum to the end, and insert the `Comparison`, on ``sketch`` coordinates if given."""
+    """Move the stages that change the sum to the end, and the `Comparison` before its first reader.
+
+    That stage is added unless it is listed, and works on ``sketch`` coordinates unless it has a number of its own.
+    """
     ordered = sorted(stages, key=lambda stage: stage.runs_last)
     reader = next((stage for stage in ordered if stage.reads_directions), None)
-    if reader is not None:
-        ordered.insert(ordered.index(reader), Comparison(reader.trim, sketch=sketch))
+    comparison = next((stage for stage in ordered if isinstance(stage, Comparison)), None)
+    if comparison is None:
+        if reader is not None:
+            ordered.insert(ordered.index(reader), Comparison(reader.trim, sketch=sketch))
+        return ordered
+    position = min(ordered.index(comparison), ordered.index(reader or comparison))
+    ordered.remove(comparison)
+    ordered.insert(position, replace(comparison, sketch=comparison.sketch or sketch))
     return ordered
 
 
@@ -104,6 +116,13 @@ def parse_chain(chain: Chain, trim: int | float) -> tuple[tuple[Filter, ...], tu
     for stage in stages[1:]:
         require(not stage.learns, "filters", chain, f"a chain with {stage.name} before the other stages")
     return filters, stages
+
+
+def with_root_stage(stages: Sequence[Stage], trim: int | float) -> tuple[Stage, ...]:
+    """Put the stage that uses a root before the others, unless there are none, or one of them uses it."""
+    if not stages or any(stage.learns for stage in stages):
+        return tuple(stages)
+    return (STAGES[WITNESS](trim), *stages)
 
 
 def _members(chain: Chain) -> Sequence[Filter | Stage | str]:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 import numpy as np
 from flwr.app import RecordDict
 
+from flwr_robustcomp.compressors import Compressor, Identity
 from flwr_robustcomp.compressors.arraywise import Arraywise
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Beside, Filter, Matrix, Vectors
@@ -16,22 +17,30 @@ from flwr_robustcomp.filters.selection import selection
 from flwr_robustcomp.filters.vectors import Implicit
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.filtering import LONGEST, run_filters
-from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.core.sketch import choose_runs, misleading, shown
+from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.core.sketch import Runs, choose_runs, misleading, shown
+from flwr_robustcomp.strategies.defence.context import Root
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
-from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
+from flwr_robustcomp.strategies.defence.survivors import Cause, Filtered, Survivors
+from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.defence.earlier.agreement import Agreement
 
-__all__ = ["FilterChain", "HonestMajority", "Sketch"]
+__all__ = ["FilterChain", "HonestMajority", "Sketch", "SketchedRuns", "agreement_class"]
 
 _FEW = 128
 """Up to so many replies of `Arraywise`, a Gram matrix costs less than a round's products with it."""
 
 _FEW_DECODED = 512
 """The same for other compressors."""
+
+
+@dataclass(frozen=True)
+class SketchedRuns:
+    """The note of the coordinates from which the filters estimate inner products; None for all."""
+
+    runs: Sequence[Runs | None] | None = None
 
 
 @dataclass(frozen=True)
@@ -54,7 +63,7 @@ class Sketch(Stage):
         sizes = [s.stop - s.start for s in round_.spans]
         runs = choose_runs(sizes, self.size, self.seed, round_.number)
         if runs is None or all(compressor.flat for compressor in compressors) or not round_.updates:
-            return replace(survivors, runs=runs), state
+            return survivors.with_note(SketchedRuns(runs)), state
         payloads = [update.payloads for update in round_.updates]
         hidden = misleading(survivors.updates.norms, shown(compressors, payloads, runs))
         if hidden is None or (hidden.any() and not self.trim):
@@ -62,7 +71,7 @@ class Sketch(Stage):
         if weights is not None and weights.trusted[hidden].any():
             return survivors, state
         misled = [node for node, out in zip(round_.nodes, hidden, strict=True) if out]
-        return replace(survivors, runs=runs).without(misled, self.name), state
+        return survivors.with_note(SketchedRuns(runs)).without(misled, self.name), state
 
 
 @dataclass(frozen=True)
@@ -89,7 +98,7 @@ class FilterChain(Stage):
     """
 
     filters: Sequence[Filter] = ()
-    root: TrustedRoot | None = None
+    root: Root | None = None
     remember: Callable[[Round], Callable[[], Matrix] | None] | None = None
     history: type[Agreement] | None = None
 
@@ -99,7 +108,7 @@ class FilterChain(Stage):
         """Run the filters, and record the resulting weights and which filter dropped or clipped each update."""
         round_ = survivors.round_
         updates = survivors.updates
-        runs = survivors.runs
+        runs = (survivors.note(SketchedRuns) or SketchedRuns()).runs
         require(len(round_) > 0, "updates left by the length screen", 0, "at least 1")
         root = None
         if self.root is not None:
@@ -126,10 +135,16 @@ class FilterChain(Stage):
             _ = vectors.gram
         result, weakened = run_filters(self.filters, vectors, survivors.budget, survivors.asked)
         causes = _causes(round_, vectors, result.reduced_by)
-        survivors = replace(survivors, root=root, vectors=vectors, rows=result.rows, weakened=weakened)
+        survivors = replace(survivors, filtered=Filtered(vectors, result.rows, weakened, root))
         shares = survivors.by_node(survivors.shares)  # a filter may restore an update that it hid from later filters
         causes = {node: cause for node, cause in causes.items() if shares[node] < 1 - 1e-9}
         return replace(survivors, causes={**survivors.causes, **causes}), state
+
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+        """Give the findings the nodes' agreement, if a filter has tracked it."""
+        if any(filter_.trim and "agreement" in filter_.looks_at for filter_ in self.filters):
+            evidence.agreement = survivors.by_node(cast("Vectors", survivors.filtered.vectors).agreement)
+        return outcome
 
     def save(self, state: Any) -> RecordDict:
         """Serialise the nodes' average cosines with the majority for a checkpoint, if a filter uses them."""
@@ -142,6 +157,17 @@ class FilterChain(Stage):
         if self.history is None:
             return None
         return self.history.restored(records)
+
+
+def agreement_class(filters: Sequence[Filter], compressors: Sequence[Compressor]) -> type[Agreement] | None:
+    """Return the class that tracks the nodes' agreement, if a filter looks at that."""
+    if not any("agreement" in filter_.looks_at for filter_ in filters):
+        return None
+    from flwr_robustcomp.strategies.defence.earlier import agreement, probation  # noqa: PLC0415 - not for the default
+
+    if all(isinstance(compressor, Arraywise | Identity) for compressor in compressors):
+        return agreement.Agreement
+    return probation.Probation
 
 
 def _causes(round_: Round, vectors: Vectors, reduced_by: Mapping[int, str]) -> dict[int, Cause]:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import math
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import compress
 from typing import ClassVar, NamedTuple
 
@@ -15,11 +16,12 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.input_profiles import ROWS, Profiles, has_inputs_first, input_profiles, novelty, watched_arrays
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
-from flwr_robustcomp.strategies.defence.comparison import unit_updates
-from flwr_robustcomp.strategies.defence.stage import Stage, tuned
+from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.stage import Notice, Stage, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.nodes.symptoms import OTHER_INPUTS, Symptom
+from flwr_robustcomp.strategies.defence.unit_updates import unit_updates
+from flwr_robustcomp.strategies.nodes.symptoms import OTHER_INPUTS, Evidence, Symptom
 
 __all__ = ["InputScreen", "InputWatch", "watched_in"]
 
@@ -50,6 +52,13 @@ class _Suspicion(NamedTuple):
         return max(1, self.calm - _LAG)
 
 
+@dataclass(frozen=True)
+class _Named:
+    """The note of the named nodes' symptoms."""
+
+    symptoms: Mapping[int, Symptom]
+
+
 class _State(NamedTuple):
     looked: int = 0  # the round of the last look
     arrays: tuple[int, ...] = ()  # the indices of the arrays that were watched then
@@ -59,9 +68,16 @@ class _State(NamedTuple):
 
 @dataclass(frozen=True)
 class InputWatch(Stage):
-    """Name the nodes whose `input_profiles` keep standing out, for the finding "other inputs". It changes no weight.
+    """Name the nodes whose inputs the others lack, for the finding "other inputs". It changes no weight.
 
-    A trigger, a watermark and another device all look like this. Trusted nodes are not watched.
+    A trigger, a watermark and another device all look like this. The rows of a layer's update are combinations of that layer's
+    inputs. A node's *profile* p has each input's share of their span, summed over rounds (`input_profiles`). With a the
+    allowance, a multiple of each input's (t + 1)-th largest share, its *novelty* is
+
+        sum_j p_j log max(1, p_j / a_j),
+
+    in units of what chance and the other nodes reach (`novelty`). A node is named once that has stayed above ``notable``.
+    Trusted nodes are not watched.
 
     Parameters
     ----------
@@ -73,6 +89,13 @@ class InputWatch(Stage):
     fading : float
         A novelty above 1 in two looks running is remembered, and shrinks by this factor with each look, down to 1.
         A trigger shows best early: later, the model has learnt it, or each node's own hard examples hide it.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp import Arraywise, RobustCompressed
+    >>> strategy = RobustCompressed(compressor=Arraywise(), stages={"input-watch": {"notable": 8.0}})
+    >>> [stage.notable for stage in strategy.clipping if stage.name == "input-watch"]
+    [8.0]
     """
 
     memory: float = tuned(0.9, least=0, most=1)
@@ -93,7 +116,13 @@ class InputWatch(Stage):
         }
         if not symptoms:
             return survivors, state
-        return replace(survivors, symptoms=symptoms), state
+        return survivors.with_note(_Named(symptoms)), state
+
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+        """Give the findings the named nodes."""
+        named = survivors.note(_Named)
+        evidence.from_stages = {} if named is None else named.symptoms
+        return outcome
 
     def _is_due(self, survivors: Survivors, state: _State) -> bool:
         cycle, phase = divmod(survivors.round_.number - 1, self.period)
@@ -188,10 +217,26 @@ class InputWatch(Stage):
 
 @dataclass(frozen=True)
 class InputScreen(InputWatch):
-    """Look in every round, and drop the updates whose novelty is above 1. A backdoor takes hold faster than a node is named.
+    """Drop the nodes whose inputs the others lack. This is the strict form of `InputWatch`, and has its parameters.
 
-    Up to t updates are dropped. All named nodes are too, if enough others remain. A sample can hold more attackers by chance,
-    so among sampled nodes the stage expects up to 2t with a trigger, and a ``notable`` novelty counts as being named.
+    A backdoor takes hold faster than a node is named. So the stage looks in every round, and drops up to t updates with
+
+        max(novelty, the remembered novelty) > 1.
+
+    All named nodes are dropped too, if enough others remain. A sample can hold more attackers by chance, so among sampled nodes
+    the stage expects up to 2t with a trigger, and a ``notable`` novelty counts as being named.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp import Aggregator
+    >>> from flwr_robustcomp.stages import InputScreen
+    >>> updates = np.random.default_rng(0).normal(size=(5, 64, 400))  # of a layer with 400 inputs
+    >>> updates[1:, :, :16] = 0  # only node 0 has ever seen the first 16
+    >>> aggregate = Aggregator(trim=1, filters=[InputScreen()])
+    >>> _ = aggregate([{"weight": update} for update in updates])
+    >>> aggregate.weights
+    {0: 0.0, 1: 0.25, 2: 0.25, 3: 0.25, 4: 0.25}
     """
 
     name: ClassVar[str] = "input-screen"
@@ -207,6 +252,22 @@ class InputScreen(InputWatch):
         excess = {node: max(suspicion.novelty, suspicion.peak) - 1 for node, suspicion in suspicions.items()}
         suspects = {node: suspicions[node].array for node in survivors.suspects(excess, self.trim)}
         return survivors.dropped_for(suspects, self.name), state
+
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+        """Tell the findings that this stage drops nodes, and on weaker evidence than a finding needs."""
+        evidence.strict = True
+        evidence.barely_suspected = {node for node, verdict in outcome.filtered.items() if verdict.filter == self.name}
+        return super().add_to_report(round_, survivors, outcome, evidence)
+
+    def round_notices(self, survivors: Survivors) -> Iterable[Notice]:
+        """Say what the stage drops, or warn that it cannot see this model's inputs."""
+        if survivors.directions is None:
+            return ()
+        link = "(docs/aggregation.md#strict-limits)"
+        if not watched_in(survivors):
+            return [Notice("blind", f"strict cannot look for triggers, because no array's shape shows a layer's inputs {link}")]
+        text = f"The run is strict: it drops nodes whose inputs the others lack, also sound ones {link}"
+        return [Notice("strict", text, logging.INFO)]
 
     def _most_marking(self, survivors: Survivors) -> int:
         return (2 if survivors.context.sampled else 1) * survivors.expected(self.trim)

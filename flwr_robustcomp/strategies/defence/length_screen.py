@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, replace
+from itertools import compress
 from typing import Any, ClassVar
 
 import numpy as np
 from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors.coding.masks import Mask
-from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.length import length_limit
 from flwr_robustcomp.filters.weights import relative_sizes
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, LONGEST
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
-__all__ = ["LengthScreen", "claimed_sizes", "overlong"]
+__all__ = ["LengthScreen", "overlong", "without_overflows"]
 
 
 @dataclass(frozen=True)
@@ -42,24 +41,26 @@ class LengthScreen(Stage):
 
     def factor_for(self, nodes: int) -> float | None:
         """Return the multiple of the median norm above which a round of ``nodes`` drops updates; None for no limit."""
-        return self.factor_of_two if self.factor and self.factor_of_two and nodes < FEWEST_DEFENDED else self.factor
+        if self.factor and self.factor_of_two and nodes < FEWEST_DEFENDED:
+            return self.factor_of_two
+        return self.factor
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Drop updates whose norm is far above the median. If ``lenient``, the state keeps the highest cut-off so far."""
-        updates, factor = survivors.updates, self.factor_for(survivors.asked)
-        lengths = updates.lengths
-        # The server has shortened the stand-ins, so only their full norms say how long an honest update is.
-        full = np.maximum(lengths, [survivors.round_.full_norms.get(node, 0.0) for node in updates.nodes] / updates.scales)
-        limit = math.inf if factor is None else length_limit(full, survivors.budget.expected(self.trim), factor)
-        if self.lenient and factor is not None:
+        factor = self.factor_for(survivors.asked)
+        if factor is None:
+            return without_overflows(survivors), state
+        limit = length_limit(survivors.full_lengths, survivors.budget.expected(self.trim), factor)
+        if self.lenient:
             limit = max(limit, float(state.get("limit", 0)))
-            state = {"limit": np.array(limit)} if survivors.asked >= FEWEST_DEFENDED and limit < LONGEST else state
+            has_majority = survivors.asked >= FEWEST_DEFENDED
+            if has_majority and limit < LONGEST:
+                state = {"limit": np.array(limit)}
         cutoff = limit
-        if self.deferred and factor and self.factor_of_two:
+        if self.deferred and self.factor_of_two:
             cutoff = limit * self.factor_of_two / factor
-        stopped = overlong(survivors, cutoff, by_claims=self.lenient)
-        stopped |= np.maximum(updates.norms, lengths) > LONGEST
-        return replace(survivors, limit=limit).without([updates.nodes[i] for i in np.flatnonzero(stopped)], self.name), state
+        dropped = overlong(survivors, cutoff, by_claims=self.lenient) | _overflowing(survivors)
+        return _without(replace(survivors, limit=limit), dropped), state
 
     def load(self, records: RecordDict) -> Any:
         """Load and validate the checkpointed cut-off: the highest norm limit for updates in any round so far."""
@@ -69,17 +70,31 @@ class LengthScreen(Stage):
 def overlong(survivors: Survivors, limit: float, *, by_claims: bool) -> Mask:
     """Mark the updates over ``limit`` whose sizes do not explain that. With ``by_claims``, reported sizes count."""
     updates = survivors.updates
-    lengths, weights = updates.lengths, updates.weights
-    stopped = (lengths > limit) & (True if weights is None else ~weights.trusted)
+    weights = updates.weights
+    marked = updates.lengths > limit
+    if weights is not None:
+        marked &= ~weights.trusted
     # A node takes at most as many more steps as it has more examples. The fit of lengths to sizes may be flatter than that.
     # Only the nodes that pass set the median size. Otherwise a short update with a huge claim would shift both medians.
     if by_claims and not updates.believed.all():
-        stopped &= lengths / relative_sizes(claimed_sizes(survivors), ~stopped) > limit
-    elif weights is not None and (weights.by_count or not weights.may_drop(np.flatnonzero(stopped).tolist())):
-        stopped &= updates.norms / relative_sizes(weights.shares, ~stopped) > limit
-    return stopped
+        return marked & (updates.lengths / relative_sizes(survivors.claimed_sizes, ~marked) > limit)
+    if weights is None:
+        return marked
+    sizes_may_explain = weights.by_count or not weights.may_drop(np.flatnonzero(marked).tolist())
+    if sizes_may_explain:
+        return marked & (updates.norms / relative_sizes(weights.shares, ~marked) > limit)
+    return marked
 
 
-def claimed_sizes(survivors: Survivors) -> Matrix:
-    """Return the example count that each node reports, or 1 if it reports none; shape (m,)."""
-    return np.array([update.weight or 1.0 for update in survivors.round_.updates])
+def without_overflows(survivors: Survivors) -> Survivors:
+    """Drop the updates that are too long to compute with, in the length screen's name."""
+    return _without(survivors, _overflowing(survivors))
+
+
+def _overflowing(survivors: Survivors) -> Mask:
+    updates = survivors.updates
+    return np.asarray(np.maximum(updates.norms, updates.lengths) > LONGEST)
+
+
+def _without(survivors: Survivors, dropped: Mask) -> Survivors:
+    return survivors.without([*compress(survivors.round_.nodes, dropped)], LengthScreen.name)

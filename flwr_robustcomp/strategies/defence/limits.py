@@ -17,6 +17,7 @@ from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.defence.notes import RelaxedLimits
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.summation import clip_arrays
 from flwr_robustcomp.strategies.defence.survivors import Survivors
@@ -29,7 +30,13 @@ NORM_MARGIN = 1.5
 
 @dataclass(frozen=True)
 class NormLimit(Stage):
-    """Clip each update to the (t + 1)-th largest norm. If at most t nodes move, the last radius stays.
+    """Clip each update to a norm that an honest node has too, so that no attacker pulls harder than that node.
+
+    With r the (t + 1)-th largest norm, each update x becomes
+
+        x min(1, r / ||x||).
+
+    If at most t nodes move, the last round's radius stays.
 
     Parameters
     ----------
@@ -38,12 +45,21 @@ class NormLimit(Stage):
         is only an estimate.
     sampled_margin : float
         A sample often holds more than t attackers. So its radius is at most this multiple of the median of the non-zero norms.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp import Aggregator
+    >>> from flwr_robustcomp.stages import NormLimit
+    >>> Aggregator(trim=1, filters=[NormLimit()])(np.array([[2.0], [2.0], [2.0], [-8.0]]))  # -8 counts as -2
+    array([1.])
     """
 
     declared_margin: float = tuned(NORM_MARGIN, least=1)
     sampled_margin: float = tuned(NORM_MARGIN, least=1)
 
     name: ClassVar[str] = "norm-limit"
+    is_limit: ClassVar[bool] = True
     limits_norms: ClassVar[bool] = True
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
@@ -78,20 +94,38 @@ class NormLimit(Stage):
 
 @dataclass(frozen=True)
 class ArrayLimit(Stage):
-    """Clip each array to its (t + 1)-th largest norm, so that attackers cannot spend their length on a sensitive layer.
+    """Clip each array by itself, so that attackers cannot spend their length on a sensitive layer.
+
+    Let v be the (t + 1)-th largest of the nodes' norms of an array, and m their median. Each node's array x becomes
+
+        x min(1, r / ||x||),  where r = v min((v / m)^2, widest).
+
+    So the radius is wider where the nodes' norms differ. An array that at most t nodes move stays as it is in the model.
 
     Parameters
     ----------
     widest : float
-        Where the nodes' norms differ, the radius grows by the factor (that norm / the median norm)^2, up to this.
+        The largest factor on v.
     small_model_margin : float
-        The factor for a small model. That is often linear, and clipping its intercept but not its weights would ruin the fit.
+        The factor on v for a model of up to 16,384 weights. That is often linear, and clipping its intercept but not its
+        weights would ruin the fit.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp import Aggregator
+    >>> from flwr_robustcomp.stages import ArrayLimit
+    >>> honest = {"body": np.ones(20_000), "head": np.array([1.0])}
+    >>> attack = {"body": np.ones(20_000), "head": np.array([-90.0])}
+    >>> Aggregator(trim=1, filters=[ArrayLimit()])([attack, honest, honest, honest])["head"]  # -90 counts as -1
+    array([0.5])
     """
 
     widest: float = tuned(2.0, least=1)
     small_model_margin: float = tuned(20.0, least=1)
 
     name: ClassVar[str] = "array-limit"
+    is_limit: ClassVar[bool] = True
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Clip the arrays. The state holds their radii."""
@@ -115,10 +149,25 @@ class ArrayLimit(Stage):
 
 @dataclass(frozen=True)
 class CoordinateLimit(Stage):
-    """Clip each coordinate to the range from its (t + 1)-th smallest to its (t + 1)-th largest value, extended to zero.
+    """Clip each coordinate to the majority's range, against attackers who match every norm and cosine.
 
-    Among non-IID nodes, an extreme value may be all that is known of a class. So the heterogeneity is the range's margin
-    (`ClippedSum`). Small models are not clipped (see `ArrayLimit`), and nor is a run under `Leniency`.
+    Let low and high be the (t + 1)-th smallest and largest values of a coordinate. Each node's value is clipped to
+
+        [min(0, low - w), max(0, high + w)],  where w = (h - 1) max(|low|, |high|).
+
+    Among non-IID nodes, an extreme value may be all that is known of a class. So h is the `Directions.heterogeneity`, which is
+    1 for IID nodes. A coordinate that half of the nodes leave at zero is not clipped. The stage does nothing in a small model
+    (see `ArrayLimit`) or under `RelaxedLimits`. Its only parameter is ``trim``.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp import Aggregator
+    >>> from flwr_robustcomp.stages import CoordinateLimit
+    >>> updates = np.ones((4, 20_000))
+    >>> updates[0, 0] = -50  # it counts as 0
+    >>> Aggregator(trim=1, filters=[CoordinateLimit()])(updates)[:2]
+    array([0.75, 1.  ])
     """
 
     name: ClassVar[str] = "coordinate-limit"
@@ -127,7 +176,7 @@ class CoordinateLimit(Stage):
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Choose the ranges, which the sum applies."""
         trim = survivors.attackers(self.trim, int(np.count_nonzero(survivors.weights)))
-        if not trim or survivors.lenient or is_small_model(survivors.round_.layout.shapes):
+        if not trim or RelaxedLimits in survivors.notes or is_small_model(survivors.round_.layout.shapes):
             return survivors, state
         if survivors.directions is None:
             margin = 1.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Sequence
 
 from flwr_robustcomp.filters.base import trim_of
@@ -11,16 +10,18 @@ from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.rules import Rule
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, federation_sizes
 from flwr_robustcomp.strategies.core.memory import Memory
-from flwr_robustcomp.strategies.defence.pipeline import Pipeline, root_stage
+from flwr_robustcomp.strategies.defence.pipeline import Pipeline
 from flwr_robustcomp.strategies.defence.sizes import Sizes
-from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
+from flwr_robustcomp.strategies.defence.stage import Stage
 
-__all__ = ["leniency_notice", "log_settings", "setup_warnings", "strict_notice"]
+__all__ = ["log_settings", "roster_warnings"]
 
 
-def log_settings(pipeline: Pipeline, rule: Rule, memory: Memory | None, *, omits_coordinates: bool) -> None:
-    """Log the settings, in the tree that Flower's summaries have."""
-    chain = ", then ".join(map(str, (*pipeline.filters, *pipeline.configured_stages))) or "none"
+def log_settings(
+    pipeline: Pipeline, stages: Sequence[Stage], rule: Rule, memory: Memory | None, *, omits_coordinates: bool
+) -> None:
+    """Log the settings and the configured ``stages``, in the tree that Flower's summaries have."""
+    chain = ", then ".join(map(str, (*pipeline.filters, *stages))) or "none"
     screen = "none"
     if pipeline.screen.factor is not None:
         screen = f"{pipeline.screen.factor:g} times the median norm"
@@ -49,33 +50,8 @@ def _weights_in_words(sizes: Sizes) -> str:
     return "as reported, as far as others vouch"
 
 
-def leniency_notice(agreement: float, needed: float, *, lenient: bool) -> tuple[str, str]:
-    """Return the topic and the line that say whether a run is lenient, and what that costs."""
-    if lenient:
-        topic = "lenient"
-        cost = "It keeps a site whose inputs differ, but lets backdoors in"
-    else:
-        topic = "not lenient"
-        cost = "It may hold back a site whose inputs differ"
-    reason = f"its agreement is {agreement:.2f}, and {needed:.2f} is needed"
-    return topic, f"The run is {topic}: {reason}. {cost} (docs/aggregation.md#sites-that-differ)"
-
-
-def strict_notice(watched: int) -> tuple[str, str, int]:
-    """Return the topic, the line and the level that say what a strict run sees in so many ``watched`` arrays."""
-    link = "(docs/aggregation.md#strict-limits)"
-    if watched:
-        return "strict", f"The run is strict: it drops nodes whose inputs the others lack, also sound ones {link}", logging.INFO
-    return "blind", f"strict cannot look for triggers, because no array's shape shows a layer's inputs {link}", logging.WARNING
-
-
-def setup_warnings(pipeline: Pipeline, trims: Sequence[int | float], sampled: int) -> Iterator[tuple[str, str | None]]:
-    """Yield pairs of a topic and its warning, if any: unused options of the root, and a roster that does not fit."""
-    root = pipeline.root
-    stage = root_stage(pipeline.configured_stages)
-    if stage and root and root != TrustedRoot(root.train, reply=root.reply):
-        yield "unused", f'{stage.name} ignores the loss and the share of the root: filters = "fl-trust" uses them'
-
+def roster_warnings(pipeline: Pipeline, trims: Sequence[int | float], sampled: int) -> Iterator[tuple[str, str | None]]:
+    """Yield pairs of a topic and its warning, if any, about a roster that does not fit the connected nodes."""
     roster = pipeline.sizes.roster
     if not roster.sites:
         return

@@ -15,15 +15,16 @@ from flwr_robustcomp.rules import Mean, Rule
 from flwr_robustcomp.rules.base import surviving_shares
 from flwr_robustcomp.strategies.core.filtering import distances, longest_left, verdicts
 from flwr_robustcomp.strategies.core.next_model import PackedSum
-from flwr_robustcomp.strategies.core.round import Outcome, SkippedRound
-from flwr_robustcomp.strategies.defence.default import LEARNT
+from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.strategies.defence.notes import LoneArrays
+from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, clipped_terms
-from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Survivors
+from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.report import Verdict
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
 
-__all__ = ["Step", "compute_step", "note_evidence", "outcome_of", "skipped_round", "with_sizes"]
+__all__ = ["Step", "compute_step", "outcome_of", "skipped_round", "with_reports"]
 
 
 class Step(NamedTuple):
@@ -38,8 +39,9 @@ class Step(NamedTuple):
 def compute_step(survivors: Survivors, rule: Rule, trim: int | float, optimiser: ServerStep, state: StepState) -> Step:
     """Combine the survivors by ``rule``, and apply the server optimiser. This may scale their cached sum in place."""
     round_ = survivors.round_
+    reference = survivors.filtered.reference
     is_mean = type(rule) is Mean
-    is_plain = type(optimiser) is Plain and survivors.root is None
+    is_plain = type(optimiser) is Plain and reference is None
     rule_shares = np.ones(len(survivors.combinations))
     if survivors.is_clipped:
         total = clipped_sum(survivors).total
@@ -53,15 +55,16 @@ def compute_step(survivors: Survivors, rule: Rule, trim: int | float, optimiser:
         if is_mean:
             terms = functools.partial(clipped_terms, survivors, optimiser.step_size)
         return Step(total.mul_(optimiser.step_size), state, rule_shares, terms)
-    if survivors.root is not None:
-        total = survivors.root.joined(total)
+    if reference is not None:
+        total = reference.joined(total)
     vector, state = optimiser.apply(total, state, round_.number)
     return Step(vector, state, rule_shares)
 
 
 def outcome_of(survivors: Survivors, step: Step, norms: dict[int, float], filters: Sequence[Filter]) -> Outcome:
     """Return a step with its account. ``norms`` are those of all the round's updates, also of the dropped ones."""
-    vectors = cast("Vectors", survivors.vectors)
+    vectors = cast("Vectors", survivors.filtered.vectors)
+    reference = survivors.filtered.reference
     if survivors.directions is not None and not vectors.has_products:
         _ = vectors.gram  # for the report's spread and distances
 
@@ -86,10 +89,10 @@ def outcome_of(survivors: Survivors, step: Step, norms: dict[int, float], filter
         norms=norms,
         threshold=longest_left(norms, dropped_as_wholes),
         state=step.state,
-        weakened=survivors.weakened,
+        weakened=survivors.filtered.weakened,
         survived=zeros | survived,
         spread=spread_seen(filters, vectors, attackers_left),
-        buffers=None if survivors.root is None else survivors.root.aside,
+        buffers=None if reference is None else reference.aside,
         filtered=filtered,
         terms=step.terms,
     )
@@ -97,70 +100,33 @@ def outcome_of(survivors: Survivors, step: Step, norms: dict[int, float], filter
 
 def _causes(survivors: Survivors) -> dict[int, Cause]:
     """Return, by node id, the stage to name for each update that was dropped or clipped hard."""
-    nodes = survivors.round_.nodes
-    shortened = [nodes[i] for i in np.flatnonzero(survivors.length_shares < REPORTED)]
-    if survivors.learnt is None:
-        causes = {**survivors.causes, **dict.fromkeys(shortened, Cause("length-clipping"))}
-    else:
-        if survivors.learnt.brake < 1:
-            stage = LEARNT
-        else:
-            stage = "length-clipping"
-        causes = {**dict.fromkeys(shortened, Cause(stage)), **survivors.causes}
     if survivors.is_clipped:
-        return clipped_sum(survivors).causes | causes
-    return causes
+        return clipped_sum(survivors).causes | survivors.reported_causes
+    return survivors.reported_causes
 
 
 def _filter_shares(survivors: Survivors, step: Step) -> Matrix:
     """Return the fraction of each update that the filters and the rule have kept, shape (m,)."""
-    is_weighted_mean = survivors.updates.weights or survivors.lengths or survivors.credits or survivors.norm_factors
-    if is_weighted_mean:
+    if survivors.is_weighted_mean:
         return survivors.shares
     return surviving_shares(survivors.combinations, step.rule_shares)
 
 
 def _unclipped_shares(survivors: Survivors) -> Matrix:
     """Return the fraction of each update that the stages behind the filters have kept, shape (m,)."""
-    shares = survivors.length_shares * survivors.stage_shares
     if survivors.is_clipped:
-        return shares * clipped_sum(survivors).shares
-    return shares
+        return survivors.kept_shares * clipped_sum(survivors).shares
+    return survivors.kept_shares
 
 
-def with_sizes(outcome: Outcome, survivors: Survivors, sizes: Mapping[int, float]) -> Outcome:
-    """Add the ``sizes`` by which the nodes count, and what the stages have left of them. A root also sets the buffers."""
-    zeros = dict.fromkeys(sizes, 0.0)
-    if survivors.learnt is not None:
-        learnt_sizes = zeros | survivors.by_node(survivors.learnt.sizes(survivors))
-        return replace(outcome, sizes=learnt_sizes, buffers=survivors.learnt.buffers, threshold=None)
-    if survivors.verdict is not None:
-        credited = zeros | survivors.by_node(survivors.credited_sizes)
-        return replace(outcome, sizes=sizes, credited_sizes=credited, buffers=survivors.verdict.buffers, threshold=None)
-    if survivors.credits:
-        return replace(outcome, sizes=sizes, credited_sizes=survivors.by_node(survivors.credited_sizes))
-    return replace(outcome, sizes=sizes)
-
-
-def note_evidence(evidence: Evidence, survivors: Survivors, outcome: Outcome, filters: Sequence[Filter]) -> None:
-    """Write what the stages have seen of the nodes into the evidence for findings."""
-    evidence.from_stages = survivors.symptoms
-    if survivors.is_clipped:
-        evidence.silenced = survivors.silenced
-
-    if any(filter_.trim and "agreement" in filter_.looks_at for filter_ in filters):
-        evidence.agreement = survivors.by_node(cast("Vectors", survivors.vectors).agreement)
-    elif survivors.learnt is not None:
-        evidence.agreement = survivors.learnt.agreement
-    elif survivors.directions is not None:
-        support = np.tanh(survivors.directions.cosines.support).tolist()
-        evidence.agreement = dict(zip(survivors.directions.nodes, support, strict=True))
-
-    verdict = survivors.verdict
-    if verdict is not None:
-        evidence.hear_root(verdict.cosines, verdict.failure, opposed=verdict.opposed)
-    elif outcome.credited_sizes:
-        evidence.sizes = outcome.sizes
+def with_reports(outcome: Outcome, stages: Sequence[Stage], round_: Round, survivors: Survivors, evidence: Evidence) -> Outcome:
+    """Let each of the ``stages`` that have run add to the outcome, and to the ``evidence`` for findings."""
+    lone_arrays = survivors.note(LoneArrays)
+    if lone_arrays is not None and survivors.is_clipped:
+        evidence.silenced = lone_arrays.trainers
+    for stage in reversed(stages):
+        outcome = stage.add_to_report(round_, survivors, outcome, evidence)
+    return outcome
 
 
 def skipped_round(why: str, survivors: Survivors, norms: dict[int, float]) -> SkippedRound:

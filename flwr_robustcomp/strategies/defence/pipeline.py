@@ -5,40 +5,23 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, cast
 
-from flwr_robustcomp.compressors import Arraywise, Compressor, Identity
+from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.filters import Bounds, Filter, Matrix, bounds_of, fitted
 from flwr_robustcomp.rules import Rule
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.context import RunContext
-from flwr_robustcomp.strategies.defence.default import WITNESS, in_running_order
-from flwr_robustcomp.strategies.defence.filter_chain import FilterChain, HonestMajority, Sketch
+from flwr_robustcomp.strategies.defence.filter_chain import FilterChain, HonestMajority, Sketch, agreement_class
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
 from flwr_robustcomp.strategies.defence.sizes import Sizes
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
 
-if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.defence.earlier.agreement import Agreement
-    from flwr_robustcomp.strategies.defence.earlier.learnt_weights import LearntWeights
-    from flwr_robustcomp.strategies.root.witness import RootWitness
-
-__all__ = ["Pipeline", "has_learnt_weights", "root_stage"]
+__all__ = ["Pipeline", "root_stage"]
 
 
-def root_stage(stages: Sequence[Stage]) -> RootWitness | LearntWeights | None:
+def root_stage(stages: Sequence[Stage]) -> Stage | None:
     """Return the stage that weights the nodes by the trusted root, if there is one."""
-    for stage in stages:
-        if stage.learns:
-            return cast("RootWitness | LearntWeights", stage)
-    return None
-
-
-def has_learnt_weights(stages: Sequence[Stage]) -> bool:
-    """Whether the root's stage is that of release 0.5.0, which runs behind the filters and needs no length screen."""
-    stage = root_stage(stages)
-    return stage is not None and stage.name != WITNESS
+    return next((stage for stage in stages if stage.learns), None)
 
 
 @dataclass(frozen=True)
@@ -49,75 +32,40 @@ class Pipeline:
     screen: LengthScreen
     sketch: Sketch
     filters: tuple[Filter, ...]
-    configured_stages: tuple[Stage, ...]
+    chain: Sequence[Stage]  # the stages that a user can add or remove, in running order
     configured_trim: int | float
-    root: TrustedRoot | None
     context: RunContext
     compressors: Sequence[Compressor]
     remember: Callable[[Round], Callable[[], Matrix] | None]  # see `FilterChain`
-    former: bool  # whether the run began before release 0.4.0
 
     def stages(self) -> list[Stage]:
         """Return all stages in the order in which they run."""
-        chain = self._filter_chain()
-        sizes = replace(self.sizes, explains_lengths=chain.root is None)
-        configured = in_running_order(self.configured_stages, self.sketch.size)
-        if has_learnt_weights(configured):
-            configured[0] = replace(
-                cast("LearntWeights", configured[0]),
-                root=self.root,
-                step_size=self.context.step_size,
-                reads_sizes=sizes.weighting != "equal",
-            )
-
-        if self.witness is None:
-            stages = [sizes, self.screen, self.sketch, chain, *configured]
-        else:  # a majority that the root excludes must not set the length screen
-            stages = [sizes, self.witness, self.screen, self.sketch, chain, *configured[1:]]
-        if self.former:
-            from flwr_robustcomp.strategies.defence.earlier.former import former_stage  # noqa: PLC0415 - not for the default
-
-            return [former_stage(stage) for stage in stages]
-        return stages
-
-    @property
-    def witness(self) -> RootWitness | None:
-        """The stage "root-witness" with its root, if it is configured."""
-        stage = root_stage(self.configured_stages)
-        if stage is None or stage.name != WITNESS:
-            return None
-        return replace(cast("RootWitness", stage), root=self.root)
+        filter_chain = self._filter_chain()
+        sizes = replace(self.sizes, explains_lengths=filter_chain.root is None)
+        prepared = [stage.for_chain(self.chain, self.context) for stage in self.chain]
+        first = [stage for stage in prepared if stage.runs_first]
+        later = [stage for stage in prepared if not stage.runs_first]
+        return [sizes, *first, self.screen, self.sketch, filter_chain, *later]
 
     @property
     def running_filters(self) -> tuple[Filter, ...]:
         """The configured filters; or `HonestMajority` if there are none, and the stages count on a majority."""
-        compares_nodes = any(stage.reads_directions for stage in self.configured_stages)
-        if compares_nodes and not self.filters and root_stage(self.configured_stages) is None:
+        compares_nodes = any(stage.reads_directions for stage in self.chain)
+        if compares_nodes and not self.filters and root_stage(self.chain) is None:
             return (HonestMajority(self.configured_trim),)
         return self.filters
 
     def _filter_chain(self) -> FilterChain:
         root = None
-        if root_stage(self.configured_stages) is None:
-            root = self.root
-        return FilterChain(self.context.trim, self.running_filters, root, self.remember, self._agreement_class())
-
-    def _agreement_class(self) -> type[Agreement] | None:
-        """Return the class that tracks the nodes' agreement, if a filter looks at that."""
-        if not any("agreement" in filter_.looks_at for filter_ in self.filters):
-            return None
-        from flwr_robustcomp.strategies.defence.earlier import agreement, probation  # noqa: PLC0415 - not for the default
-
-        if all(isinstance(compressor, Arraywise | Identity) for compressor in self.compressors):
-            return agreement.Agreement
-        return probation.Probation
+        if root_stage(self.chain) is None:
+            root = self.context.root
+        history = agreement_class(self.filters, self.compressors)
+        return FilterChain(self.context.trim, self.running_filters, root, self.remember, history)
 
     def norm_bound(self, rule: Rule, nodes: int) -> float:
         """Return `RobustCompressed.norm_bound`: the root's, or else the smaller of the stages' and the length screen's."""
-        rooted = root_stage(self.configured_stages)
-        if rooted is not None:
-            last_stages = [stage for stage in self.configured_stages if stage.runs_last and rooted.name == WITNESS]
-            return rooted.most * math.prod(stage.norm_bound(1.0, self.context) for stage in last_stages)
+        if root_stage(self.chain) is not None:  # the limits between the first and the last stage count on a majority
+            return self._bound_after([stage for stage in self.chain if stage.learns or stage.runs_last], math.inf)
 
         trim = self.context.trim
         filtered = bounds_of(fitted(self.filters, nodes), nodes, yielding=True)
@@ -125,9 +73,13 @@ class Pipeline:
         if self.sketch.size is None:
             bound = rule.norm_bound(filtered, trim)
         if 2 * trim < nodes:
-            for stage in in_running_order(self.configured_stages, self.sketch.size):
-                bound = stage.norm_bound(bound, self.context)
+            bound = self._bound_after(self.chain, bound)
 
         factor = self.screen.factor_for(nodes) or math.inf
         screened = Bounds(factor, factor, math.inf, min(filtered.count, nodes - trim), nodes)
         return min(bound, rule.norm_bound(screened, trim))
+
+    def _bound_after(self, stages: Sequence[Stage], bound: float) -> float:
+        for stage in stages:
+            bound = stage.norm_bound(bound, self.context)
+        return bound

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from flwr.app import ConfigRecord, RecordDict
 
 from flwr_robustcomp.strategies.defence.default import LEARNT, WITNESS, default_defence
 from flwr_robustcomp.strategies.defence.leniency import Leniency
 from flwr_robustcomp.strategies.defence.limits import CoordinateLimit
+from flwr_robustcomp.strategies.defence.stage import Stage
 
 __all__ = [
     "CHAIN_OF_0_5",
@@ -19,6 +22,7 @@ __all__ = [
     "chain_of_0_6",
     "chain_record",
     "default_chain",
+    "former_stages",
     "is_strict",
     "recorded_chain",
     "staged_defaults",
@@ -86,6 +90,13 @@ def staged_defaults(*, rooted: bool) -> list[str]:
         chains += [of_0_5.removesuffix("+extrapolation"), of_0_5, chain_of_0_6(sparse=sparse, rooted=rooted)]
         chains += [default_chain(sparse=sparse, rooted=rooted, strict=strict) for strict in (True, False)]
     return chains
+
+
+def former_stages(stages: Sequence[Stage]) -> list[Stage]:
+    """Return the stages that release 0.3.0 ran in the place of these."""
+    from flwr_robustcomp.strategies.defence.earlier.former import former_stage  # noqa: PLC0415 - not for the default
+
+    return [former_stage(stage) for stage in stages]
 
 
 def chain_record(names: str) -> RecordDict:

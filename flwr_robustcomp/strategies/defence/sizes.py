@@ -2,22 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
 import numpy as np
 from flwr.app import RecordDict
 
+from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.weights import Weights, capped, explained_lengths, weight_budget
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.filtering import LONGEST, WeightedUpdates, Weighting, federation_sizes
+from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
+from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 
-__all__ = ["Sizes"]
+__all__ = ["Sizes", "counted_sizes"]
+
+
+@dataclass(frozen=True)
+class _AllSizes:
+    """The note of every node's size, for the report, which lists the dropped updates too."""
+
+    by_node: Mapping[int, float]
 
 
 @dataclass(frozen=True)
@@ -43,40 +53,85 @@ class Sizes(Stage):
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Compute the updates' weights. With "examples" weighting, the state holds the last count used for each node."""
-        round_, roster, norms = survivors.round_, self.roster, survivors.updates.norms
-        nodes, trim = round_.nodes, survivors.expected(self.trim)
-        trusted = np.array([roster[node].trusted for node in nodes])
-        believed = trusted | (self.weighting == "examples" or bool(roster.smallest))
-        budget = np.inf
+        round_ = survivors.round_
+        trim = survivors.expected(self.trim)
+        trusted = np.array([self.roster[node].trusted for node in round_.nodes])
+        attackers_share = np.inf  # of the round's weight; without a limit, any t nodes may be dropped
         if self.weighting == "examples":
-            sizes = np.array([roster.weight(update.node_id, update.weight) for update in round_.updates], float)
-            fixed = trusted | [roster[node].examples is not None for node in nodes]
-            sizes, state = self._without_jumps(sizes, fixed, nodes, trim, state)
-        elif self.weighting == "vouched" and not roster.smallest:
-            sizes = np.array([update.weight for update in round_.updates])
-            sizes[sizes == 0] = np.median(sizes[sizes > 0]) if sizes.any() else 1  # these nodes report no size
-            sizes = capped(np.where(trusted, sizes, np.minimum(sizes, np.sort(sizes)[-1 - trim])), trim, trusted)
+            sizes, state = self._believed_sizes(round_, trusted, trim, state)
+        elif self.weighting == "vouched" and not self.roster.smallest:
+            sizes = _vouched_sizes(round_, trusted, trim)
         else:
-            federation = federation_sizes([*self.connected, *nodes], roster)
-            sizes = np.array([federation[node] for node in nodes], float)
-            budget = weight_budget(self.trim / len(nodes), federation.values()) * sum(federation.values()) / sizes.sum()
-        updates = WeightedUpdates(nodes, norms, np.ones_like(norms), sizes, believed)
-        if trusted.any() or np.ptp(sizes):
-            updates = replace(updates, weights=Weights(np.maximum(sizes / sizes.sum(), np.finfo(float).tiny), trusted, budget))
-            if believed.all() and self.explains_lengths:
-                updates = replace(updates, scales=explained_lengths(np.minimum(norms, LONGEST), sizes))
-        return replace(survivors, updates=updates), state
+            sizes, attackers_share = self._declared_sizes(round_.nodes)
+        updates = self._weighted_updates(survivors.updates, sizes, trusted, attackers_share)
+        return replace(survivors, updates=updates).with_note(_AllSizes(survivors.by_node(sizes))), state
 
-    def _without_jumps(self, sizes: Matrix, fixed: Any, nodes: Sequence[int], trim: int, state: Any) -> tuple[Matrix, Any]:
-        """Limit how fast each node's example count grows, unless the mask ``fixed`` exempts it; return counts and state."""
-        known = ids_from_bytes(state["nodes"]) if state else []
-        last = dict(zip(known, state.get("sizes", ()), strict=True))
-        limits = np.maximum(np.sort(sizes)[-1 - trim], [self.growth * last.get(node, np.inf) for node in nodes])
-        sizes = np.where(fixed, sizes, np.minimum(sizes, limits))
-        last |= zip(nodes, sizes.tolist(), strict=True)
-        return sizes, {"nodes": ids_to_bytes(last), "sizes": np.array([*last.values()])}
+    def _believed_sizes(self, round_: Round, trusted: Mask, trim: int, state: Any) -> tuple[Matrix, Any]:
+        """Return the reported counts with their growth limited, and the next state. Declared and trusted ones are exempt."""
+        nodes = round_.nodes
+        claims = np.array([self.roster.weight(update.node_id, update.weight) for update in round_.updates], float)
+        last_sizes: dict[int, float] = {}
+        if state:
+            last_sizes = dict(zip(ids_from_bytes(state["nodes"]), state["sizes"], strict=True))
+        grown = [self.growth * last_sizes.get(node, np.inf) for node in nodes]
+        limits = np.maximum(np.sort(claims)[-1 - trim], grown)
+        declared = np.array([self.roster[node].examples is not None for node in nodes])
+        sizes = np.where(trusted | declared, claims, np.minimum(claims, limits))
+        last_sizes.update(zip(nodes, sizes.tolist(), strict=True))
+        return sizes, {"nodes": ids_to_bytes(last_sizes), "sizes": np.array([*last_sizes.values()])}
+
+    def _declared_sizes(self, nodes: Sequence[int]) -> tuple[Matrix, float]:
+        """Return the roster's sizes, which are equal if it has none, and the share of their sum that attackers may hold."""
+        federation = federation_sizes([*self.connected, *nodes], self.roster)
+        sizes = np.array([federation[node] for node in nodes], float)
+        share_of_federation = weight_budget(self.trim / len(nodes), federation.values())
+        return sizes, share_of_federation * sum(federation.values()) / sizes.sum()
+
+    def _weighted_updates(
+        self, equal: WeightedUpdates, sizes: Matrix, trusted: Mask, attackers_share: float
+    ) -> WeightedUpdates:
+        believes_all = self.weighting == "examples" or bool(self.roster.smallest)
+        believed = trusted | believes_all
+        updates = WeightedUpdates(equal.nodes, equal.norms, np.ones_like(equal.norms), sizes, believed)
+        if not trusted.any() and np.ptp(sizes) == 0:
+            return updates
+        shares = np.maximum(sizes / sizes.sum(), np.finfo(float).tiny)
+        updates = replace(updates, weights=Weights(shares, trusted, attackers_share))
+        if believed.all() and self.explains_lengths:
+            return replace(updates, scales=explained_lengths(np.minimum(equal.norms, LONGEST), sizes))
+        return updates
+
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+        """Report the sizes, and what the stages have left of them, unless they are equal or another stage has done so."""
+        are_equal = self.weighting == "equal" and not self.roster.smallest
+        if are_equal or outcome.sizes:
+            return outcome
+        sizes = counted_sizes(survivors)
+        if not survivors.credits:
+            return replace(outcome, sizes=sizes)
+        evidence.sizes = sizes
+        return replace(outcome, sizes=sizes, credited_sizes=survivors.by_node(survivors.credited_sizes))
 
     def load(self, records: RecordDict) -> Any:
         """Load and validate the last example counts from a checkpoint, which stores each node id as eight bytes."""
-        count = np.size((state := super().load(records)).get("sizes"))
+        state = super().load(records)
+        count = np.size(state.get("sizes"))
         return self.checked(state, nodes=(count, 8), sizes=(count,))
+
+
+def counted_sizes(survivors: Survivors) -> dict[int, float]:
+    """Return the size by which each of the round's nodes counts, by id. A dropped node has the one that it began with."""
+    all_sizes = survivors.note(_AllSizes) or _AllSizes({})
+    return {**all_sizes.by_node, **survivors.by_node(survivors.updates.sizes)}
+
+
+def _vouched_sizes(round_: Round, trusted: Mask, trim: int) -> Matrix:
+    """Return the reported counts, limited to the (trim + 1)-th largest and `capped`. A missing one is the median."""
+    claims = np.array([update.weight for update in round_.updates])
+    missing = claims == 0
+    if missing.all():
+        claims[:] = 1
+    else:
+        claims[missing] = np.median(claims[~missing])
+    limited = np.minimum(claims, np.sort(claims)[-1 - trim])
+    return capped(np.where(trusted, claims, limited), trim, trusted)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import math
+import logging
 from abc import ABC, abstractmethod
-from collections.abc import Collection
-from dataclasses import dataclass, field, fields
-from numbers import Real
-from typing import Any, ClassVar
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, RecordDict
@@ -15,21 +14,26 @@ from flwr.app import Array, ArrayRecord, RecordDict
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.filters.base import check_trim
+from flwr_robustcomp.strategies.core.finish import NextModel
+from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.defence.parameters import check_tuned, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
+from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 
-__all__ = ["Stage", "tuned"]
-
-
-def tuned(default: float, least: float, most: float = math.inf) -> float:
-    """Declare a stage's parameter, a finite number from ``least`` to ``most``."""
-    return field(default=default, metadata={"tuned": (least, most)})
+__all__ = ["Notice", "Stage", "StepCorrection", "tuned"]
 
 
-def _check_tuned(name: str, value: Any, least: float, most: float) -> None:
-    is_number = isinstance(value, Real) and math.isfinite(value)
-    allowed = f"a finite number from {least:g}" if most == math.inf else f"in [{least:g}, {most:g}]"
-    require(is_number and least <= value <= most, name, value, allowed)
+StepCorrection = Callable[[NextModel, Any], tuple[NextModel, Any]]
+"""(the next model, a stage's state) -> the corrected model, and the next state."""
+
+
+class Notice(NamedTuple):
+    """A line for the log, which a run prints once for each topic."""
+
+    topic: str
+    text: str
+    level: int = logging.WARNING
 
 
 @dataclass(frozen=True)
@@ -40,8 +44,8 @@ class Stage(ABC):
     default a dict of NumPy arrays, which starts empty and is saved in checkpoints. The updates change their order in every
     round, so keep a node's state under ``str(node)``.
 
-    Stages go at the end of ``filters``, which replaces the default. To extend that, give ``[*default_defence(), stage]`` to
-    `RobustCompressed`, or to `configured_strategy` under the run config's key "robustcomp.strategy.filters".
+    Add yours with the option ``stages`` of `RobustCompressed`, `configured_strategy` or `Aggregator`. If it raises on a few
+    replies only, as many as may be Byzantine, these are dropped. Any other exception ends the run.
 
     Parameters
     ----------
@@ -56,28 +60,33 @@ class Stage(ABC):
     Examples
     --------
     >>> import numpy as np
-    >>> from flwr_robustcomp.strategies import Stage
+    >>> from flwr_robustcomp import Aggregator
+    >>> from flwr_robustcomp.stages import Stage
     >>> class KeepEmbedding(Stage):
     ...     name = "keep-embedding"
     ...     def __call__(self, survivors, state):
     ...         factors = np.ones_like(survivors.array_norms)
     ...         factors[:, [name.startswith("embedding") for name in survivors.array_names]] = 0
     ...         return survivors.scaled(factors, self.name), state
+    >>> aggregate = Aggregator(trim=1, stages={"keep-embedding": KeepEmbedding()})
+    >>> aggregate(3 * [{"embedding": np.ones(1), "head": np.ones(1)}])
+    {'embedding': array([0.]), 'head': array([1.])}
     """
 
     trim: int | float = 0
     name: ClassVar[str]
-    learns: ClassVar[bool] = False  # whether it weights the nodes by a root, and so comes first
+    learns: ClassVar[bool] = False  # whether it weights the nodes by a root, and so is listed first
+    is_limit: ClassVar[bool] = False  # whether it only bounds lengths, so that an earlier stage may preview its effect
     limits_norms: ClassVar[bool] = False  # whether it clips long updates, so that reported sizes can count
+    needs_screen: ClassVar[bool] = True  # whether the length screen is on by default beside it
     screens_lengths: ClassVar[bool] = False  # whether it drops overlong updates in the length screen's place
-    reads_directions: ClassVar[bool] = False  # whether `Comparison` must run before it
+    reads_directions: ClassVar[bool] = False  # whether the survivors' directions must be measured before it
+    runs_first: ClassVar[bool] = False  # whether it runs before the length screen and the filters
     runs_last: ClassVar[bool] = False  # whether it changes the sum, and so runs last, wherever it is listed
 
     def __post_init__(self) -> None:
         check_trim(self.trim)
-        for parameter in fields(self):
-            if "tuned" in parameter.metadata:
-                _check_tuned(f"{parameter.name} of {self.name!r}", getattr(self, parameter.name), *parameter.metadata["tuned"])
+        check_tuned(self, getattr(self, "name", type(self).__name__))
 
     @abstractmethod
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
@@ -97,6 +106,26 @@ class Stage(ABC):
                 is_array = np.asarray(value).dtype != object
                 require(is_array, f"{key!r} in the state of {self.name!r}", type(value).__name__, "a NumPy array")
         return survivors, state
+
+    def for_chain(self, chain: Sequence[Stage], context: RunContext) -> Stage:
+        """Return the stage to run in this one's place among ``chain``. Most stages need no such preparation."""
+        return self
+
+    def step_correction(self, survivors: Survivors) -> StepCorrection | None:
+        """Return a function to call once the strategy has taken the step of the final ``survivors``, if any."""
+        return None
+
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+        """Add what the stage has seen to the ``evidence`` for findings, and return the outcome with its additions.
+
+        ``round_`` has all updates, and ``survivors`` are the final ones. The stages report in reverse order, so an earlier
+        stage has the last word.
+        """
+        return outcome
+
+    def round_notices(self, survivors: Survivors) -> Iterable[Notice]:
+        """Return the stage's lines for the log, given the final ``survivors``."""
+        return ()
 
     def norm_bound(self, bound: float, context: RunContext) -> float:
         """Return the most that the step can be over the longest honest update, given that ``bound`` before this stage."""

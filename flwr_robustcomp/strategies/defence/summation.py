@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import cast
@@ -12,11 +11,11 @@ import torch
 
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, unmasked_norms
 from flwr_robustcomp.compressors.coding.masks import Floats
-from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.filters import Matrix, Vectors
+from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.terms import Ranges, Terms
+from flwr_robustcomp.strategies.defence.notes import LoneArrays
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Clipped, Survivors
 from flwr_robustcomp.strategies.replies.common import Update
@@ -42,8 +41,8 @@ def clip_arrays(survivors: Survivors, radii: Matrix, last_radii: Matrix | None, 
     zeroed = (factors == 0) & ~survivors.spared[:, None]
     nodes = survivors.round_.nodes
     columns = zip(survivors.array_names, zeroed.T, strict=True)
-    silenced = {name: [nodes[i] for i in np.flatnonzero(column)] for name, column in columns if column.any()}
-    return replace(survivors.scaled(factors, stage.name), silenced=silenced), radii
+    trainers = {name: [nodes[i] for i in np.flatnonzero(column)] for name, column in columns if column.any()}
+    return survivors.scaled(factors, stage.name).with_note(LoneArrays(trainers)), radii
 
 
 def masked(survivors: Survivors, stage: Stage) -> Survivors:
@@ -129,9 +128,8 @@ def _sum_clipped_coordinates(survivors: Survivors, clipping: Clipping, *, with_b
             total[coordinates], np.ascontiguousarray(scales[:, arrays]), weights / length_factors, spared, clipping, span_bounds
         )
 
-    shrinkage = 1.0
-    if survivors.shortest < 1:
-        shrinkage = _shortening(survivors, vector_norm(total, 2), clipping.trim)
+    shrinkage = survivors.shrinkage(total, clipping.trim)
+    if shrinkage < 1:
         total.mul_(shrinkage)
     terms = None
     if bounds is not None:
@@ -188,23 +186,3 @@ def with_momentum(survivors: Survivors, momentum: Floats) -> Survivors:
     survivors = replace(survivors, momentum=momentum)
     survivors.summed.append(_plus_momentum(summed, survivors))
     return survivors
-
-
-def _shortening(survivors: Survivors, length: float, trim: int) -> float:
-    """Return the factor, at most 1, that shrinks the coordinate-clipped mean (norm ``length``) to the plain mean's norm.
-
-    Clipping can lengthen the mean: Adam moves most weights by about its full learning rate, so zeroing the minority's opposite
-    moves adds about a tenth. BatchNorm's statistics then lag behind the weights.
-
-    Attackers could shrink the step by cancelling the plain mean. To limit that, its norm is computed from each update's inner
-    product with the rest, and the ``trim`` lowest of these are raised to the next lowest.
-    """
-    kept = np.flatnonzero(survivors.weights)
-    weights = (survivors.weights * survivors.updates.scales)[kept]
-    vectors = cast("Vectors", survivors.vectors).subset(kept)
-    agreements = vectors.cross_products(weights)
-    lifts = np.maximum(np.sort(agreements)[trim] - agreements, 0)
-    plain = math.sqrt(max(0.0, float(weights @ (agreements + weights * vectors.squares + 2 * lifts))))
-    if plain < length:
-        return max(plain / length, survivors.shortest)
-    return 1.0

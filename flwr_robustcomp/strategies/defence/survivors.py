@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Mapping
+from dataclasses import KW_ONLY, dataclass, field, replace
+from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 from torch import Tensor
 
+from flwr_robustcomp._compat.survivors import released_fields
 from flwr_robustcomp.compressors.by_array import Clipping
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.errors import require
@@ -22,17 +23,13 @@ from flwr_robustcomp.rules.base import surviving_shares
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.core.filtering import WeightedUpdates
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.core.sketch import Runs
 from flwr_robustcomp.strategies.core.terms import Terms
-from flwr_robustcomp.strategies.defence.context import Directions, RootVerdict, RunContext
+from flwr_robustcomp.strategies.defence.context import Reference, RunContext
+from flwr_robustcomp.strategies.defence.notes import Directions
 
-if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.defence.earlier.learnt_weights import Learnt
-    from flwr_robustcomp.strategies.defence.earlier.lengths import ClippedLengths
-    from flwr_robustcomp.strategies.nodes.symptoms import Symptom
-    from flwr_robustcomp.strategies.root.reference import AskedRoot
+__all__ = ["REPORTED", "Cause", "Clipped", "Filtered", "Survivors"]
 
-__all__ = ["REPORTED", "Cause", "Clipped", "Survivors"]
+Note = TypeVar("Note")
 
 REPORTED = 0.5
 """A stage is reported only if it leaves less than this fraction, since most honest updates are clipped a little."""
@@ -58,12 +55,28 @@ class Clipped:
 
 
 @dataclass(frozen=True)
+class Filtered:
+    """The result of the filters on m updates. It is empty until they have run."""
+
+    vectors: Vectors | None = None  # the updates as the filters saw them
+    rows: Matrix | None = None  # (k, m): the combinations of the updates that the filters left
+    weakened: str | None = None  # the trims that had to be reduced, in words
+    reference: Reference | None = None  # the server's own update, if a filter uses one
+
+    def subset(self, kept: npt.NDArray[np.intp]) -> Filtered:
+        """Return the result for some of the updates, by index."""
+        rows = None if self.rows is None else _columns(self.rows, kept)
+        return replace(self, vectors=self.vectors and self.vectors.subset(kept), rows=rows)
+
+
+@released_fields
+@dataclass(frozen=True)
 class Survivors:
     """The input and output of every `Stage`: a round's m remaining updates, with the weights and clipping chosen so far.
 
     A stage reads `array_names`, `array_norms`, `attackers` and ``round_``, and returns the result of `scaled`, `shortened`,
     `weighted` or `without`. Rows change their order in every round: `by_node` maps them to node ids. `suspects` limits a choice
-    of nodes to as many as may be Byzantine.
+    of nodes to as many as may be Byzantine. Anything else that a stage wants to pass on goes into a note (`with_note`).
 
     Attributes
     ----------
@@ -81,28 +94,35 @@ class Survivors:
     updates: WeightedUpdates  # their norms and weights
     budget: Budget  # the Byzantine budget, less the updates dropped so far
     asked: int  # nodes that were asked, and did not abstain
-    causes: Mapping[int, Cause] = field(default_factory=dict)  # by node id
-    limit: float = np.inf  # the length screen's norm limit
-    runs: Sequence[Runs | None] | None = None  # the sketch that inner products come from
-    root: AskedRoot | None = None  # the server's own update
-    vectors: Vectors | None = None  # the updates as the filters saw them
-    rows: Matrix | None = None  # (k, m): the combinations of the updates that the filters left
-    weakened: str | None = None  # the trims that had to be reduced, in words
-    lengths: ClippedLengths | None = None  # only with the stages of earlier releases
-    array_factors: Mapping[str, Matrix] = field(default_factory=dict)  # by stage, (m, arrays)
-    coordinate_clipping: Clipping | None = None  # how the sum clips each coordinate
-    shortest: float = 1.0  # the smallest factor by which that sum is then shortened
-    momentum: Floats | None = None  # (d,): it is added to the clipped sum
-    learnt: Learnt | None = None  # the weights that a root gives with the stages of release 0.5.0
+    _: KW_ONLY
     context: RunContext = field(default_factory=RunContext)
-    directions: Directions | None = None  # None before `Comparison`, and if too few nodes move to outvote one
+    # What the stages have seen
+    filtered: Filtered = Filtered()
+    directions: Directions | None = None  # None until they are measured, and if too few nodes move to outvote one
+    notes: Mapping[type, Any] = field(default_factory=dict)  # by class
+    causes: Mapping[int, Cause] = field(default_factory=dict)  # by node id
+    # How long may an update be?
+    limit: float = np.inf  # the longest plausible norm
     norm_factors: Mapping[int, float] = field(default_factory=dict)  # by node id, the factors of `shortened`
+    array_factors: Mapping[str, Matrix] = field(default_factory=dict)  # by stage, the factors of `scaled`, (m, arrays)
+    # How much does each node count?
     credits: Mapping[int, float] = field(default_factory=dict)  # by node id, the factors of `weighted`
-    silenced: Mapping[str, list[int]] = field(default_factory=dict)  # the arrays that too few nodes move, with these nodes
-    verdict: RootVerdict | None = None
-    lenient: bool = False  # whether an update may have another shape than the others (`Leniency`)
-    symptoms: Mapping[int, Symptom] = field(default_factory=dict)  # by node id, for findings
-    summed: list[Clipped] = field(default_factory=list, init=False)  # that sum, once it is made; a changed copy has none
+    # What is their sum, and how far does the model move?
+    coordinate_clipping: Clipping | None = None  # how the sum clips each coordinate
+    momentum: Floats | None = None  # (d,): it is added to the clipped sum
+
+    def with_note(self, note: object) -> Survivors:
+        """Leave a value for later stages, or for the stage's own report. It replaces any other note of its class."""
+        return replace(self, notes={**self.notes, type(note): note})
+
+    def note(self, kind: type[Note]) -> Note | None:
+        """Return the note of a class, if a stage has left one in this round."""
+        return self.notes.get(kind)
+
+    @functools.cached_property
+    def summed(self) -> list[Clipped]:
+        """A cache for the clipped sum, which is empty until that is made. A changed copy starts without it."""
+        return []
 
     @property
     def array_names(self) -> list[str]:
@@ -124,6 +144,17 @@ class Survivors:
         """The `norms` before the server shortened the stand-ins of slow nodes. Only these say how long an honest update is."""
         stand_ins = [self.round_.full_norms.get(node, 0.0) for node in self.round_.nodes]
         return np.asarray(np.maximum(self.updates.norms, stand_ins) * self.length_factors)
+
+    @property
+    def full_lengths(self) -> Matrix:
+        """The norms before any stage or stand-in shortened them, normalised for data size; shape (m,)."""
+        stand_ins = [self.round_.full_norms.get(node, 0.0) for node in self.round_.nodes]
+        return np.asarray(np.maximum(self.updates.lengths, stand_ins / self.updates.scales))
+
+    @property
+    def claimed_sizes(self) -> Matrix:
+        """The example count that each node reports, or 1 if it reports none; shape (m,)."""
+        return np.array([update.weight or 1.0 for update in self.round_.updates])
 
     def expected(self, trim: int | float) -> int:
         """Return how many of the round's updates are assumed Byzantine: ``trim`` (a count or fraction), capped below half.
@@ -210,23 +241,25 @@ class Survivors:
         return products, causes
 
     def suspects(self, suspicion: Mapping[int, float], trim: int | float) -> dict[int, float]:
-        """Return the nodes of the highest positive ``suspicion``, as many as may be Byzantine beside those already dropped."""
+        """Return the nodes of the highest positive ``suspicion``, as many as may be Byzantine beside those already dropped.
+
+        A third of the round's nodes always stay, however many earlier stages have removed.
+        """
         nodes = self.round_.nodes
         dropped = np.flatnonzero(self.weights == 0).tolist()
         rows = [i for i in np.flatnonzero(self.weights).tolist() if suspicion.get(nodes[i], 0) > 0]
         rows = dropped + sorted(rows, key=lambda i: -suspicion[nodes[i]])
         if self.updates.weights is not None:
             rows = self.updates.weights.droppable(rows)
-        most = self.attackers(trim)
-        if self.verdict is not None:  # the root may have excluded many, and a third of all must stay
-            most = min(most, max(0, len(nodes) - math.ceil(len({*nodes, *self.causes}) / 3)))
+        fewest_kept = math.ceil(len({*nodes, *self.causes}) / 3)
+        most = min(self.attackers(trim), max(0, len(nodes) - fewest_kept))
         return {nodes[i]: suspicion[nodes[i]] for i in rows[:most] if self.weights[i]}
 
     def without(self, nodes: Collection[int], stage: str) -> Survivors:
         """Drop the updates of ``nodes``, with ``stage`` as the cause. Later stages expect that many fewer attackers."""
         unknown = [*set(nodes).difference(self.round_.nodes)]
         require(not unknown, f"nodes that {stage!r} drops", unknown[:1], "ids from survivors.round_.nodes")
-        nodes, lengths = dict.fromkeys(nodes), self.lengths
+        nodes = dict.fromkeys(nodes)
         kept = np.flatnonzero([node not in nodes for node in self.round_.nodes])
         return replace(
             self,
@@ -234,9 +267,7 @@ class Survivors:
             updates=self.updates.without(nodes),
             budget=self.budget.charged(len(self.round_) - kept.size),
             causes={**self.causes, **dict.fromkeys(nodes, Cause(stage))},
-            vectors=self.vectors and self.vectors.subset(kept),
-            rows=None if self.rows is None else _columns(self.rows, kept),
-            lengths=lengths and replace(lengths, counted=lengths.counted[kept], judged=lengths.judged[kept]),
+            filtered=self.filtered.subset(kept),
             array_factors={name: factors[kept] for name, factors in self.array_factors.items()},
         )
 
@@ -253,10 +284,8 @@ class Survivors:
     @property
     def length_factors(self) -> Matrix:
         """Each update's overall scale factor, shape (m,), from the filters, norm clipping and data-size normalisation."""
-        filtered = (
-            np.where(self.shares > 0, np.minimum(self.shares, 1), 1) * self._in_order(self.norm_factors) / self.updates.scales
-        )
-        return filtered if self.lengths is None else filtered * self.lengths.judged
+        filter_factors = np.where(self.shares > 0, np.minimum(self.shares, 1), 1)
+        return np.asarray(filter_factors * self._in_order(self.norm_factors) / self.updates.scales)
 
     @property
     def spared(self) -> npt.NDArray[np.bool_]:
@@ -294,27 +323,32 @@ class Survivors:
         """The fraction of each update that `shortened` and `weighted` have left, shape (m,)."""
         return self._in_order(self.norm_factors) * self._in_order(self.credits)
 
+    @property
+    def kept_shares(self) -> Matrix:
+        """The fraction of each whole update that the stages behind the filters have left, shape (m,)."""
+        return self.stage_shares
+
+    @property
+    def is_weighted_mean(self) -> bool:
+        """Whether weights or norm clipping have merged the filters' `combinations` into one."""
+        return bool(self.updates.weights or self.credits or self.norm_factors)
+
+    @property
+    def reported_causes(self) -> dict[int, Cause]:
+        """The stage to name for each whole update that was dropped or shortened hard, by node id."""
+        return dict(self.causes)
+
+    def shrinkage(self, total: Tensor, trim: int) -> float:
+        """Return a factor on the sum ``total``, whose coordinates were clipped for ``trim`` attackers."""
+        return 1.0
+
     def _in_order(self, factors: Mapping[int, float]) -> Matrix:
         return np.array([factors.get(node, 1.0) for node in self.round_.nodes])
 
     @functools.cached_property
     def _before_factors(self) -> Matrix:
-        if self.learnt is not None:
-            return self.learnt.coefficients(self)[None, :]
-        if self.lengths is None:
-            return self._filtered
-        return self.lengths.coefficients(self, self._filtered)
-
-    @property
-    def _filtered(self) -> Matrix:
-        return self._rows if self.updates.weights is None else self.updates.weights.average(self._rows)[0]
-
-    @property
-    def length_shares(self) -> Matrix:
-        """The fraction of each update that remains after `LengthClipping`, shape (m,)."""
-        before = self._filtered.mean(axis=0)
-        after = self._before_factors.mean(axis=0)
-        return np.asarray(np.divide(after, before, out=np.ones_like(before), where=after < before))
+        weights = self.updates.weights
+        return self._rows if weights is None else weights.average(self._rows)[0]
 
     @functools.cached_property
     def shares(self) -> Matrix:
@@ -324,7 +358,7 @@ class Survivors:
 
     @property
     def _rows(self) -> Matrix:
-        return selection(np.arange(len(self.round_)), len(self.round_)) if self.rows is None else self.rows
+        return selection(np.arange(len(self.round_)), len(self.round_)) if self.filtered.rows is None else self.filtered.rows
 
     @functools.cached_property
     def weights(self) -> Matrix:

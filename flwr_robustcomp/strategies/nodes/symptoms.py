@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -105,6 +105,7 @@ class Evidence:
     heard_root: bool = False
     from_stages: Mapping[int, Symptom] | None = None  # those that the defence has noticed
     strict: bool = False  # whether it drops the nodes with other inputs
+    barely_suspected: Collection[int] = ()  # those that it drops on too weak evidence for a finding
     moves: Mapping[int, Move] | None = None  # for `ChangeWatch`
 
     @np.errstate(all="ignore")  # a ratio of hostile values may be infinite or undefined
@@ -189,6 +190,7 @@ class _Peers:
         self.norms = norms
         self.peak = evidence.peak
         self.agreement = evidence.agreement
+        self.barely_suspected = evidence.barely_suspected
         self.clips_large_nodes = evidence.heard_root or not learns
 
         self.sizes = dict.fromkeys(norms, 1.0)
@@ -263,11 +265,11 @@ class _Peers:
         share = self.report.survived.get(node, 1)
         if share != 0 and self.sizes[node] >= _LARGE_SIZE and self.clips_large_nodes:
             return False  # large nodes are clipped for no fault of their own
-        verdict = self.report.filtered.get(node)
-        if verdict is not None and verdict.filter == "input-screen":
-            return False  # it drops on weak evidence, and raises its own finding on strong evidence
+        if node in self.barely_suspected:
+            return False
         if ratio > _ORDINARY_NORM:
             return share < _HELD_SHARE * self.usual_share
+        verdict = self.report.filtered.get(node)
         if verdict is not None and verdict.filter == "norm":
             return False  # that filter drops the longest updates, however ordinary
         return share < _HELD_ORDINARY_SHARE * self.usual_share

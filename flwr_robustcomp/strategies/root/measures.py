@@ -13,16 +13,10 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
-__all__ = ["alignments", "chance_cosine", "cosines_with", "full_norms"]
+__all__ = ["alignments", "chance_cosine", "cosines_with"]
 
 _SHORTEST = 1e-18
 """The square of a smaller norm underflows in float32."""
-
-
-def full_norms(survivors: Survivors) -> Matrix:
-    """Return the norms before any stand-in was shortened, as if all declared sizes were equal; shape (m,)."""
-    updates = survivors.updates
-    return np.maximum(updates.lengths, [survivors.round_.full_norms.get(node, 0.0) for node in updates.nodes] / updates.scales)
 
 
 def chance_cosine(round_: Round) -> float:

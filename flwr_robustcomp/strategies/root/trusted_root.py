@@ -16,7 +16,7 @@ from flwr_robustcomp.strategies.core.round import Round
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.root.reference import AskedRoot
 
-__all__ = ["RootFunction", "TrustedRoot", "checked_root"]
+__all__ = ["RootFunction", "TrustedRoot", "checked_root", "root_filters"]
 
 RootFunction = Callable[[int, ArrayRecord], ArrayRecord | Mapping[str, Any] | list[Any]]
 """(server round, model) -> the model after training, as an ArrayRecord, or a dict or list of tensors or NumPy arrays."""
@@ -96,6 +96,11 @@ class TrustedRoot:
         """The names of the inputs that filters can request: "root" (the server's own update) and, with a loss, "losses"."""
         return ("root",) if self.loss is None else ("root", "losses")
 
+    @property
+    def has_filter_options(self) -> bool:
+        """Whether the ``loss`` or the ``share`` is set. Only filters use them."""
+        return self != TrustedRoot(self.train, reply=self.reply)
+
     def asked(self, round_: Round, filters: Sequence[Filter], longest: float) -> AskedRoot:
         """Train on the clean dataset if the ``filters`` need it; raise `ConfigurationError` if that fails."""
         from flwr_robustcomp.strategies.root.reference import asked  # noqa: PLC0415 - not without a root
@@ -103,12 +108,17 @@ class TrustedRoot:
         return asked(self, round_, filters, longest)
 
 
+def root_filters(filters: Sequence[Filter]) -> list[str]:
+    """Return the names of the filters that use the root's update or its loss."""
+    return [filter_.name for filter_ in filters if {"root", "losses"} & set(filter_.looks_at)]
+
+
 def checked_root(
     root: RootFunction | TrustedRoot | None, filters: Sequence[Filter], *, learns: bool | str = False
 ) -> TrustedRoot | None:
     """Return ``root`` as a `TrustedRoot` or None; raise `ConfigurationError` unless a filter uses it or a stage ``learns``."""
     trusted = TrustedRoot.of(root)
-    looking = [stage.name for stage in filters if {"root", "losses"} & set(stage.looks_at)]
+    looking = root_filters(filters)
     allowed = "left out where no filter looks at it, as root-witness, fl-trust and zeno do"
     require(trusted is None or bool(learns or looking), "root", root, allowed)
     if learns:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import math
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, NamedTuple, cast
 
@@ -22,23 +24,36 @@ from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.core.filtering import LONGEST
 from flwr_robustcomp.strategies.core.finish import Finish, NextModel
 from flwr_robustcomp.strategies.core.next_model import stepped
-from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.defence.context import RootVerdict
-from flwr_robustcomp.strategies.defence.length_screen import LengthScreen, claimed_sizes
-from flwr_robustcomp.strategies.defence.limits import ArrayLimit, NormLimit
-from flwr_robustcomp.strategies.defence.stage import Stage, tuned
+from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.defence.length_screen import without_overflows
+from flwr_robustcomp.strategies.defence.notes import OutsideScores
+from flwr_robustcomp.strategies.defence.sizes import counted_sizes
+from flwr_robustcomp.strategies.defence.stage import Stage, StepCorrection, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, masked
 from flwr_robustcomp.strategies.defence.survivors import Survivors
+from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffers
 from flwr_robustcomp.strategies.root.judge import Judge
-from flwr_robustcomp.strategies.root.measures import alignments, chance_cosine, cosines_with, full_norms
+from flwr_robustcomp.strategies.root.measures import alignments, chance_cosine, cosines_with
 from flwr_robustcomp.strategies.root.statistics import Model, moved_statistics, renewal_rates
 from flwr_robustcomp.strategies.root.testimony import FAVOURED, Records, Testimony, Trust, middle_third
 from flwr_robustcomp.strategies.root.training import trained_update
 from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
 
-__all__ = ["RootWitness"]
+__all__ = ["RootVerdict", "RootWitness"]
+
+
+@dataclass(frozen=True)
+class RootVerdict:
+    """The note of what `RootWitness` has found in a round, for its report and its correction of the step."""
+
+    failure: str | None = None  # why the root's function has failed
+    opposed: bool = False  # whether even the best third of the nodes point against it
+    cosines: Mapping[int, float] = field(default_factory=dict)  # by node id, with the root's update
+    buffers: Mapping[str, Tensor] | None = None  # the next values of the uncompressed arrays
+    statistics: Mapping[str, Tensor] = field(default_factory=dict)  # the running statistics after the root's training
 
 
 class _State(NamedTuple):
@@ -69,15 +84,22 @@ class RootWitness(Stage):
     most: float = tuned(15.0, least=1)
     probe: float = tuned(0.75, least=0, most=1)
     judge: Judge = field(default_factory=Judge, repr=False)
-    root: TrustedRoot | None = field(default=None, repr=False)  # the strategy sets this
+    root: TrustedRoot | None = field(default=None, repr=False)  # `for_chain` sets this
+    limits: tuple[Stage, ...] = field(default=(), repr=False)  # and these: the later stages that limit the candidate
 
     name: ClassVar[str] = "root-witness"
     learns: ClassVar[bool] = True
+    runs_first: ClassVar[bool] = True  # a majority that the root excludes must not set the length screen
+
+    def for_chain(self, chain: Sequence[Stage], context: RunContext) -> Stage:
+        """Return the stage with the run's root, and with the chain's limits for its candidate."""
+        limits = tuple(stage for stage in chain if stage.is_limit)
+        return replace(self, root=cast("TrustedRoot", context.root), limits=limits)
 
     @np.errstate(over="ignore")  # a ratio of hostile norms may be infinite, and is then clipped
     def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
         """Hear the root, and weight and limit the updates. While it fails, it only keeps the excluded nodes out."""
-        survivors, _ = LengthScreen(factor=None)(survivors, {})
+        survivors = without_overflows(survivors)
         round_ = survivors.round_
         if not survivors.updates.norms.any():
             return survivors, state
@@ -86,15 +108,15 @@ class RootWitness(Stage):
             direction, root_norm, trained = self._direction(round_, wire.to_arrays(round_.model))
         except ConfigurationError as error:
             excluded = before._replace(doubt=np.floor(before.doubt))
-            return replace(self._weighted(survivors, excluded), verdict=RootVerdict(failure=str(error))), state
+            return self._weighted(survivors, excluded).with_note(RootVerdict(failure=str(error))), state
 
-        norms = full_norms(survivors)
+        norms = survivors.full_lengths
         usual = float(np.clip(root_norm, *middle_third(norms[norms > 0])))
         at_model = cosines_with(survivors, direction)
         trust = state.trust.checked(at_model)
         if trust.agreement.value < -chance_cosine(round_):
             opposed = replace(trust, nodes={})
-            return replace(survivors, verdict=RootVerdict(opposed=True)), state._replace(trust=opposed)
+            return survivors.with_note(RootVerdict(opposed=True)), state._replace(trust=opposed)
 
         survivors = masked(survivors, self).scaled(array_factors(round_, direction, survivors.expected(self.trim)), self.name)
         buffers = bounded_buffers(round_, trained)
@@ -110,7 +132,7 @@ class RootWitness(Stage):
         testimony = self._testimony(survivors, at_model, at_candidate, usual)
         trust = self.judge(trust, round_.nodes, testimony)
         favoured = [node for node, favour in survivors.by_node(before.favour).items() if favour == FAVOURED]
-        verdict = replace(verdict, scores=survivors.by_node(testimony.scores(before.cosine)), favoured=favoured)
+        scores = OutsideScores(survivors.by_node(testimony.scores(before.cosine)), cleared=favoured)
 
         # The root has not tried a step with what a node gains in this round, so only its losses count at once.
         records = before._replace(doubt=np.maximum(before.doubt, trust.of(round_.nodes).doubt))
@@ -118,10 +140,10 @@ class RootWitness(Stage):
         noise = self.judge.most_noise
         damping = _unless_trusted(survivors, testimony.damping(noise, sharp=self.judge.strongest * noise))
         kept = kept.shortened(np.array([damping[node] for node in kept.round_.nodes]), self.name)
-        return replace(kept, verdict=verdict), state._replace(trust=trust)
+        return kept.with_note(verdict).with_note(scores), state._replace(trust=trust)
 
     def _testimony(self, survivors: Survivors, at_model: Matrix, at_candidate: Matrix, usual: float) -> Testimony:
-        norms = full_norms(survivors)
+        norms = survivors.full_lengths
         effort = np.minimum(1, self.ordinary * norms / usual)  # a very short update neither helps nor harms
         return Testimony(
             effort * at_model,
@@ -151,8 +173,8 @@ class RootWitness(Stage):
             return None
         # Momentum and Adam make a step longer only in flat directions. Along the mean, such a length would overshoot.
         rate = min(server_rate or context.step_size, max(1.0, context.step_size))
-        for limit in (NormLimit(self.trim), ArrayLimit(self.trim)):
-            planned, _ = limit(planned, {})
+        for limit in self.limits:
+            planned, _ = limit(planned, limit.load(RecordDict()))
         arrays = stepped(round_.model, round_.layout, round_.spans, clipped_sum(planned).total, self.probe * rate)
         buffers = {slot.name: round_.model[slot.name] for slot in round_.layout.uncompressed}
         candidate = Finish(round_, round_.model, survivors.expected(self.trim))(arrays, buffers)
@@ -173,11 +195,11 @@ class RootWitness(Stage):
         usual_size = middle_third(updates.sizes)[0]
         sizes = np.where(updates.believed, updates.sizes, np.minimum(updates.sizes, multiples * usual_size))
 
-        ratios = factors * updates.lengths / max(usual, np.median(full_norms(survivors)[sound]))
+        ratios = factors * updates.lengths / max(usual, np.median(survivors.full_lengths[sound]))
         large = sound & helping & (records.lead > 0) & (ratios > self.ordinary)
         believed = large & ~updates.believed & survivors.context.caps_sizes
         explained = np.minimum(ratios**2, self.most) * usual_size  # noisy steps add up like a random walk
-        sizes = np.where(believed, np.minimum(claimed_sizes(survivors), explained), sizes)
+        sizes = np.where(believed, np.minimum(survivors.claimed_sizes, explained), sizes)
         favoured = records.spared(survivors.expected(self.trim))
 
         if updates.weights is not None or (favoured | large).any():
@@ -200,6 +222,29 @@ class RootWitness(Stage):
         # They may be honest, and a backdoor among the rest. So later stages expect as many attackers as they can outvote.
         surplus = survivors.budget.left(self.trim) - (len(kept.round_) - 1) // 2
         return replace(kept, budget=survivors.budget.charged(int(np.clip(surplus, 0, len(excluded)))))
+
+    def norm_bound(self, bound: float, context: RunContext) -> float:
+        """Return the largest multiple of the usual norm that the root allows."""
+        return self.most
+
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+        """Report the nodes' weights and any fault of the root, and set the buffers."""
+        verdict = survivors.note(RootVerdict)
+        if verdict is None:
+            return outcome
+        evidence.hear_root(verdict.cosines, verdict.failure, opposed=verdict.opposed)
+        sizes = counted_sizes(survivors)
+        credited = dict.fromkeys(sizes, 0.0) | survivors.by_node(survivors.credited_sizes)
+        buffers = outcome.buffers if verdict.buffers is None else verdict.buffers
+        return replace(outcome, sizes=sizes, credited_sizes=credited, buffers=buffers, threshold=None)
+
+    def step_correction(self, survivors: Survivors) -> StepCorrection | None:
+        """Return `after_step` for this round, unless no node has moved."""
+        verdict = survivors.note(RootVerdict)
+        if verdict is None:
+            return None
+        aggregate_norm = vector_norm(clipped_sum(survivors).total, 2)
+        return functools.partial(self.after_step, survivors.round_, verdict, aggregate_norm)
 
     def after_step(
         self, round_: Round, verdict: RootVerdict, aggregate_norm: float, model: NextModel, state: _State

@@ -181,7 +181,7 @@ def test_no_attacker_shortens_the_clipped_sum_by_more_than_15_percent(seed, monk
     rows = adam_like(rng) - rng.uniform(0, 1) * adam_like(np.random.default_rng(seed)).mean(axis=0)
     rows[0] = -rng.uniform(0, 1) * rng.uniform(0, 1, 4) @ rows[1:]
     step = play(rows, "identity", filters="coordinate-clipping")[1]
-    monkeypatch.setattr("flwr_robustcomp.strategies.defence.summation._shortening", lambda *_: 1.0)
+    monkeypatch.setattr("flwr_robustcomp.strategies.defence.earlier.survivors.EarlierSurvivors.shrinkage", lambda *_: 1.0)
     clipped = play(rows, "identity", filters="coordinate-clipping")[1]
     assert 0.8499 <= np.linalg.norm(step) / np.linalg.norm(clipped) <= 1
 

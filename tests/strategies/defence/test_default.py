@@ -11,10 +11,10 @@ from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed, configured_strategy, from_arrays, to_arrays
 from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.stages import Reputation
 from flwr_robustcomp.strategies import Stage, default_defence
 from flwr_robustcomp.strategies.defence import filter_chain
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
-from flwr_robustcomp.strategies.defence.weighting import Reputation
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from flwr_robustcomp.strategies.server_step import Momentum
 from tests.strategies.defence.test_sizes_and_lengths import TRIMS, most_share

@@ -8,9 +8,8 @@ from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, 
 
 from flwr_robustcomp import Aggregator, ConfigurationError, Identity, RobustCompressed, TopK, configured_strategy
 from flwr_robustcomp.filters.weights import MOST_SHARE
+from flwr_robustcomp.stages import OutsideScores, RelaxedLimits, Reputation
 from flwr_robustcomp.strategies import Stage, default_defence
-from flwr_robustcomp.strategies.defence.context import RootVerdict
-from flwr_robustcomp.strategies.defence.weighting import Reputation
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE, default_filters
 from tests.strategies.defence.test_default import D, Run, iid, survivors_of
 from tests.strategies.defence.test_sizes_and_lengths import TRIMS
@@ -32,7 +31,7 @@ def spied():
         name = "spy"
 
         def __call__(self, survivors, state):
-            seen.append(survivors.lenient)
+            seen.append(RelaxedLimits in survivors.notes)
             return survivors, state
 
     return [*default_defence(), Spy()], seen
@@ -103,7 +102,7 @@ def test_scattered_cosines_need_more_agreement(cosine, scatter, lenient):
     rows = np.sqrt(cosine) + np.sqrt(scatter) * circle + np.sqrt(1 - cosine - scatter) * noise(0, shape=(20, D))
     survivors = survivors_of(np.tile(rows, 9))
     assert survivors.directions.agreement > 0.2
-    assert survivors.lenient == lenient
+    assert (RelaxedLimits in survivors.notes) == lenient
 
 
 @pytest.mark.parametrize(("length", "options", "share"), [(1.5, {}, 1), (4, {}, 0.75), (4, {"strict": True}, 0.25)])
@@ -265,7 +264,7 @@ def test_a_root_alone_decides_the_standing_of_an_excused_site(score, kept):
     directions = replace(survivors.directions, hindsight={1000: -10.0}, differing={1000})
     state = {}
     for root_score in [-8.0, *[score] * 20]:
-        judged = replace(survivors, directions=directions, verdict=RootVerdict(scores={1000: root_score}))
+        judged = replace(survivors, directions=directions).with_note(OutsideScores({1000: root_score}))
         weighted, state = Reputation(1)(judged, state)
     assert (weighted.by_node(weighted.stage_shares)[1000] > 0.5) == kept
 

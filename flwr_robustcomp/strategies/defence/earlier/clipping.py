@@ -13,6 +13,7 @@ from flwr_robustcomp.filters import Vectors
 from flwr_robustcomp.filters.base import least_suspect
 from flwr_robustcomp.filters.vectors import agreement_of
 from flwr_robustcomp.packing.spared import is_small_model
+from flwr_robustcomp.strategies.defence.earlier.survivors import extended
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.summation import clip_arrays, clipped_sum
 from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
@@ -78,9 +79,9 @@ class CoordinateClipping(Stage):
         kept = np.flatnonzero(survivors.weights)
         if not (trim := survivors.attackers(self.trim, kept.size)) or _is_small(survivors):
             return survivors, state
-        vectors = cast("Vectors", survivors.vectors)
+        vectors = cast("Vectors", survivors.filtered.vectors)
         clipping = Clipping(trim, min(self.widest, 1 + _widening(vectors.subset(kept), trim)))
-        return replace(survivors, coordinate_clipping=clipping, shortest=self.shortest), state
+        return extended(survivors, coordinate_clipping=clipping, shortest=self.shortest), state
 
 
 @dataclass(frozen=True)
@@ -107,7 +108,8 @@ class Excess(Stage):
         lengths = np.hypot.reduce(norms, axis=1, keepdims=True)
         cuts = np.square(clipped_sum(survivors).errors[kept] * norms / np.where(lengths > 0, lengths, 1))
         lost = cuts.sum(axis=1)
-        vectors, suspicion = cast("Vectors", survivors.vectors).subset(kept), lost - np.sort(lost)[-1 - trim] - self.share
+        vectors = cast("Vectors", survivors.filtered.vectors).subset(kept)
+        suspicion = lost - np.sort(lost)[-1 - trim] - self.share
         if not (dropped := np.delete(np.arange(kept.size), least_suspect(vectors, suspicion, left))).size:
             return survivors, state
         nodes, names = survivors.round_.nodes, survivors.array_names

@@ -15,7 +15,7 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.strategies.defence.context import RunContext
-from flwr_robustcomp.strategies.defence.earlier.lengths import ClippedLengths
+from flwr_robustcomp.strategies.defence.earlier.survivors import ClippedLengths, extended
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, with_momentum
 from flwr_robustcomp.strategies.defence.survivors import Survivors
@@ -67,7 +67,8 @@ class Extrapolation(Stage):
         """Lengthen the step. The state holds the pooled replies, and the velocity while the stage acts."""
         updates, round_ = survivors.updates, survivors.round_
         velocity, state = state.get("velocity"), {"pool": state["pool"]}
-        if not (_may_act(survivors.context) and survivors.lengths and survivors.expected(self.trim)) or updates.believed.all():
+        clipped = extended(survivors).lengths
+        if not (_may_act(survivors.context) and clipped and survivors.expected(self.trim)) or updates.believed.all():
             return survivors, state
         norms = np.maximum(updates.norms, [round_.full_norms.get(node, 0.0) for node in updates.nodes])
         if not (median := statistics.median_low(norms.tolist())):
@@ -116,11 +117,12 @@ def _may_act(context: RunContext) -> bool:
 
 def _capped(survivors: Survivors, size: float, norm: float) -> Survivors:
     """Limit each self-reported size to ``size``, and clip those nodes' updates to ``norm``."""
-    updates, lengths = survivors.updates, cast("ClippedLengths", survivors.lengths)
+    updates, lengths = survivors.updates, cast("ClippedLengths", extended(survivors).lengths)
     sizes = np.where(updates.believed, updates.sizes, np.minimum(updates.sizes, size))
     weights = updates.weights and replace(updates.weights, shares=sizes / sizes.sum())
     counted = np.where(updates.believed, lengths.counted, np.minimum(lengths.counted, shortening(updates.norms, norm)))
-    return replace(survivors, updates=replace(updates, sizes=sizes, weights=weights), lengths=replace(lengths, counted=counted))
+    updates = replace(updates, sizes=sizes, weights=weights)
+    return extended(survivors, updates=updates, lengths=replace(lengths, counted=counted))
 
 
 def _spread(sizes: Matrix) -> float:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, NamedTuple, cast
 
@@ -20,15 +20,18 @@ from flwr_robustcomp.filters.weights import Weights
 from flwr_robustcomp.strategies.core.filtering import LONGEST
 from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.next_model import stepped
+from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.earlier.agreement import RECORD, Agreement
 from flwr_robustcomp.strategies.defence.earlier.root_reputation import Evidence, Reputation, Standing, middle_third
+from flwr_robustcomp.strategies.defence.earlier.survivors import Grant, Learnt, extended
 from flwr_robustcomp.strategies.defence.filter_chain import FilterChain
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
-from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.stage import Notice, Stage
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Survivors
+from flwr_robustcomp.strategies.nodes import symptoms
 from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffers
-from flwr_robustcomp.strategies.root.measures import full_norms
 from flwr_robustcomp.strategies.root.training import trained_update
 from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
 
@@ -61,38 +64,6 @@ class _State(NamedTuple):
     agreement: Agreement = Agreement()  # over the rounds since the root last worked
 
 
-class _Grant(NamedTuple):
-    """How much of one node's update counts."""
-
-    factor: float  # on its weight
-    length: float  # on its norm
-    curbed: bool  # whether `LengthClipping` applies too
-
-
-@dataclass(frozen=True)
-class Learnt:
-    """The result of `LearntWeights` for a round: each node's grant, the next ``buffers``, and ``warnings`` by topic."""
-
-    grants: Mapping[int, _Grant]
-    buffers: Mapping[str, Tensor] | None = None
-    warnings: Mapping[str, str] = field(default_factory=dict)
-    brake: float = 1.0  # a factor on the whole step
-    agreement: Mapping[int, float] = field(default_factory=dict)  # for the findings: the mean cosine with the nodes that count
-
-    def sizes(self, survivors: Survivors) -> Matrix:
-        """Return the weights of the remaining updates before clipping, shape (m,), on the scale of their example counts."""
-        factors = [self.grants[node].factor for node in survivors.round_.nodes]
-        return np.asarray(survivors.updates.sizes * factors * (survivors.shares > 0))
-
-    def coefficients(self, survivors: Survivors) -> Matrix:
-        """Return the coefficient of each remaining update in the step, shape (m,)."""
-        _, lengths, curbed = np.array([self.grants[node] for node in survivors.round_.nodes]).T
-        if survivors.lengths is not None:
-            lengths = np.where(curbed, np.minimum(lengths, survivors.lengths.counted), lengths)
-        sizes = self.sizes(survivors)
-        return np.asarray(self.brake * sizes / (sizes.sum() or 1.0) * np.minimum(lengths, survivors.shares))
-
-
 @dataclass(frozen=True)
 class LearntWeights(Stage):
     """Learn each node's weight from the clean examples of a `TrustedRoot`, whose own update never enters the model.
@@ -117,12 +88,18 @@ class LearntWeights(Stage):
 
     name: ClassVar[str] = "learnt-weights"
     learns: ClassVar[bool] = True
+    needs_screen: ClassVar[bool] = False
+
+    def for_chain(self, chain: Sequence[Stage], context: RunContext) -> Stage:
+        """Return the stage with the run's root and settings."""
+        root = cast("TrustedRoot", context.root)
+        return replace(self, root=root, step_size=context.step_size, reads_sizes=context.reads_sizes)
 
     def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
         """Try the present weights on the root, and revise them. If it fails, run the stages that this one replaces."""
         round_, trim = survivors.round_, survivors.expected(self.trim)
         before = state.reputation.of(round_.nodes)
-        usual = float(np.clip(state.root_norm, *middle_third(full_norms(survivors)))) or state.root_norm
+        usual = float(np.clip(state.root_norm, *middle_third(survivors.full_lengths))) or state.root_norm
         survivors = replace(survivors, limit=min(survivors.limit, self.most * usual))
         try:
             update, trained = self._tried(self._granted(survivors, before, usual))
@@ -169,7 +146,7 @@ class LearntWeights(Stage):
     @np.errstate(over="ignore")  # a ratio of hostile norms may be infinite, and is then clipped
     def _granted(self, survivors: Survivors, standing: Standing, usual: float) -> Survivors:
         """Give the updates the weights and lengths of this standing, and drop those without weight."""
-        updates, nodes, norms = survivors.updates, survivors.round_.nodes, full_norms(survivors)
+        updates, nodes, norms = survivors.updates, survivors.round_.nodes, survivors.full_lengths
         trusted = np.zeros(len(nodes), np.bool_) if updates.weights is None else updates.weights.trusted
         vouched = _MARGIN * np.sort(norms)[-1 - survivors.expected(self.trim)]
         factors, curbed = np.where(trusted, 1.0, standing.factors), standing.curbed >= 0.5
@@ -177,12 +154,12 @@ class LearntWeights(Stage):
         credit = factors**2  # a node in doubt must not make up for its weight by its norm or its size
         limits = np.where(curbed, np.interp(credit, (0, 1), (min(ordinary, usual), ordinary)), self.most * usual)
         lengths = np.where(trusted, 1.0, shortening(updates.lengths, limits))
-        grants = dict(zip(nodes, map(_Grant, factors, lengths, curbed), strict=True))
+        grants = dict(zip(nodes, map(Grant, factors, lengths, curbed), strict=True))
         sizes = self._sizes(survivors, np.where(curbed, 0.0, norms / (usual or 1.0)), credit)
         spared = survivors.spared | standing.spared
         weights = Weights(np.maximum(sizes / sizes.sum(), np.finfo(float).tiny), spared, np.inf)
         lowered = {node: Cause(self.name) for node, grant in grants.items() if grant.factor * grant.length < REPORTED}
-        kept = replace(
+        kept = extended(
             survivors,
             updates=replace(updates, sizes=sizes, weights=weights),
             causes=lowered | dict(survivors.causes),
@@ -198,6 +175,22 @@ class LearntWeights(Stage):
         ordinary = np.minimum(updates.sizes, np.interp(credit, (0, 1), (1, _ORDINARY)) * usual)
         larger = np.minimum(claims, np.minimum(norms**2, self.most) * usual)  # noisy steps add up like a random walk
         return np.where(updates.believed, updates.sizes, np.maximum(ordinary, larger))
+
+    def norm_bound(self, bound: float, context: RunContext) -> float:
+        """Return the largest multiple of the usual norm that the root allows."""
+        return self.most
+
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: symptoms.Evidence) -> Outcome:
+        """Report the learnt sizes, and set the buffers."""
+        learnt = _learnt(survivors)
+        evidence.agreement = learnt.agreement
+        sizes = dict.fromkeys(outcome.norms, 0.0) | survivors.by_node(learnt.sizes(extended(survivors)))
+        buffers = outcome.buffers if learnt.buffers is None else learnt.buffers
+        return replace(outcome, sizes=sizes, buffers=buffers, threshold=None)
+
+    def round_notices(self, survivors: Survivors) -> Iterable[Notice]:
+        """Warn if the root has failed, or excludes more nodes than expected."""
+        return [Notice(topic, text) for topic, text in _learnt(survivors).warnings.items()]
 
     def save(self, state: _State) -> RecordDict:
         """Serialise the nodes' standing for a checkpoint, which stores each node id as eight bytes."""
@@ -226,12 +219,16 @@ class LearntWeights(Stage):
 
 
 def _amended(survivors: Survivors, **fields: Any) -> Survivors:
-    return replace(survivors, learnt=replace(cast("Learnt", survivors.learnt), **fields))
+    return extended(survivors, learnt=replace(_learnt(survivors), **fields))
+
+
+def _learnt(survivors: Survivors) -> Learnt:
+    return cast("Learnt", extended(survivors).learnt)
 
 
 def _evidence(survivors: Survivors, update: Tensor) -> Evidence:
     """Compare the packed updates with the root's ``update``, which is scaled to unit length in place."""
-    updates, norms, norm = survivors.updates, full_norms(survivors), vector_norm(update, 2)
+    updates, norms, norm = survivors.updates, survivors.full_lengths, vector_norm(update, 2)
     require(0 < norm <= LONGEST, "norm of the root's update", norm, "above 0 and finite")
     update.div_(norm)
     products = sum(rough_dots(s.compressor, payloads, update[s.start : s.stop]) for s, payloads in survivors.round_.by_span())
@@ -241,14 +238,16 @@ def _evidence(survivors: Survivors, update: Tensor) -> Evidence:
 
 def _alignment(survivors: Survivors) -> Matrix:
     """Return each update's cosine with the sum of the others' directions, or 0 if that is negative; shape (m,)."""
-    products, moving = cast("Vectors", survivors.vectors).cross_cosines(), survivors.updates.norms > 0
+    products, moving = cast("Vectors", survivors.filtered.vectors).cross_cosines(), survivors.updates.norms > 0
     squares = products.sum() + moving.sum() - 2 * products - moving
     return np.asarray(np.clip(products / np.sqrt(np.maximum(squares, 1e-12)), 0, 1))
 
 
 def _agreement(survivors: Survivors, factors: Matrix) -> Matrix:
     """Return each update's mean cosine with the others, weighted by their ``factors``; shape (m,)."""
-    return np.asarray(cast("Vectors", survivors.vectors).cross_cosines(factors) / np.maximum(factors.sum() - factors, 1))
+    return np.asarray(
+        cast("Vectors", survivors.filtered.vectors).cross_cosines(factors) / np.maximum(factors.sum() - factors, 1)
+    )
 
 
 def _brake(survivors: Survivors, evidence: Mapping[int, float]) -> float:

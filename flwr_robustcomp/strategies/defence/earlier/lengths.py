@@ -11,44 +11,12 @@ from flwr.app import RecordDict
 
 from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.base import shortening
-from flwr_robustcomp.filters.weights import capped
 from flwr_robustcomp.strategies.defence.context import RunContext
-from flwr_robustcomp.strategies.defence.length_screen import claimed_sizes
+from flwr_robustcomp.strategies.defence.earlier.survivors import ClippedLengths, extended
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
 __all__ = ["ClippedLengths", "LengthClipping"]
-
-_MOST_STRETCH = 10.0
-"""The largest factor by which updates are scaled up to make up for clipping. More would amplify rounding errors."""
-
-
-@dataclass(frozen=True)
-class ClippedLengths:
-    """The result of clipping the norms of m updates (`LengthClipping`).
-
-    ``counted`` are the updates' scale factors in the final sum; ``judged`` are those applied before later stages inspect them.
-
-    An update's influence is its weight times its norm. The joint influence of any ``trim`` updates is capped. The total
-    influence is then multiplied by ``stretch``, but not beyond the norm ``radius``.
-    """
-
-    counted: Matrix
-    judged: Matrix
-    trim: int
-    radius: float
-    stretch: float
-
-    def coefficients(self, survivors: Survivors, filtered: Matrix) -> Matrix:
-        """Return the coefficients of the clipped mean, shape (1, m), given those that the filters left."""
-        weights = filtered.mean(axis=0) * self.counted
-        kept = np.flatnonzero(weights * survivors.updates.norms)
-        pulls = (weights * survivors.updates.norms)[kept]
-        if (trim := min(self.trim, (kept.size - 1) // 2)) > 0:
-            bounded = capped(pulls, trim, (survivors.updates.believed | survivors.spared)[kept])
-            total = max(pulls.sum(), min(self.stretch * pulls.sum(), self.radius))
-            weights[kept] *= bounded / pulls * min(total / bounded.sum(), _MOST_STRETCH)
-        return np.asarray(weights[None, :])
 
 
 @dataclass(frozen=True)
@@ -84,7 +52,7 @@ class LengthClipping(Stage):
         if not self.trim:
             return survivors, state
         trim, (radius, allowance) = survivors.expected(self.trim), state["radii"].tolist()
-        vectors = cast("Vectors", survivors.vectors).scaled(survivors.length_factors * survivors.updates.scales)
+        vectors = cast("Vectors", survivors.filtered.vectors).scaled(survivors.length_factors * survivors.updates.scales)
         lengths, passed = vectors.norms, 0.0
         if vouched := min(self.margin * vectors.honest_norm(trim), survivors.limit):
             radius, passed, allowance = vouched, min(allowance, survivors.limit), max(vouched, self.fading * allowance)
@@ -98,7 +66,7 @@ class LengthClipping(Stage):
             survivors = replace(survivors, updates=survivors.updates.evened(belief))
             counted = np.where(counted < 1, counted * (belief + (1 - belief) / self.margin), 1.0)
             stretch += max(0.0, 1 - self.cancelling[1] / coherence) * (_shortfall(survivors, counted, trim) - 1)
-        survivors = replace(survivors, lengths=ClippedLengths(counted, judged, trim, radius, stretch))
+        survivors = extended(survivors, lengths=ClippedLengths(counted, judged, trim, radius, stretch))
         return survivors, {"radii": np.array([radius, allowance]), "coherence": np.array(coherence)}
 
     def norm_bound(self, bound: float, context: RunContext) -> float:
@@ -130,6 +98,6 @@ def _shortfall(survivors: Survivors, counted: Matrix, trim: int) -> float:
     if updates.believed.all() or kept.size <= 2 * trim:
         return 1.0
     norms, sizes = updates.norms[kept], updates.sizes[kept]
-    claimed, left = np.average(norms, weights=claimed_sizes(survivors)[kept]), np.average(norms * counted[kept], weights=sizes)
+    claimed, left = np.average(norms, weights=survivors.claimed_sizes[kept]), np.average(norms * counted[kept], weights=sizes)
     spread = min(np.sort(values)[-1 - trim] / statistics.median_low(values) for values in (sizes, norms))
     return float(np.clip(claimed, left, spread * left) / left) if left else 1.0

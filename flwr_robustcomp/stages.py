@@ -1,0 +1,65 @@
+"""The stages of the defence, each of which can be tuned, replaced or removed alone.
+
+A round asks four questions, and each stage answers one. In the formulas, t is the number of attackers that ``trim`` expects.
+
+- How long may an update be? `NormLimit` and `ArrayLimit`.
+- How much does each node count? `Leniency`, `SizeFading`, `Lookalikes` or `LookalikeScreen`, `Reputation`, and `InputWatch` or
+  `InputScreen`. `Comparison` measures the cosines for them. With clean examples, `RootWitness` runs before all others.
+- What is their sum? `CoordinateLimit` and `Overreach`.
+- How far does the model move? `CatchUp`.
+
+No stage calls another. Each takes and returns the `Survivors`, on which it may leave a note such as `RelaxedLimits`.
+
+Examples
+--------
+>>> from flwr.serverapp.strategy import FedAvg
+>>> from flwr_robustcomp import configured_strategy
+>>> from flwr_robustcomp.stages import Reputation
+>>> strategy = configured_strategy(FedAvg(), {}, stages={"reputation": Reputation(memory=0.9), "catch-up": False})
+>>> strategy.clipping[-1].name
+'overreach'
+"""
+
+from __future__ import annotations
+
+from flwr_robustcomp.strategies.defence.catch_up import CatchUp
+from flwr_robustcomp.strategies.defence.comparison import Comparison
+from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.defence.default import default_defence
+from flwr_robustcomp.strategies.defence.inputs import InputScreen, InputWatch
+from flwr_robustcomp.strategies.defence.leniency import Leniency
+from flwr_robustcomp.strategies.defence.limits import ArrayLimit, CoordinateLimit, NormLimit
+from flwr_robustcomp.strategies.defence.lookalikes import Lookalikes, LookalikeScreen
+from flwr_robustcomp.strategies.defence.notes import Directions, OutsideScores, RelaxedLimits
+from flwr_robustcomp.strategies.defence.overreach import Overreach
+from flwr_robustcomp.strategies.defence.reputation import Reputation
+from flwr_robustcomp.strategies.defence.size_fading import SizeFading
+from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.survivors import Survivors
+from flwr_robustcomp.strategies.root.judge import Judge
+from flwr_robustcomp.strategies.root.witness import RootWitness
+
+__all__ = [
+    "ArrayLimit",
+    "CatchUp",
+    "Comparison",
+    "CoordinateLimit",
+    "Directions",
+    "InputScreen",
+    "InputWatch",
+    "Judge",
+    "Leniency",
+    "LookalikeScreen",
+    "Lookalikes",
+    "NormLimit",
+    "OutsideScores",
+    "Overreach",
+    "RelaxedLimits",
+    "Reputation",
+    "RootWitness",
+    "RunContext",
+    "SizeFading",
+    "Stage",
+    "Survivors",
+    "default_defence",
+]

@@ -1,0 +1,75 @@
+"""The option ``stages``, which adds, removes or tunes single stages of a chain."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from flwr_robustcomp.component import Component, build, resolve
+from flwr_robustcomp.errors import UnknownKeyError, did_you_mean, printable, require
+from flwr_robustcomp.strategies.defence.comparison import Comparison
+from flwr_robustcomp.strategies.defence.default import STAGES
+from flwr_robustcomp.strategies.defence.stage import Stage
+
+__all__ = ["StageChanges", "with_changes"]
+
+StageChanges = Mapping[str, Any]
+"""By a stage's name: False to remove it, True to keep it, some of its parameters, or another stage for its place."""
+
+_ALLOWED = "true, false, a table of parameters, or a stage or its import path"
+
+
+def with_changes(stages: Sequence[Stage], changes: StageChanges) -> list[Stage]:
+    """Return the chain's stages after the ``changes``, or raise `ConfigurationError`. New stages come last."""
+    require(isinstance(changes, Mapping), "stages", changes, 'a table by stage name, such as {"catch-up": false}')
+    by_name = {stage.name: stage for stage in stages}
+    if any(stage.reads_directions for stage in stages):  # it runs unlisted, and can be tuned all the same
+        by_name.setdefault(Comparison.name, Comparison())
+    for key, change in changes.items():
+        name = _name_of(str(key), by_name)
+        field = f"stages.{printable(name)}"
+        require(isinstance(change, bool | str | Mapping | Stage), field, change, _ALLOWED)
+        if isinstance(change, Stage):
+            by_name[name] = change
+        elif isinstance(change, str):
+            by_name[name] = _built(field, {"name": change})
+        elif isinstance(change, Mapping) and "name" in change:
+            by_name[name] = _built(field, change)
+        elif name not in by_name:
+            known = ", ".join(by_name) or "none"
+            raise UnknownKeyError(f"{field} is no stage of this chain, which has: {known}{did_you_mean(name, by_name)}")
+        elif isinstance(change, Mapping):
+            by_name[name] = _with_parameters(field, name, by_name[name], change)
+        elif not change:
+            require(name != Comparison.name, field, change, "left in, because it only runs for the stages that need it")
+            del by_name[name]
+    return [stage for stage in by_name.values() if stage in stages or stage != Comparison()]
+
+
+def _name_of(key: str, stages: Mapping[str, Stage]) -> str:
+    """Return the stage's name that a key stands for. The keys of a run config arrive with underscores for dashes."""
+    return key if key in stages else key.replace("_", "-")
+
+
+def _built(field: str, table: Mapping[str, Any]) -> Stage:
+    parameters = dict(table)
+    name = parameters.pop("name")
+    require(isinstance(name, str), f"{field}.name", name, "a stage's name or import path")
+    stage_class = resolve(field, STAGES, name, base=Stage)
+    return _with_parameters(field, name, stage_class(), parameters)  # type: ignore[no-any-return]
+
+
+def _with_parameters(field: str, name: str, part: Any, parameters: Mapping[str, Any]) -> Any:
+    """Return a copy of a dataclass with some fields set. A table sets fields of a dataclass within it."""
+    values = {str(key).replace("-", "_"): value for key, value in parameters.items()}
+    inner_parts = {
+        key: _with_parameters(f"{field}.{key}", key, getattr(part, key), value)
+        for key, value in values.items()
+        if isinstance(value, Mapping) and dataclasses.is_dataclass(getattr(part, key, None))
+    }
+    values |= inner_parts
+    hidden = [known.name for known in dataclasses.fields(part) if not known.repr]
+    set_by_chain = [key for key in hidden if not dataclasses.is_dataclass(getattr(part, key))]
+    checked = build(field, {name: type(part)}, Component(name=name, **values), reserved=set_by_chain)
+    return dataclasses.replace(part, **{key: getattr(checked, key) for key in values})

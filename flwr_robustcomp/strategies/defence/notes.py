@@ -1,0 +1,42 @@
+"""The values by which stages inform each other. Any stage may leave one, and a reader must work without it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from flwr_robustcomp.filters.cosines import Cosines
+
+__all__ = ["Directions", "LoneArrays", "OutsideScores", "RelaxedLimits"]
+
+
+@dataclass(frozen=True)
+class Directions:
+    """The cosines of a round's updates with each other, and with the last round's."""
+
+    nodes: Sequence[int]  # the ids of the rows of ``cosines``: the nodes whose updates have a direction
+    cosines: Cosines
+    hindsight: Mapping[int, float]  # by node id, this round's support for its last update, in standard deviations
+    heterogeneity: float  # over the run so far: 1 for IID nodes, and more for others
+    agreement: float = 0.0  # the `Cosines.agreement` when the run began
+    differing: Collection[int] = ()  # the atypical nodes whose last and present updates both oppose this round mildly
+
+
+@dataclass(frozen=True)
+class OutsideScores:
+    """A judgement of the updates that does not come from the other nodes."""
+
+    scores: Mapping[int, float] = field(default_factory=dict)  # by node id, in standard deviations; negative is harmful
+    cleared: Collection[int] = ()  # the nodes that should keep their weight, whatever the others say
+
+
+@dataclass(frozen=True)
+class RelaxedLimits:
+    """The permission for an update to have another shape than the majority's. Its presence is all that it says."""
+
+
+@dataclass(frozen=True)
+class LoneArrays:
+    """The arrays that stay unchanged, because too few nodes have trained them."""
+
+    trainers: Mapping[str, list[int]]  # by array name, the ids of these nodes
