@@ -85,6 +85,7 @@ nav:  # docs/site/hooks.py makes index.md from the README, and copies the change
           - flwr_robustcomp: reference/api/flwr_robustcomp.md
           - clients: reference/api/clients.md
           - strategies: reference/api/strategies.md
+          - stages: reference/api/stages.md
           - compressors: reference/api/compressors.md
           - filters: reference/api/filters.md
           - observers: reference/api/observers.md

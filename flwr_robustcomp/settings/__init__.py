@@ -12,6 +12,7 @@ the client lists a mod that reads the same table, ``ClientApp(mods=[configured_m
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Self
 
 from pydantic import model_validator
@@ -97,8 +98,11 @@ class Settings(ClientSettings):
         return self
 
     def _asks_for_root(self) -> bool:
-        """Whether a configured filter needs trusted data on the server (`TrustedRoot`), which no run config can supply."""
+        """Whether a filter or a stage needs trusted data on the server (`TrustedRoot`), which no run config can supply."""
         names = [name.strip() for name in str(self.strategy.params.get("filters", "")).split("+")]
+        stages = self.strategy.params.get("stages")
+        if isinstance(stages, Mapping):
+            names += [key.replace("_", "-") for key in stages]
         return WITNESS in names or LEARNT in names or any(FILTERS[name].trusts_root for name in names if name in FILTERS)
 
     def make_strategy(self, **options: Any) -> CompressedStrategy | Decompressed:

@@ -4,18 +4,30 @@ import importlib
 import json
 import re
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+import numpy as np
 import pytest
 import torch
 
-from flwr_robustcomp import ByShape, CompressionMod, Decompressed, L1Sign, LowRank, Packing, RobustCompressed, Sign, wire
+from flwr_robustcomp import (
+    Aggregator,
+    ByShape,
+    CompressionMod,
+    Decompressed,
+    L1Sign,
+    LowRank,
+    Packing,
+    RobustCompressed,
+    Sign,
+    wire,
+)
 from flwr_robustcomp._compat.deprecation import FORMER_MODULES
 from flwr_robustcomp.component import Component
 from flwr_robustcomp.settings import build_strategy
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.scenario.suite import Suite
-from flwr_robustcomp.strategies import CompressedStrategy, RoundReport
+from flwr_robustcomp.strategies import CompressedStrategy, RoundReport, Stage
 from flwr_robustcomp.theory import Coverage
 from tests.releases import stored
 
@@ -103,3 +115,26 @@ def test_whole_numbers_in_other_types(twelve):
         assert Scenario.parse({"nodes": twelve}).key == Scenario(nodes=12).key
     with pytest.deprecated_call():
         assert Suite.model_validate({"title": "t", "base": {}, "strategies": ["fed-avg"], "seeds": [twelve]}).seeds == [12]
+
+
+def test_a_stage_reads_and_replaces_the_former_fields_of_the_survivors():
+    class KeepFirst(Stage):
+        name = "keep-first"
+
+        def __call__(self, survivors, state):
+            assert (survivors.verdict, survivors.learnt, survivors.runs, survivors.silenced) == (None, None, None, {})
+            assert survivors.length_shares.tolist() == [1, 1, 1]
+            first = np.eye(3)[[survivors.vectors.norms.argmin()]]
+            return replace(survivors, rows=first, shortest=0.9, silenced={"w": [0]}), state
+
+    class Look(Stage):
+        name = "look"
+
+        def __call__(self, survivors, state):
+            assert (survivors.shortest, survivors.silenced) == (0.9, {"w": [0]})
+            return replace(survivors, weakened="a little"), state
+
+    aggregate = Aggregator(0, filters=[KeepFirst(), Look()])
+    with pytest.deprecated_call():
+        assert aggregate(np.array([[2.0], [1.0], [3.0]])).tolist() == [1]
+    assert aggregate._warning == "a little"

@@ -46,8 +46,10 @@ class Handed:
     """
 
     def __init__(self, decoded: AcceptedUpdates, pins: Mapping[str, Pin] | None = None, *, wide: bool = False) -> None:
-        self.decoded, self._pins, self._wide = decoded, pins or {}, wide
+        self.decoded = decoded
         self.noised_update = False  # whether a privacy wrapper has added noise to what `is_update`
+        self._pins = pins or {}
+        self._wide = wide
         self._consensus: dict[str, Consensus] = {}
         self._metrics: dict[int, dict[str, Any]] = {}
         self._aggregates: list[list[bytes]] = []
@@ -55,12 +57,10 @@ class Handed:
     @functools.cached_property
     def replies(self) -> dict[int, Message]:
         """The dense replies by node id, in aggregation order."""
-        decoded, expected = self.decoded, self.decoded.expected
+        decoded = self.decoded
         replies = {update.node_id: self._reply(update.node_id, update.message, update) for update in decoded.updates}
-        if decoded.finish.round_.private:
-            accepted = {update.node_id: update.message for update in decoded.screened.accepted}
-            for node in sorted(expected.nodes - replies.keys()):
-                replies[node] = self._reply(node, accepted.get(node) or reply_to(expected.requests[node], RecordDict()), None)
+        if self._is_private:
+            replies |= {node: self._placeholder(node) for node in sorted(decoded.expected.nodes - replies.keys())}
         self._metrics = {node: dict(_metrics(reply.content)) for node, reply in replies.items()}
         return replies
 
@@ -69,62 +69,96 @@ class Handed:
         """The name of the model's record in every reply."""
         return model_key(self.decoded.updates, self.decoded.expected.arrays_key)
 
+    @property
+    def _is_private(self) -> bool:
+        return self.decoded.finish.round_.private
+
+    @functools.cached_property
+    def _accepted_messages(self) -> dict[int, Message]:
+        return {update.node_id: update.message for update in self.decoded.screened.accepted}
+
+    def _placeholder(self, node: int) -> Message:
+        """Return the reply of a node without a kept update: the unchanged model, with the node's metrics if it sent any."""
+        message = self._accepted_messages.get(node)
+        if message is None:
+            message = reply_to(self.decoded.expected.requests[node], RecordDict())
+        return self._reply(node, message, None)
+
     def _reply(self, node: int, message: Message, update: Update | None) -> Message:
-        expected, sizes = self.decoded.expected, self.decoded.sizes
-        content = reply_content(message.content, self.key, self._arrays(node, update), alone=self.decoded.finish.round_.private)
-        if self.decoded.finish.round_.private:  # a private round is never retried, so fill in missing metrics
-            (key, typical), sent = self._typical, _metrics(content)
+        content = reply_content(message.content, self.key, self._arrays(node, update), alone=self._is_private)
+        if self._is_private:  # a private round is never retried, so fill in missing metrics
+            key, typical_metrics = self._typical
+            sent_metrics = _metrics(content)
             content.metric_records.clear()
-            content[key] = MetricRecord({**typical, **sent})
+            content[key] = MetricRecord({**typical_metrics, **sent_metrics})
         if not isinstance(_metrics(content), MetricRecord):
             content["metrics"] = MetricRecord()
-        _metrics(content)[expected.weight_key] = sizes[node] if node in sizes else statistics.median_low(sizes.values())
+        _metrics(content)[self.decoded.expected.weight_key] = self._size_of(node)
         return with_content(message, content)
+
+    def _size_of(self, node: int) -> Any:
+        sizes = self.decoded.sizes
+        if node in sizes:
+            return sizes[node]
+        return statistics.median_low(sizes.values())
 
     def _arrays(self, node: int, update: Update | None) -> ArrayRecord:
         model = functools.cache(functools.partial(self.decoded.model_of, node, update))
-        # Not self: a cycle would keep the updates until a full collection.
-        decoded, pins, consensus = self.decoded, self._pins, self._consensus
+        # `read` must not refer to self: a cycle would keep the updates until a full collection.
+        decoded = self.decoded
+        pins = self._pins
+        consensus = self._consensus
 
         def read(name: str, dtype: torch.dtype) -> Tensor:
             array = model()(name)
-            array = (torch.where(*pins[name], array) if name in pins else array).to(dtype)
+            if name in pins:
+                array = torch.where(*pins[name], array)
+            array = array.to(dtype)
             if name in consensus:
                 consensus[name].add(array)
             else:
                 consensus[name] = Consensus(array, _settled(decoded, pins, name, array))
             return array
 
-        return record_of(
-            (name, wire.LazyArray(array, functools.partial(read, name, dtype := self._dtype(array)), dtype))
-            for name, array in self.decoded.expected.of(node).model.items()
-        )
+        def lazy(name: str, like: Tensor) -> wire.LazyArray:
+            dtype = self._dtype(like)
+            return wire.LazyArray(like, functools.partial(read, name, dtype), dtype)
+
+        return record_of((name, lazy(name, array)) for name, array in decoded.expected.of(node).model.items())
 
     def _dtype(self, array: Tensor) -> torch.dtype:
         if self._wide and array.is_floating_point():
             return torch.float64
-        return torch.float32 if array.dtype == torch.bfloat16 else array.dtype  # NumPy has no bfloat16
+        if array.dtype == torch.bfloat16:  # NumPy lacks it
+            return torch.float32
+        return array.dtype
 
     def without_rounding(self, name: str, combined: Tensor, *, zeroed: bool) -> Tensor:
         """Restore the entries of an aggregated array on which all replies agree, if they are off by a mean's rounding error.
 
         ``zeroed`` says that the aggregation may turn integers into zeros. Noise for differential privacy is left alone.
         """
-        if name not in self._consensus:
+        consensus = self._consensus.get(name)
+        if consensus is None:
             return combined
-        if not (before := self.decoded.finish.start[name]).is_floating_point():
-            return self._consensus[name].restored(combined, 1 if zeroed and not combined.numpy().any() else 1e-12)
-        if self.decoded.finish.round_.private:
+        before = self.decoded.finish.start[name]
+        if not before.is_floating_point():
+            was_zeroed = zeroed and not combined.numpy().any()
+            return consensus.restored(combined, 1 if was_zeroed else 1e-12)
+        if self._is_private:
             return combined
-        eps = torch.finfo(torch.float32 if self._wide else self._dtype(before)).eps
-        return self._consensus[name].restored(combined, (len(self.replies) + 2) * eps)
+        precision = torch.float32 if self._wide else self._dtype(before)
+        rounding_error = (len(self.replies) + 2) * torch.finfo(precision).eps
+        return consensus.restored(combined, rounding_error)
 
     @functools.cached_property
     def _typical(self) -> tuple[str, dict[str, Any]]:
         """The most common name of the replies' metric record, and the median of each metric."""
-        expected, accepted = self.decoded.expected, self.decoded.screened.accepted
-        typical = medians([update.metrics for update in accepted], expected.weight_key)
-        metrics = {name: 0 if name == NORM_BIT else value for name, value in typical.items() if not name.startswith(RESERVED)}
+        accepted = self.decoded.screened.accepted
+        typical = medians([update.metrics for update in accepted], self.decoded.expected.weight_key)
+        metrics = {name: value for name, value in typical.items() if not name.startswith(RESERVED)}
+        if NORM_BIT in metrics:
+            metrics[NORM_BIT] = 0
         key = statistics.mode(next(iter(update.message.content.metric_records), "metrics") for update in accepted)
         return key, metrics
 
@@ -143,7 +177,9 @@ class Handed:
         accepted = self.decoded.screened.accepted
         for outlier in outliers:
             node = accepted[outlier.index].node_id
-            record: Any = self.replies[node].content.get(outlier.key, {}) if node in self.replies else {}
+            if node not in self.replies:
+                continue
+            record: Any = self.replies[node].content.get(outlier.key, {})
             if outlier.name not in record:
                 continue
             if outlier.value is None:
@@ -159,12 +195,16 @@ class Handed:
         those nodes are returned; otherwise all are, even those that the defence dropped. If the strategy edited any metrics,
         ``contents`` are returned as they are. Nodes with zero examples are always added. ``bare`` omits the models.
         """
-        screened, expected = self.decoded.screened, self.decoded.expected
+        screened = self.decoded.screened
+        expected = self.decoded.expected
         node_of = {id(_metrics(reply.content)): node for node, reply in self.replies.items()}
         given = {node_of.get(id(metrics)): metrics for metrics in map(_metrics, contents)}
-        if any(node is None or dict(metrics) != self._metrics[node] for node, metrics in given.items()):
+        was_edited = any(node is None or dict(metrics) != self._metrics[node] for node, metrics in given.items())
+        if was_edited:
             return [*contents, *contents_as_sent(screened.abstentions, expected)]
-        updates = [update for update in screened.accepted if update.node_id in given or len(given) == len(self.replies)]
+        updates = screened.accepted
+        if len(given) != len(self.replies):
+            updates = [update for update in updates if update.node_id in given]
         return contents_as_sent([*updates, *screened.abstentions], expected, bare=bare)
 
     def note_aggregate(self) -> None:
@@ -173,21 +213,24 @@ class Handed:
         An override that returns that aggregate has returned an update, and any other has taken a step. The values alone cannot
         tell: from a model of zeros, both can be equal.
         """
-        for model in pending_aggregates() if self.decoded.differences else ():
-            self._aggregates.append(_bytes_in(model))
+        if self.decoded.differences:
+            self._aggregates.extend(map(_bytes_in, pending_aggregates()))
 
     def is_update(self, model: ArrayRecord | Parameters) -> bool:
         """Whether ``model`` is Flower's aggregate of the updates (`note_aggregate`), or a copy that no step can explain."""
         if not self._aggregates:
             return False
-        returned, expected = _bytes_in(model), self.decoded.expected
-        if any({*map(id, noted)} == {*map(id, returned)} for noted in self._aggregates):
+        returned = _bytes_in(model)
+        has_same_objects = any({*map(id, noted)} == {*map(id, returned)} for noted in self._aggregates)
+        if has_same_objects:
             return True
+        expected = self.decoded.expected
         compressed = {slot.name for slot in expected.layout.compressed}  # a reloaded model has other dtypes in its buffers
         places = [i for i, name in enumerate(expected.model) if name in compressed]
         same_size = [noted for noted in self._aggregates if len(noted) == len(returned) == len(expected.model)]
         is_copy = any(all(noted[i] == returned[i] for i in places) for noted in same_size)
-        return is_copy and any(expected.model[name].any() for name in compressed)
+        began_at_zero = not any(expected.model[name].any() for name in compressed)
+        return is_copy and not began_at_zero
 
 
 def _settled(decoded: AcceptedUpdates, pins: Mapping[str, Pin], name: str, array: Tensor) -> Tensor | None:
@@ -200,8 +243,11 @@ def _settled(decoded: AcceptedUpdates, pins: Mapping[str, Pin], name: str, array
         return None
     if isinstance(decoded, KeptUpdates) and name in decoded.buffers:
         return None
-    unmoved = array == (0 if decoded.differences else start)
-    return unmoved | pins[name].mask if name in pins else unmoved
+    unchanged_reply = 0 if decoded.differences else start
+    settled = array == unchanged_reply
+    if name in pins:
+        settled |= pins[name].mask
+    return settled
 
 
 def _bytes_in(model: ArrayRecord | Parameters) -> list[bytes]:

@@ -1,0 +1,174 @@
+"""A user adds, removes or tunes one stage, and everything else stays as it is."""
+
+import logging
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
+
+from flwr_robustcomp import Aggregator, Arraywise, Checkpointed, ConfigurationError, RobustCompressed, TopK, configured_strategy
+from flwr_robustcomp import stages as public
+from flwr_robustcomp.stages import Comparison, NormLimit, Reputation, default_defence
+from flwr_robustcomp.strategies.defence.default import STAGES
+from flwr_robustcomp.strategies.robust_compressed import DEFENCE
+from tests.strategies.defence.test_stage import MODEL, Thaw, fit
+from tests.support.federation import Federation, noise, values
+
+THAW = "tests.strategies.defence.test_stage:Thaw"
+
+
+def root(round_, arrays):
+    return fit(values(arrays), 9, round_)
+
+
+def configured(changes, **options):
+    return configured_strategy(
+        FedAvg(), {f"robustcomp.strategy.stages.{key}": value for key, value in changes.items()}, **options
+    )
+
+
+def by_name(strategy):
+    return {stage.name: stage for stage in strategy.defence.clipping}
+
+
+def test_every_current_stage_is_exported_with_an_example():
+    current = {stage for stage in STAGES.values() if ".earlier." not in stage.__module__}
+    assert current <= {getattr(public, name) for name in public.__all__}
+    assert [stage.name for stage in current if ">>> " not in stage.__doc__] == []
+
+
+@pytest.mark.parametrize("options", [{}, {"strict": True}, {"root": root}, {"compressor": TopK(ratio=0.01)}])
+def test_removing_a_stage_changes_no_other_stage_or_setting(options):
+    options = {"compressor": Arraywise(), **options}
+    whole = RobustCompressed(**options)
+    for stage in whole.clipping:
+        if not stage.learns:
+            strategy = RobustCompressed(stages={stage.name: False}, **options)
+            assert strategy.clipping == tuple(other for other in whole.clipping if other != stage)
+            assert (strategy.weighting, strategy.length_screen) == ("vouched", whole.length_screen)
+
+
+def test_the_run_config_and_python_make_the_same_changes():
+    table = {"catch-up": False, "overreach": True, "array-limit.small-model-margin": 5, "thaw.name": THAW, "thaw.rounds": 3}
+    changes = {"catch-up": False, "array-limit": {"small_model_margin": 5}, "thaw": Thaw(rounds=3)}
+    expected = by_name(configured({}))
+    del expected["catch-up"]
+    expected["array-limit"] = replace(expected["array-limit"], small_model_margin=5)
+    expected["thaw"] = Thaw(0.2, rounds=3)
+    assert [*by_name(configured(table)).items()] == [*by_name(configured({}, stages=changes)).items()] == [*expected.items()]
+
+
+def test_another_stage_takes_the_place_of_its_key():
+    assert "+".join(by_name(configured({"lookalikes": "lookalike-screen"}))) == DEFENCE.replace(
+        "lookalikes", "lookalike-screen"
+    )
+
+
+def test_tuning_keeps_the_other_parameters_of_a_listed_stage():
+    strategy = RobustCompressed(
+        compressor=Arraywise(), filters=[Reputation(2, worst=5)], stages={"reputation": {"memory": 0.5}}
+    )
+    assert strategy.clipping == (Reputation(2, worst=5, memory=0.5),)
+
+
+def test_a_table_reaches_the_roots_judge():
+    assert by_name(configured({"root-witness.judge.smoothing": 0.5}, root=root))["root-witness"].judge.smoothing == 0.5
+
+
+@pytest.mark.parametrize(
+    ("table", "words"),
+    [
+        ({"reputaton": False}, "stages.reputaton is no stage of this chain, .* 'reputation'"),
+        ({"reputation.memry": 1}, "stages.reputation.memry is no parameter .* 'memory'"),
+        ({"reputation.memory": 2}, r"memory of 'reputation' must be in \[0, 1\], got 2"),
+        ({"reputation.memory": "high"}, "stages.reputation.memory must be a number, got 'high'"),
+        ({"reputation": 0.9}, "stages.reputation must be true, false, a table"),
+        ({"comparison": False}, "stages.comparison must be left in"),
+        ({"comparison.witnesses": 2}, "witnesses of 'comparison' must be an integer from 3, got 2"),
+        ({"mine": "no_such_module:Stage"}, "stages.mine must be importable"),
+        ({"mine": "reputation"}, "stages with different names"),
+        ({"root-witness.most": 5}, "stages.root-witness is no stage of this chain"),
+    ],
+)
+def test_a_wrong_change_gets_one_line(table, words):
+    with pytest.raises(ConfigurationError, match=words) as raised:
+        configured(table)
+    assert "\n" not in str(raised.value)
+
+
+def test_changes_cannot_come_from_both_the_run_config_and_python():
+    with pytest.raises(ConfigurationError, match="stages is set by the table"):
+        configured({"catch-up": False}, stages={"overreach": False})
+
+
+def test_a_stage_added_under_differential_privacy_is_said_to_void_it(caplog):
+    configured_strategy(DifferentialPrivacyServerSideFixedClipping(FedAvg(), 1.0, 1.0, 5), {}, stages={"thaw": Thaw()})
+    assert "void the privacy guarantee" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "options", [{"stages": {"comparison": {"witnesses": 3}}}, {"filters": [*default_defence(), Comparison(witnesses=3)]}]
+)
+def test_a_tuned_comparison_runs_before_its_readers(options):
+    class Look(Thaw):
+        def __call__(self, survivors, state):
+            shapes.append(survivors.directions.cosines.values.shape)
+            return survivors, state
+
+    shapes = []
+    options = {**options, "stages": {**options.get("stages", {}), "lookalikes": Look()}}
+    Aggregator(trim=1, **options)(1 + noise(0, shape=(9, 50)))
+    assert shapes == [(9, 3)]
+
+
+def test_the_listed_default_takes_a_root():
+    listed = RobustCompressed(compressor=Arraywise(), filters=default_defence(), root=root)
+    assert listed.clipping == RobustCompressed(compressor=Arraywise(), root=root).clipping
+
+
+def test_the_roots_candidate_has_the_chains_own_limits():
+    def step_to_candidate(**stages):
+        def watching(round_, arrays):
+            seen.append(values(arrays)["head"])
+            return root(round_, arrays)
+
+        seen = []
+        Federation(long_head).run({"head": MODEL["head"], "b": noise(4, shape=(9,))}, 1, root=watching, stages=stages)
+        return np.linalg.norm(seen[1] - seen[0])
+
+    def long_head(model, node, round_):
+        trained = fit(model, node, round_)
+        return {name: model[name] + (2.5 if node == 0 else 1) * (trained[name] - model[name]) for name in model}
+
+    assert step_to_candidate(**{"norm-limit": False}) > 1.2 * step_to_candidate()
+
+
+@pytest.mark.parametrize(
+    ("options", "sizes", "warns"),
+    [
+        ({"filters": "array-limit+reputation"}, [1, 1, 1, 5, 5], True),
+        ({"filters": "array-limit+reputation"}, [5, 5, 5, 5, 5], False),
+        ({"filters": [NormLimit()]}, [1, 1, 1, 5, 5], False),
+        ({"stages": {"norm-limit": False}}, [1, 1, 1, 5, 5], False),
+    ],
+)
+def test_sizes_count_unless_a_warning_says_otherwise(options, sizes, warns, caplog):
+    aggregate = Aggregator(trim=1, **options)
+    aggregate(np.ones((5, 4)), sizes=sizes)
+    assert ("count equally" in caplog.text) == warns
+    assert aggregate.weights[4] / aggregate.weights[0] == pytest.approx(1 if warns else sizes[4] / sizes[0])
+
+
+def test_a_resumed_run_keeps_its_chain_takes_the_changes_and_names_other_parameters(tmp_path, caplog):
+    def run(rounds, **options):
+        strategy = RobustCompressed(compressor=Arraywise(), fraction_evaluate=0.0, **options)
+        Federation(fit).run(MODEL, rounds, strategy=Checkpointed(strategy, tmp_path))
+        return {stage.name: stage for stage in strategy.clipping}
+
+    run(1, strict=True, stages={"catch-up": False})
+    with caplog.at_level(logging.WARNING):
+        resumed = run(2, stages={"catch-up": False, "reputation": {"memory": 0.5}})
+    assert [*resumed] == [stage.name for stage in default_defence(strict=True)][:-1]
+    assert resumed["reputation"].memory == 0.5
+    assert "stages.reputation.memory = 0.95 (now 0.5)" in caplog.text
