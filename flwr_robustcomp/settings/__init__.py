@@ -12,6 +12,7 @@ the client lists a mod that reads the same table, ``ClientApp(mods=[configured_m
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Self
 
 from pydantic import model_validator
@@ -97,8 +98,11 @@ class Settings(ClientSettings):
         return self
 
     def _asks_for_root(self) -> bool:
-        """Whether a configured filter needs trusted data on the server (`TrustedRoot`), which no run config can supply."""
+        """Whether a filter or a stage needs trusted data on the server (`TrustedRoot`), which no run config can supply."""
         names = [name.strip() for name in str(self.strategy.params.get("filters", "")).split("+")]
+        stages = self.strategy.params.get("stages")
+        if isinstance(stages, Mapping):
+            names += [key.replace("_", "-") for key in stages]
         return WITNESS in names or LEARNT in names or any(FILTERS[name].trusts_root for name in names if name in FILTERS)
 
     def make_strategy(self, **options: Any) -> CompressedStrategy | Decompressed:
@@ -108,7 +112,7 @@ class Settings(ClientSettings):
         ``on_round``, ``root`` (trusted data on the server), and ``roster`` (the declared nodes, as a mapping or a path).
         """
         table_keys = {"trim", "filters", "step_size", "radius", "length_screen", "sketch", "memory", "seed", "rule"}
-        table_keys |= {name for name in ("roster", "weighting") if name in self.strategy.params}
+        table_keys |= {name for name in ("roster", "stages", "weighting") if name in self.strategy.params}
         if twice := sorted(options.keys() & table_keys):
             key = f"{TABLE}.strategy.{twice[0]}"
             raise ConfigurationError(f"{twice[0]} is set by the table, as {key}: put it in the run config, not in a keyword")
