@@ -218,7 +218,8 @@ class RoundReport:
         trimmed. If filters average updates, 1 means an equal share (`surviving_shares`), and more means upweighted or scaled
         up. Empty if the strategy does not report it.
     spread : VectorSpread or None
-        How far the accepted updates differ from each other; None if no filter used inner products.
+        How far the accepted updates differ from each other; None if no filter used inner products. Without filters, it is
+        estimated from a sample of a large model's coordinates, as is `Verdict.distance`.
     minority_warning : str or None
         A warning, once per run, that the filters seem to drop honest nodes: no node is dropped more often than by chance.
     bytes_sent : int

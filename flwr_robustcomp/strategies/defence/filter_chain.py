@@ -11,6 +11,7 @@ from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors import Compressor, Identity
 from flwr_robustcomp.compressors.arraywise import Arraywise
+from flwr_robustcomp.compressors.implicit_gram import ImplicitGram, can_sample
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Beside, Filter, Matrix, Vectors
 from flwr_robustcomp.filters.selection import selection
@@ -27,7 +28,7 @@ from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.defence.earlier.agreement import Agreement
 
-__all__ = ["FilterChain", "HonestMajority", "Sketch", "SketchedRuns", "agreement_class"]
+__all__ = ["FilterChain", "HonestMajority", "Sketch", "SketchedRuns", "agreement_class", "reported_vectors"]
 
 _FEW = 128
 """Up to so many replies of `Arraywise`, a Gram matrix costs less than a round's products with it."""
@@ -183,16 +184,50 @@ def _causes(round_: Round, vectors: Vectors, reduced_by: Mapping[int, str]) -> d
     return causes
 
 
+def reported_vectors(survivors: Survivors, filters: Sequence[Filter]) -> Vectors:
+    """Return the updates with the inner products that the report's spread and distances need, if a stage has compared them.
+
+    Without filters, nothing else needs these products. So a secret sample of a large model's coordinates stands for all.
+    """
+    vectors = cast("Vectors", survivors.filtered.vectors)
+    if survivors.directions is None or vectors.has_gram:
+        return vectors
+    round_ = survivors.round_
+    is_sketched = (survivors.note(SketchedRuns) or SketchedRuns()).runs is not None
+    may_estimate = not (filters or is_sketched or _has_reported_norms(round_))
+    if may_estimate and any(can_sample(span.compressor, payloads) for span, payloads in round_.by_span()):
+        vectors = survivors.updates.rescaled(_estimated(round_, survivors.updates.norms, survivors.context.seed))
+    if not vectors.has_products:
+        _ = vectors.gram
+    return vectors
+
+
+def _estimated(round_: Round, norms: Matrix, seed: int) -> Vectors:
+    """Return the updates with inner products from a sample of coordinates."""
+    rng = generator(seed, "sample of coordinates", round_=round_.number)
+    gram = ImplicitGram([(span.compressor, payloads) for span, payloads in round_.by_span()], norms, rng)
+    implicit = None
+    if len(round_) > _FEW:
+        implicit = Implicit(gram.cross, gram.block, _lots(round_, seed))
+    return Vectors(norms, lambda: gram.block(range(len(round_))), implicit=implicit)
+
+
 def _implicit(round_: Round, norms: Matrix, seed: int) -> Implicit | None:
     """Return the means to do without the Gram matrix, if the round is large and ``norms`` are those of its payloads."""
     if all(isinstance(span.compressor, Arraywise) for span in round_.spans):
         few = _FEW
     else:
         few = _FEW_DECODED
-    if len(round_) <= few or any(update.reported_norm is not None for update in round_.updates):
+    if len(round_) <= few or _has_reported_norms(round_):
         return None
-    from flwr_robustcomp.compressors.implicit_gram import ImplicitGram  # noqa: PLC0415 - most federations are smaller
-
     gram = ImplicitGram([(span.compressor, payloads) for span, payloads in round_.by_span()], norms)
-    rng = generator(seed, "sample of pairs", round_=round_.number)
-    return Implicit(gram.cross, gram.block, rng.random(len(round_)))
+    return Implicit(gram.cross, gram.block, _lots(round_, seed))
+
+
+def _has_reported_norms(round_: Round) -> bool:
+    return any(update.reported_norm is not None for update in round_.updates)
+
+
+def _lots(round_: Round, seed: int) -> Matrix:
+    """Draw the secret numbers that choose the updates whose pairs stand for those of a large round."""
+    return generator(seed, "sample of pairs", round_=round_.number).random(len(round_))

@@ -5,17 +5,18 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import numpy as np
 from torch import Tensor
 
-from flwr_robustcomp.filters import Filter, Matrix, Vectors, spread_seen
+from flwr_robustcomp.filters import Filter, Matrix, spread_seen
 from flwr_robustcomp.rules import Mean, Rule
 from flwr_robustcomp.rules.base import surviving_shares
 from flwr_robustcomp.strategies.core.filtering import distances, longest_left, verdicts
 from flwr_robustcomp.strategies.core.next_model import PackedSum
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.strategies.defence.filter_chain import reported_vectors
 from flwr_robustcomp.strategies.defence.notes import LoneArrays
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, clipped_terms
@@ -63,11 +64,8 @@ def compute_step(survivors: Survivors, rule: Rule, trim: int | float, optimiser:
 
 def outcome_of(survivors: Survivors, step: Step, norms: dict[int, float], filters: Sequence[Filter]) -> Outcome:
     """Return a step with its account. ``norms`` are those of all the round's updates, also of the dropped ones."""
-    vectors = cast("Vectors", survivors.filtered.vectors)
+    vectors = reported_vectors(survivors, filters)
     reference = survivors.filtered.reference
-    if survivors.directions is not None and not vectors.has_products:
-        _ = vectors.gram  # for the report's spread and distances
-
     causes = _causes(survivors)
     filter_shares = _filter_shares(survivors, step)
     survived = survivors.by_node(filter_shares * _unclipped_shares(survivors))

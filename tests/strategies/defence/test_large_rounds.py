@@ -11,7 +11,7 @@ from flwr_robustcomp.compressors import Arraywise, Drive, L1Sign, TopK
 from flwr_robustcomp.filters import vectors
 from flwr_robustcomp.filters.selection import Selection
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.defence import stages
+from flwr_robustcomp.strategies.defence import filter_chain
 from tests.strategies.rounds import answer, ask
 
 MODEL = {"w": torch.zeros(130, 128), "b": torch.zeros(130)}
@@ -50,8 +50,8 @@ def played(compressor, rooted, m, **options):
 @pytest.mark.parametrize("compressor", [Arraywise(), Drive(), L1Sign(), TopK(ratio=0.3)], ids=lambda q: q.name)
 def test_the_decisions_are_those_of_the_gram_matrix(compressor, rooted, monkeypatch):
     exact, told = played(compressor, rooted, 30)
-    monkeypatch.setattr(stages, "_FEW", 0)
-    monkeypatch.setattr(stages, "_FEW_DECODED", 0)
+    monkeypatch.setattr(filter_chain, "_FEW", 0)
+    monkeypatch.setattr(filter_chain, "_FEW_DECODED", 0)
     monkeypatch.setattr(Round, "gram", None)
     model, report = played(compressor, rooted, 30)
     assert report.trimmed == told.trimmed and told.trimmed
@@ -73,7 +73,7 @@ def test_a_sample_of_pairs_sets_the_clipping_range_about_as_all_do(monkeypatch):
 
 def test_a_filter_that_needs_the_gram_matrix_gets_it(monkeypatch):
     exact, _ = played(Arraywise(), False, 20, filters="multi-krum")
-    monkeypatch.setattr(stages, "_FEW", 0)
+    monkeypatch.setattr(filter_chain, "_FEW", 0)
     assert torch.equal(played(Arraywise(), False, 20, filters="multi-krum")[0], exact)
 
 
@@ -96,3 +96,27 @@ def test_a_selection_acts_as_its_matrix():
     rows, matrix = Selection(np.array([3, 0]), 4), np.eye(4)[[3, 0]]
     for use in (np.asarray, lambda a: a.sum(axis=0), lambda a: a.mean(axis=0), lambda a: a.sum(1), lambda a: 2 * a.T[1]):
         assert np.array_equal(use(rows), use(matrix))
+
+
+@pytest.mark.parametrize("few", [128, 0], ids=["all pairs", "linear"])
+def test_a_sample_of_coordinates_changes_only_the_last_digits_of_the_report(few, monkeypatch):
+    model = {"w": torch.zeros(70, 4096), "exact": torch.zeros(2048)}
+    rows = updates(12, 0, 70 * 4096 + 2048)
+    rows[:, :8192] *= 20  # two blocks have most of the energy
+    rows[3, -2048:] *= 1e-25
+    monkeypatch.setattr(filter_chain, "_FEW", few)
+
+    def play():
+        strategy = server(Arraywise(), False, model, seed=0)
+        arrays, _ = strategy.aggregate_train(1, replies_to(strategy, Arraywise(), rows, model=model))
+        verdicts = strategy.reports[-1].filtered.values()
+        return arrays["w"].data, strategy.reports[-1].spread, sorted(v.distance for v in verdicts if v.distance)
+
+    weights, spread, distances = play()
+    monkeypatch.setattr(filter_chain, "can_sample", lambda *_: False)
+    exact_weights, exact_spread, exact_distances = play()
+    assert weights == exact_weights
+    assert spread != exact_spread
+    assert spread.cosines == pytest.approx(exact_spread.cosines, abs=0.02)
+    assert spread.ratio == pytest.approx(exact_spread.ratio, rel=0.05)
+    assert distances and distances == pytest.approx(exact_distances, rel=0.02)
