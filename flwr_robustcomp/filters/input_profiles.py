@@ -89,7 +89,8 @@ def input_profiles(updates: npt.NDArray[np.floating]) -> Profiles:
     inverse = np.linalg.inv(gram + _RIDGE * np.eye(gram.shape[1]))
     whitening = (inverse @ gram @ inverse).astype(updates.dtype)
     energies = np.einsum("irc,irc->ic", updates, whitening @ updates).clip(min=0)
-    return np.asarray(np.nan_to_num(energies / energies.sum(axis=1, keepdims=True)), np.float32)
+    shares = energies / energies.sum(axis=1, keepdims=True)
+    return np.asarray(np.fmax(shares, 0), np.float32)  # zero in the place of NaN
 
 
 def novelty(profiles: Profiles, trim: int) -> npt.NDArray[np.float64]:

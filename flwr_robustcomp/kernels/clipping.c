@@ -1,5 +1,6 @@
-/* The planes of the default compressor: writing them, decoding many vectors at a few coordinates, and their clipped sum.
- * compressors/arraywise/ and compressors/ops/clipping.py define all three, and the order of all additions. */
+/* The planes of the default compressor: writing them, decoding many vectors at a few coordinates, their products with dense
+ * vectors, and their clipped sum. compressors/arraywise/ and compressors/ops/clipping.py define all these, and the order of all
+ * additions. */
 #include "blocks.h"
 
 enum {
@@ -58,6 +59,43 @@ static void transform(int16_t *y, const uint8_t *const *planes, size_t from, siz
   if (bits == 2) transform_planes(y, planes, from, 2);
   else if (bits == 1) transform_planes(y, planes, from, 1);
   else transform_planes(y, planes, from, bits);
+}
+
+/* Asks the caches for a block of the vector with these planes, if it has any. */
+static inline void prefetch_planes(const uint8_t *const *planes, size_t from, size_t bits) {
+  for (size_t k = 0; k < bits && planes[0]; k++)
+    for (size_t at = 0; at <= MAX_BLOCK / 8; at += 64) __builtin_prefetch(planes[k] + from + at);
+}
+
+enum { ROWS = 4, PAIR = 2 }; /* vectors and dense vectors whose products fill a core's registers */
+
+/* out[i][k] = <y_i, x_k> for m vectors and an even number w of dense ones, and squares[i] = <y_i, y_i>. y_i is 64 times the
+ * levels of a full block, rotated back; zero without planes. The norm of y_i is below 2^15, and that of x_k must be. */
+RC_EXPORT void RC(dot_planes)(int32_t *out, int32_t *squares, const uint8_t *const *planes, const int16_t *x, size_t m, size_t w,
+                              size_t bits, size_t start, size_t first, uint64_t seed) {
+  _Alignas(64) int16_t y[ROWS][PADDED], signs[MAX_BLOCK];
+  uint64_t drawn[MAX_BLOCK / 64];
+  draw(drawn, first + start, MAX_BLOCK, seed);
+  for (size_t j = 0; j < MAX_BLOCK; j++) signs[j] = drawn[j / 64] >> j % 64 & 1 ? 1 : -1;
+  for (size_t top = 0; top < m; top += ROWS) {
+    for (size_t r = 0, i = top; r < ROWS; r++, i++) {
+      if (i + 1 < m) prefetch_planes(planes + (i + 1) * bits, start / 8, bits);
+      if (i < m && planes[i * bits]) transform(y[r], planes + i * bits, start / 8, bits);
+      else memset(y[r], 0, sizeof y[r]);
+      int32_t square = 0;
+      for (size_t j = 0; j < MAX_BLOCK; j++) square += y[r][j] * y[r][j];
+      for (size_t j = 0; j < MAX_BLOCK; j++) y[r][j] = (int16_t)(y[r][j] * signs[j]);
+      if (i < m) squares[i] = square;
+    }
+    for (size_t k = 0; k < w; k += PAIR) {
+      int32_t sums[ROWS][PAIR] = {{0}};
+      for (size_t j = 0; j < MAX_BLOCK; j++)
+        UNROLLED for (size_t r = 0; r < ROWS; r++)
+          UNROLLED for (size_t p = 0; p < PAIR; p++) sums[r][p] += y[r][j] * x[(k + p) * MAX_BLOCK + j];
+      for (size_t r = 0; r < ROWS && top + r < m; r++)
+        for (size_t p = 0; p < PAIR; p++) out[(top + r) * w + k + p] = sums[r][p];
+    }
+  }
 }
 
 #define TEMPLATE "clipping.h"

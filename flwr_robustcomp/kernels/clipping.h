@@ -169,11 +169,38 @@ static inline __attribute__((always_inline)) REAL NAME(entry)(const NAME(Rows) r
   return rows.packed ? rows.sums[i * rows.stride + c] * rows.signs[c] * rows.factors[i] : rows.values[i * rows.stride + c];
 }
 
-/* Writes the ranges of n coordinates from c on, at most a tile. */
+/* What a clipped sum of m rows needs besides them. sums is (m, 4), and limits has the widening and the floor. keys, shape
+ * (2 half + 1, TILE), and lanes are room; half is a power of two, at least GROUP and m / 2. */
+typedef struct {
+  double *sums;
+  WORD *keys;
+  REAL (*lanes)[4][TILE];
+  const REAL *weights, *limits;
+  const uint8_t *spared;
+  size_t m, half, trim;
+} NAME(Clipping);
+
+/* Writes the ranges of n coordinates, at most a tile, from their keys and from how many rows have `moved` them. */
+static inline __attribute__((always_inline)) void NAME(ranges_of_keys)(REAL *restrict below, REAL *restrict above, WORD *restrict moved,
+                                                                       const uint8_t *exempt, size_t n, const NAME(Clipping) how) {
+  const REAL widening = how.limits[0], floor = how.limits[1], widened = floor + widening * floor;
+  WORD lows[TILE], highs[TILE];
+  NAME(sort_halves)(how.keys, how.m, how.half);
+  NAME(select)(lows, how.keys, how.m, how.half, how.trim + 1), NAME(select)(highs, how.keys, how.m, how.half, how.m - how.trim);
+  for (size_t j = 0; j < n; j++) moved[j] = exempt[j] ? 0 : moved[j];
+  for (size_t j = 0; j < n; j++) {
+    const REAL high = NAME(real_of)(highs[j]), low = NAME(real_of)(lows[j]);
+    const REAL size = NAME(larger)(high, -low), room = widening * size, quiet = size < floor ? widened : 0;
+    const REAL least = 2 * moved[j] > (WORD)how.m ? quiet : (REAL)__builtin_inf();
+    above[j] = NAME(larger)(high + room, least), below[j] = -NAME(larger)(room - low, least);
+  }
+}
+
+/* The same from the rows, for the coordinates from c on. */
 static inline __attribute__((always_inline)) void NAME(ranges)(REAL *restrict below, REAL *restrict above, const NAME(Rows) rows,
-                                                               const uint8_t *exempt, size_t c, size_t n, WORD *restrict keys,
-                                                               size_t m, size_t half, size_t trim, REAL widening, REAL floor) {
-  WORD moved[TILE] = {0}, lows[TILE], highs[TILE];
+                                                               const uint8_t *exempt, size_t c, size_t n, const NAME(Clipping) how) {
+  const size_t m = how.m;
+  WORD moved[TILE] = {0}, *keys = how.keys;
   for (size_t i = 0; i < m; i++) {
     const size_t ahead = m < MANY ? i * rows.stride + c + 2 * TILE : (i + 24 < m ? i + 24 : i) * rows.stride + c;
     __builtin_prefetch(rows.packed ? (const void *)(rows.sums + ahead) : (const void *)(rows.values + ahead));
@@ -183,16 +210,7 @@ static inline __attribute__((always_inline)) void NAME(ranges)(REAL *restrict be
       keys[i * TILE + j] = NAME(key_of)(x), moved[j] += x != 0;
     }
   }
-  NAME(sort_halves)(keys, m, half);
-  NAME(select)(lows, keys, m, half, trim + 1), NAME(select)(highs, keys, m, half, m - trim);
-  const REAL widened = floor + widening * floor;
-  for (size_t j = 0; j < n; j++) moved[j] = exempt[j] ? 0 : moved[j];
-  for (size_t j = 0; j < n; j++) {
-    const REAL high = NAME(real_of)(highs[j]), low = NAME(real_of)(lows[j]);
-    const REAL size = NAME(larger)(high, -low), room = widening * size, quiet = size < floor ? widened : 0;
-    const REAL least = 2 * moved[j] > (WORD)m ? quiet : (REAL)__builtin_inf();
-    above[j] = NAME(larger)(high + room, least), below[j] = -NAME(larger)(room - low, least);
-  }
+  NAME(ranges_of_keys)(below, above, moved, exempt, n, how);
 }
 
 /* Adds n clipped entries of row i to out, and to each lane the magnitude before and after, the square, and that of what is cut off. */
@@ -207,17 +225,6 @@ static inline __attribute__((always_inline)) void NAME(add_clipped)(REAL *restri
     lanes[2][j] += x * x, lanes[3][j] += (x - clipped) * (x - clipped);
   }
 }
-
-/* What a clipped sum of m rows needs besides them. sums is (m, 4), and limits has the widening and the floor. keys, shape
- * (2 half + 1, TILE), and lanes are room; half is a power of two, at least GROUP and m / 2. */
-typedef struct {
-  double *sums;
-  WORD *keys;
-  REAL (*lanes)[4][TILE];
-  const REAL *weights, *limits;
-  const uint8_t *spared;
-  size_t m, half, trim;
-} NAME(Clipping);
 
 static inline NAME(Clipping) NAME(begun)(NAME(Clipping) how) {
   how.keys += -(uintptr_t)how.keys % 64 / sizeof *how.keys; /* to a cache line */
@@ -235,8 +242,7 @@ static inline __attribute__((always_inline)) void NAME(clip)(REAL *out, const NA
                                                              REAL *above, size_t count, const NAME(Clipping) how) {
   const size_t whole = count - count % TILE;
   for (size_t j = 0; j < 2 * how.half * TILE; j++) how.keys[j] = LARGEST_KEY;
-#define RANGES(c, n) \
-  NAME(ranges)(below + c, above + c, rows, exempt + c, c, n, how.keys, how.m, how.half, how.trim, how.limits[0], how.limits[1])
+#define RANGES(c, n) NAME(ranges)(below + c, above + c, rows, exempt + c, c, n, how)
   for (size_t c = 0; c < whole; c += TILE) RANGES(c, TILE);
   if (whole < count) RANGES(whole, count - whole);
 #undef RANGES
@@ -263,7 +269,26 @@ RC_EXPORT void RC(NAME(clipped_sum))(REAL *out, const uint8_t *exempt, REAL *bou
   NAME(add_lanes)(how);
 }
 
-/* The same for full blocks of m vectors, given as to unpack_planes. A vector without planes is zero, and so is a coordinate that
+/* A full block of m vectors: their planes from a byte on, a factor for each, and the signs that they share. */
+typedef struct {
+  const uint8_t *const *planes;
+  size_t bits, from;
+  const REAL *factors, *signs;
+} NAME(Block);
+
+/* Writes the integer sums of vector i; zeros if it has no planes or no factor. */
+static inline void NAME(write_sums)(int16_t *sums, const NAME(Block) block, size_t i, size_t m) {
+  const uint8_t *const *planes = block.planes + i * block.bits;
+  if (i + 1 < m) prefetch_planes(planes + block.bits, block.from, block.bits);
+  if (planes[0] && block.factors[i] != 0) transform(sums, planes, block.from, block.bits);
+  else memset(sums, 0, MAX_BLOCK * sizeof *sums);
+}
+
+#if defined(__AVX2__) && REAL_BITS == 32
+#include "wide_clipping.h"
+#endif
+
+/* As clipped_sum for full blocks of m vectors, given as to unpack_planes. A vector without planes is zero, and so is a coordinate that
  * is not touched. The rows stay integers, which halves what passes through the caches. room holds m PADDED of them, m factors
  * and a cache line. */
 RC_EXPORT void RC(NAME(clipped_planes))(REAL *out, const uint8_t *exempt, REAL *bounds, double *sums, WORD *keys, void *lanes,
@@ -277,16 +302,17 @@ RC_EXPORT void RC(NAME(clipped_planes))(REAL *out, const uint8_t *exempt, REAL *
   int16_t *levels = (int16_t *)(room + m);
   levels += -(uintptr_t)levels % 64 / sizeof *levels; /* to a cache line */
   for (size_t c = 0; c < count; c += MAX_BLOCK) {
-    const size_t from = (start + c) / 8;
     NAME(write_signs)(signs, first + start + c, seed);
     for (size_t j = 0; j < MAX_BLOCK; j++) signs[j] *= touched[c + j];
-    for (size_t i = 0; i < m; i++) {
-      for (size_t k = 0; k < bits && i + 1 < m && planes[(i + 1) * bits]; k++)
-        for (size_t at = 0; at < MAX_BLOCK / 8; at += 64) __builtin_prefetch(planes[(i + 1) * bits + k] + from + at);
-      factors[i] = scales[i * blocks + (start + c) / MAX_BLOCK];
-      if (planes[i * bits]) transform(levels + i * PADDED, planes + i * bits, from, bits);
-      else memset(levels + i * PADDED, 0, MAX_BLOCK * sizeof *levels);
+    for (size_t i = 0; i < m; i++) factors[i] = scales[i * blocks + (start + c) / MAX_BLOCK];
+    const NAME(Block) block = {planes, bits, (start + c) / 8, factors, signs};
+#if defined(__AVX2__) && REAL_BITS == 32
+    if (fits_wide(factors, m)) {
+      wide_clip(out + c, exempt + c, bounds + c, bounds + count + c, levels, block, how);
+      continue;
     }
+#endif
+    for (size_t i = 0; i < m; i++) NAME(write_sums)(levels + i * PADDED, block, i, m);
     const NAME(Rows) rows = {.packed = 1, .stride = PADDED, .signs = signs, .factors = factors, .sums = levels};
     NAME(clip)(out + c, rows, exempt + c, bounds + c, bounds + count + c, MAX_BLOCK, how);
   }

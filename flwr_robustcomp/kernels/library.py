@@ -57,6 +57,7 @@ _ARGUMENTS = {
     "copy_runs": "pppppnn",
     "count_codes": "ppnn",
     "count_levels": "ppnp",
+    "dot_planes": "ppppnnnnnu",
     "dot_signs": "pnnpnpp",
     "dot_signs_short": "ppnppn",
     "folded_squares": "ppn",
@@ -190,10 +191,6 @@ class Pinned(Sequence[bytes]):
         if isinstance(index, slice):
             return Pinned(self.addresses[index].copy(), self._size, self._owner)
         return ctypes.string_at(int(self.addresses[index]), self._size)
-
-    def sliced(self, start: int, size: int) -> Pinned:
-        """Return ``size`` bytes of each string, from ``start`` on."""
-        return Pinned(self.addresses + start, size, self._owner)
 
 
 def addresses(bodies: Sequence[bytes]) -> ctypes.Array[ctypes.c_char_p]:

@@ -166,15 +166,19 @@ def test_exact_vectors_are_clipped_alike_in_both_forms():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-@pytest.mark.parametrize("bits", [1, 2, 3, 4])
-def test_blocks_that_stay_packed_are_clipped_to_the_same_bits(bits, dtype):
-    m, shapes = 37, ((70, 200), (2, 4096))
+@pytest.mark.parametrize(("bits", "m"), [(1, 37), (2, 37), (3, 37), (4, 37), (2, 20)])  # of 20, three blocks at a time
+def test_blocks_that_stay_packed_are_clipped_to_the_same_bits(bits, m, dtype):
+    shapes = ((70, 200), (2, 4096))
     draws, size = np.random.default_rng(bits), sum(map(math.prod, shapes))
     q = Arraywise(bits=bits).for_shapes(shapes)
     rows = torch.from_numpy(draws.standard_t(3, (m, size))).to(dtype)
     rows[:, 4200:4400] = rows[0, -4096:] = 0  # a row that nobody changes, and a block that one update lacks
+    rows[1, :14000] = 0  # an array that one lacks
+    rows[2:, -4096:] *= torch.arange(2, m)[:, None] % 3 == 0  # a row that few change
     packed = PackedArrays(q, [q.compress(row) for row in rows], shapes)
-    given = draws.random((m, 2)), draws.random(m), draws.random(m) < 0.2, Clipping(7, 1.0)
+    factors = draws.random((m, 2))
+    factors[3] = 0
+    given = factors, draws.random(m), draws.random(m) < 0.2, Clipping(7, 1.0)
 
     def clipped(target):
         out, bounds = torch.zeros(size, dtype=dtype), np.zeros((2, size), rows.numpy().dtype)

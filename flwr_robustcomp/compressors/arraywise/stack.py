@@ -5,20 +5,62 @@ from __future__ import annotations
 import functools
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, Piece
 from flwr_robustcomp.compressors.arraywise.form import Coded, Form
 from flwr_robustcomp.compressors.arraywise.planes import Doubles
+from flwr_robustcomp.compressors.coding.bits import bitmap_rows
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
 from flwr_robustcomp.compressors.ops.clipping import PackedBlocks
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, unrotate
+from flwr_robustcomp.compressors.ops.norms import wide_squares
 from flwr_robustcomp.kernels.library import Pinned
 from flwr_robustcomp.randomness import signs_seed
 
-__all__ = ["Quantised", "Stack", "Unpacker"]
+__all__ = ["Products", "Quantised", "Stack", "Unpacker", "Witnesses"]
+
+_ENTRIES = 1 << 18
+"""Inner products that need decoding take about so many entries at a time."""
+
+_GAIN = 64.0
+"""The root of `MAX_BLOCK`. A full block's levels, rotated back, are integers over this."""
+
+_ROUNDED_NORM = 32_000
+"""A witness is rounded to integers of about this norm. They fit 16 bits, and their products with a block fit 32."""
+
+
+class Products(NamedTuple):
+    """The inner products of m vectors with w witnesses, shape (m, w), and with themselves, shape (m,)."""
+
+    dots: Doubles
+    squares: Doubles
+
+
+@dataclass(frozen=True)
+class Witnesses:
+    """The ``values`` of w dense vectors in a range of n coordinates, shape (w, n), with which many updates are multiplied."""
+
+    values: Floats
+
+    def products(self, rows: Floats) -> Products:
+        """Return the products with dense rows, shape (m, n)."""
+        return Products((rows @ self.values.T).astype(np.float64), np.vecdot(rows, rows).astype(np.float64))
+
+    @functools.cached_property
+    def rounded(self) -> tuple[npt.NDArray[np.int16], Doubles]:
+        """The values in integers, padded to an even number of rows, and each row's unit. That moves a cosine by about 1e-5."""
+        w, n = self.values.shape
+        units = np.sqrt(wide_squares(self.values)) / _ROUNDED_NORM
+        readable = np.isfinite(units) & (units > np.sqrt(np.finfo(self.values.dtype).tiny))
+        divisors = units[readable, None].astype(self.values.dtype)
+        integers = np.zeros((w + w % 2, n), np.int16)
+        integers[np.flatnonzero(readable)] = np.rint(self.values[readable] / divisors)
+        return integers, units
 
 
 @dataclass(frozen=True)
@@ -113,31 +155,61 @@ class Unpacker:
             rows = self._quantised.rows
             self._addresses[rows] = self._quantised.bitmaps.addresses.reshape(rows.size, -1)
             self._scales[rows] = factors[rows, None] * self._quantised.scales
-        self._absent = np.flatnonzero(self._addresses[:, 0] == 0)
 
     def write(self, out: Floats, start: int) -> None:
         """Decode n coordinates into ``out``, shape (m, n). ``start``, their offset in the piece, begins a full block."""
-        m, n = out.shape
-        if self._absent.size:
-            out[self._absent] = 0
-        if self._quantised is None:
-            return
-        kernel = kernels.kernel(f"unpack_planes_f{8 * out.itemsize}")
-        if kernel is None:
-            self._write_with_numpy(out, self._quantised, start)
-            return
-        pointers = map(kernels.address, (out, self._addresses, self._scales))
-        kernel(*pointers, m, self._form.bits, self._scales.shape[1], start, n, self._piece.first_sign, self._seed)
+        self._write(out, self._addresses, self._scales, start)
 
-    def _write_with_numpy(self, out: Floats, quantised: Quantised, start: int) -> None:
+    def _write(self, out: Floats, addresses: npt.NDArray[np.uintp], scales: Floats, start: int) -> None:
         form = self._form
-        bitmaps = quantised.bitmaps.sliced(start // 8, out.shape[1] // 8)
-        for k, row in enumerate(quantised.rows.tolist()):
-            planes = [np.frombuffer(bitmaps[k * form.bits + bit], np.uint8) for bit in range(form.bits)]
-            out[row] = sum(np.unpackbits(plane, bitorder="little") << bit + 1 for bit, plane in enumerate(planes))
-            out[row] -= 2**form.bits - 1
-            scales = self._scales[row, start // MAX_BLOCK :]
-            unrotate(out[row], form.seed, form.round_, first=self._piece.first_sign + start, factors=scales, out=out[row])
+        m, n = out.shape
+        out[addresses[:, 0] == 0] = 0
+        kernel = kernels.kernel(f"unpack_planes_f{8 * out.itemsize}")
+        if kernel is not None:
+            pointers = map(kernels.address, (out, addresses, scales))
+            kernel(*pointers, m, form.bits, scales.shape[1], start, n, self._piece.first_sign, self._seed)
+            return
+        for i in np.flatnonzero(addresses[:, 0]).tolist():
+            bitmaps = Pinned(addresses[i] + start // 8, n // 8, self._quantised)
+            planes = np.unpackbits(bitmap_rows(bitmaps), axis=1, bitorder="little")
+            out[i] = sum(plane << k + 1 for k, plane in enumerate(planes))
+            out[i] -= 2**form.bits - 1
+            block_scales = scales[i, start // MAX_BLOCK :]
+            unrotate(out[i], form.seed, form.round_, first=self._piece.first_sign + start, factors=block_scales, out=out[i])
+
+    def products(self, witnesses: Witnesses, start: int) -> Products:
+        """Return the products of what `write` would decode with witnesses, which are rounded for a full block."""
+        if witnesses.values.shape[1] != MAX_BLOCK or self._form.bits > PackedBlocks.MOST_BITS:
+            return self._decoded_products(witnesses, self._scales, start)
+        integers, units = witnesses.rounded
+        dots, squares = self._integer_products(integers, start)
+        scales = self._scales[:, start // MAX_BLOCK].astype(np.float64) / _GAIN
+        return Products(dots[:, : units.size] * np.outer(scales, units), squares * scales**2)
+
+    def _integer_products(self, integers: npt.NDArray[np.int16], start: int) -> Products:
+        """Return the exact products of a full block's levels, rotated back and times `_GAIN`, with rounded witnesses."""
+        kernel = kernels.kernel("dot_planes")
+        if kernel is None:
+            return self._decoded_products(Witnesses(integers.astype(np.float64)), np.full(self._scales.shape, _GAIN), start)
+        m = len(self._addresses)
+        dots = np.empty((m, len(integers)), np.int32)
+        squares = np.empty(m, np.int32)
+        pointers = map(kernels.address, (dots, squares, self._addresses, integers))
+        kernel(*pointers, m, len(integers), self._form.bits, start, self._piece.first_sign, self._seed)
+        return Products(dots.astype(np.float64), squares.astype(np.float64))
+
+    def _decoded_products(self, witnesses: Witnesses, scales: Floats, start: int) -> Products:
+        w, n = witnesses.values.shape
+        m = len(scales)
+        products = Products(np.empty((m, w)), np.empty(m))
+        step = max(1, _ENTRIES // n)
+        buffer = np.empty((step, n), scales.dtype)
+        for first in range(0, m, step):
+            batch = slice(first, first + step)
+            rows = buffer[: len(scales[batch])]
+            self._write(rows, self._addresses[batch], scales[batch], start)
+            products.dots[batch], products.squares[batch] = witnesses.products(rows)
+        return products
 
     def deferred(self, room: Floats, start: int, touched: Mask) -> PackedBlocks | None:
         """Return what `write` would decode, for `ClippedSum` to do it; None if its kernel cannot.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -12,7 +12,7 @@ import numpy as np
 from flwr_robustcomp.compressors.arraywise.blocks import Blocks, Piece
 from flwr_robustcomp.compressors.arraywise.form import Coded, Form
 from flwr_robustcomp.compressors.arraywise.planes import Doubles
-from flwr_robustcomp.compressors.arraywise.stack import Stack, Unpacker
+from flwr_robustcomp.compressors.arraywise.stack import Products, Stack, Unpacker, Witnesses
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
 from flwr_robustcomp.compressors.ops.clipping import PackedBlocks
 from flwr_robustcomp.compressors.ops.columns import Reader
@@ -138,13 +138,17 @@ class Windows:
     def _decode(self, out: Floats, piece: Piece, unpacker: Unpacker, start: int) -> None:
         """Write all updates' values from an offset in a piece on, also of those that are not quantised."""
         unpacker.write(out, start)
+        for i, values in self._unquantised(piece, start, start + out.shape[1]):
+            out[i] = values
+
+    def _unquantised(self, piece: Piece, start: int, stop: int) -> Iterator[tuple[int, Floats]]:
+        """Yield the index and the scaled values in a range of a piece, for each update that is exact there or has a reader."""
         first = piece.coordinates.start
-        stop = start + out.shape[1]
         factors = self._factors[:, piece.array]
         for i, entries in self._stack.exact(piece).items():
-            np.multiply(entries[start:stop], self._dtype.type(factors[i]), out=out[i])
+            yield i, entries[start:stop] * self._dtype.type(factors[i])
         for i, read in self._readers.items():
-            np.multiply(read(first + start, first + stop), self._dtype.type(factors[i]), out=out[i])
+            yield i, read(first + start, first + stop) * self._dtype.type(factors[i])
 
     def _tail(self, array: int) -> Floats:
         """Return all updates' scaled entries outside the blocks of the array at this index."""
@@ -155,16 +159,34 @@ class Windows:
 
     def at(self, array: int, ranges: Sequence[slice]) -> Iterator[Floats]:
         """Yield all updates' values, without row masks, in ascending ranges of an array: blocks of one piece, or its tail."""
+        for piece, unpacker, start, size in self._in_pieces(array, ranges):
+            yield self._decoded(piece, unpacker, start, size)
+        if ranges[-1].start == self._blocks.bodies.lengths[array]:
+            yield self._tail(array)
+
+    def multipliers(self, array: int, ranges: Sequence[slice]) -> Iterator[Callable[[Witnesses], Products]]:
+        """Like `at`, but yield a function that multiplies those values with witnesses, without holding them all."""
+        for piece, unpacker, start, _ in self._in_pieces(array, ranges):
+            yield functools.partial(self._products, piece, unpacker, start)
+        if ranges[-1].start == self._blocks.bodies.lengths[array]:
+            yield lambda witnesses: witnesses.products(self._tail(array))
+
+    def _in_pieces(self, array: int, ranges: Sequence[slice]) -> Iterator[tuple[Piece, Unpacker, int, int]]:
+        """Yield the piece of each range of an array's blocks, its unpacker, and the range's offset in it and size."""
         offset = 0
         for piece in self._blocks.pieces_of[array]:
             inside = [part for part in ranges if offset <= part.start < offset + piece.size]
             if inside:
                 unpacker = self._unpacker(piece)
             for part in inside:
-                yield self._decoded(piece, unpacker, part.start - offset, part.stop - part.start)
+                yield piece, unpacker, part.start - offset, part.stop - part.start
             offset += piece.size
-        if ranges[-1].start == offset:
-            yield self._tail(array)
+
+    def _products(self, piece: Piece, unpacker: Unpacker, start: int, witnesses: Witnesses) -> Products:
+        products = unpacker.products(witnesses, start)
+        for i, values in self._unquantised(piece, start, start + witnesses.values.shape[1]):
+            products.dots[i : i + 1], products.squares[i : i + 1] = witnesses.products(values[None])
+        return products
 
     def _decoded(self, piece: Piece, unpacker: Unpacker, start: int, size: int) -> Floats:
         values = np.empty((len(self._stack), size), self._dtype)

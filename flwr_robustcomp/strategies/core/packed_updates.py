@@ -7,14 +7,17 @@ time, and a large model only in a sample of its blocks.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
 import numpy.typing as npt
 
+from flwr_robustcomp.compressors.arraywise import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
+from flwr_robustcomp.compressors.arraywise.stack import Products, Witnesses
+from flwr_robustcomp.compressors.arraywise.windows import DecodedWindows, Windows
 from flwr_robustcomp.compressors.by_array import PackedArrays, Shapes
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
@@ -63,6 +66,16 @@ class PackedUpdates:
 
     def decoded(self, strata: Sequence[Stratum]) -> Iterator[Floats]:
         """Yield the updates' values in each range of each stratum, shape (m, n)."""
+        for windows, array, ranges in self._by_stratum(strata):
+            yield from windows.at(array, ranges)
+
+    def multipliers(self, strata: Sequence[Stratum]) -> Iterator[Callable[[Witnesses], Products]]:
+        """Yield a function for each range of each stratum, which multiplies updates of `Arraywise` with witnesses there."""
+        for windows, array, ranges in self._by_stratum(strata):
+            yield from cast("Windows", windows).multipliers(array, ranges)
+
+    def _by_stratum(self, strata: Sequence[Stratum]) -> Iterator[tuple[Windows | DecodedWindows, int, Sequence[slice]]]:
+        """Yield the decoder of each stratum's span, the index of its array within that span, and its ranges."""
         dtype = np.dtype(f"f{self.layout.working_dtype.itemsize}")
         whole = self.spans[0].name is None
         for index, span in enumerate(self.spans):
@@ -71,7 +84,7 @@ class PackedUpdates:
             windows = packed.windows(self.factors[:, arrays], dtype, strict=True)
             for stratum in strata:
                 if arrays.start <= stratum.array < arrays.stop:
-                    yield from windows.at(stratum.array - arrays.start, stratum.ranges)
+                    yield windows, stratum.array - arrays.start, stratum.ranges
 
     def decoded_rows(self, rows: Mapping[int, range]) -> Iterator[Floats]:
         """Yield the updates' values in consecutive ``rows`` of some arrays, by ascending index, shape (m, rows, columns)."""
@@ -140,6 +153,8 @@ def cosines_with_witnesses(
     """Return the cosines of each round's updates, shape (m, w), with the first round's updates at the rows ``witnesses``."""
     if max(map(len, rounds)) <= _BATCH:
         return _cosines(rounds, witnesses, strata)
+    if all(isinstance(span.compressor, Arraywise) for updates in rounds for span in updates.spans):
+        return _packed_cosines(rounds, witnesses, strata)
     batches = [batch for updates in rounds for batch in updates.batches()]
     _, *by_batch = _cosines([rounds[0].take(witnesses), *batches], np.arange(len(witnesses)), strata)
     ends = np.cumsum([len(updates) for updates in rounds])
@@ -159,5 +174,29 @@ def _cosines(rounds: Sequence[PackedUpdates], witnesses: npt.NDArray[np.intp], s
             products[index] += weight * (values @ witness_values)
             squares[index] += weight * np.einsum("ij,ij->i", values, values)
             del values  # so that only one round's values are in memory
+    return _normalised(products, squares, witnesses)
+
+
+@np.errstate(all="ignore")  # as above
+def _packed_cosines(
+    rounds: Sequence[PackedUpdates], witnesses: npt.NDArray[np.intp], strata: Sequence[Stratum]
+) -> list[Matrix]:
+    """Like `_cosines`, for many updates of `Arraywise`. Only the witnesses are decoded, and rounded to 16 bits."""
+    weights = [stratum.weight for stratum in strata for _ in stratum.ranges]
+    witness_values = rounds[0].take(witnesses).decoded(strata)
+    multipliers = [updates.multipliers(strata) for updates in rounds]
+    products = [np.zeros((len(updates), len(witnesses))) for updates in rounds]
+    squares = [np.zeros(len(updates)) for updates in rounds]
+    for weight, in_range in zip(weights, map(Witnesses, witness_values), strict=True):
+        for index, of_round in enumerate(multipliers):
+            multiply = next(of_round)
+            dots, range_squares = multiply(in_range)
+            products[index] += weight * dots
+            squares[index] += weight * range_squares
+    return _normalised(products, squares, witnesses)
+
+
+def _normalised(products: Sequence[Matrix], squares: Sequence[Matrix], witnesses: npt.NDArray[np.intp]) -> list[Matrix]:
+    """Return the cosines for each round's products with the witnesses, given the updates' squared norms."""
     norm_products = [np.sqrt(np.outer(of_round, squares[0][witnesses])) for of_round in squares]
     return [np.nan_to_num(cosines).clip(-1, 1) for cosines in map(np.divide, products, norm_products)]

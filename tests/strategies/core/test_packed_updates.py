@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from flwr_robustcomp import QSGD, Arraywise, Drive, TopK
+from flwr_robustcomp import QSGD, Arraywise, Drive, TopK, kernels
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spans import compress_spans, decompress_spans
@@ -61,3 +61,30 @@ def test_many_updates_are_decoded_a_few_at_a_time():
     np.testing.assert_allclose(cosines[1], expected[past], atol=1e-5)
     one_block_of_each = len(present) * 4096 * 4
     assert peak < one_block_of_each / 2
+
+
+@pytest.mark.parametrize(("bits", "dtype"), [(2, torch.float32), (3, torch.float64), (4, torch.float32)])
+def test_many_updates_give_the_cosines_of_few_with_every_kernel(bits, dtype):
+    rng = np.random.default_rng(bits)
+    layout = Layout.of({"w": torch.zeros(5, 2000, dtype=dtype), "b": torch.zeros(5, dtype=dtype)})
+    rounds = []
+    for round_ in (2, 1):
+        spans = Packing(Arraywise(bits=bits), "model").spans(layout, round_)
+        rows = 1 + rng.standard_t(3, (6, layout.dim))
+        rows[0, :6000] = 0  # a block that is left out
+        rows[1, :10_000] = 0  # an array
+        rows[2, :10_000] *= 1e-25  # one that travels exactly
+        payloads = [compress_spans(row, spans, rng) for row in torch.tensor(rows, dtype=dtype)]
+        factors = rng.uniform(0.5, 1, (6, 2)) / 100
+        factors[2, 0] *= 1e25
+        rounds.append(PackedUpdates(layout, spans, payloads, factors))
+    witnesses = np.arange(5)
+    rows = np.arange(67) % 6
+    strata = draw_blocks(layout.shapes, np.ones(2, bool), layout.dim, rng, len(rows))
+    expected = np.array(cosines_with_witnesses(rounds, witnesses, strata))[:, rows]
+    results = []
+    for target in kernels.available():
+        with kernels.using(target):
+            results.append(cosines_with_witnesses([updates.take(rows) for updates in rounds], witnesses, strata))
+    np.testing.assert_allclose(results[0], expected, atol=3e-5)
+    assert all(np.array_equal(result, results[0]) for result in results)
