@@ -23,8 +23,8 @@ SMALL = ((100, 99), (100,))
 
 _STEPS, _BATCH = 3, 32
 
-Task = tuple[nn.Module, Callable[[], Tensor]]
-"""A model, and its loss on a batch that is drawn from torch's generator."""
+Task = tuple[nn.Module, Callable[[int], Tensor]]
+"""A model, and its loss on a node's batch, which is drawn from torch's generator."""
 
 
 def image_source() -> str:
@@ -51,7 +51,10 @@ def weights(model: str, node: int | None = None) -> dict[str, Tensor]:
 
 
 def train(model: str, nodes: int) -> None:
-    """Train the nodes that have no file yet; ``model`` is "resnet18", "minilm", or "mlp-" and a number of hidden units."""
+    """Train the nodes that have no file yet; ``model`` is "resnet18", "minilm", or "mlp-" and a number of hidden units.
+
+    With "-non-iid" after the name of an image model, each node holds two of the ten classes.
+    """
     if _file(model, nodes - 1).exists():
         return
     torch.manual_seed(0)
@@ -64,7 +67,7 @@ def train(model: str, nodes: int) -> None:
         optimizer = torch.optim.Adam(parameters, 5e-5) if model == "minilm" else torch.optim.SGD(parameters, 0.05)
         for _ in range(_STEPS):
             optimizer.zero_grad()
-            loss().backward()
+            loss(node).backward()
             optimizer.step()
         _save(network, _file(model, node))
 
@@ -79,7 +82,8 @@ def _save(network: nn.Module, file: Path) -> None:
     partial.replace(file)
 
 
-def _image_task(model: str) -> Task:
+def _image_task(name: str) -> Task:
+    model = name.removesuffix("-non-iid")
     if model == "resnet18":
         network, channels = resnet18(), 3
     else:
@@ -87,8 +91,13 @@ def _image_task(model: str) -> Task:
         network, channels = nn.Sequential(nn.Flatten(), nn.Linear(784, hidden), nn.ReLU(), nn.Linear(hidden, 10)), 1
     pixels, labels = images()
 
-    def loss() -> Tensor:
-        batch = torch.randint(len(labels), (_BATCH,))
+    def loss(node: int) -> Tensor:
+        held = torch.arange(len(labels))
+        if name != model:
+            first = node % 10
+            second = (first + 1 + node // 10 % 9) % 10
+            held = held[(labels == first) | (labels == second)]
+        batch = held[torch.randint(len(held), (_BATCH,))]
         return functional.cross_entropy(network(pixels[batch].expand(-1, channels, -1, -1)), labels[batch])
 
     return network, loss
@@ -107,7 +116,7 @@ def _text_task() -> Task:
     network = AutoModelForSequenceClassification.from_pretrained(name, num_labels=len(topics))
     examples = [(text, label) for label, topic in enumerate(topics.values()) for text in topic.split("\n\n") if len(text) > 99]
 
-    def loss() -> Tensor:
+    def loss(_: int) -> Tensor:
         texts, labels = zip(*(examples[i] for i in torch.randint(len(examples), (_BATCH,))), strict=True)
         batch = tokenizer(list(texts), padding=True, truncation=True, max_length=32, return_tensors="pt")
         return network(**batch, labels=torch.tensor(labels)).loss

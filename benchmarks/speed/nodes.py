@@ -6,7 +6,7 @@ import torch
 
 from benchmarks.harness.report import Section
 from benchmarks.harness.worker import Step
-from benchmarks.speed.recipe import REPETITIONS, Weights, compared, server_step
+from benchmarks.speed.recipe import RUN_METHOD, Weights, compared_runs, server_step
 
 __all__ = ["measure", "prepare"]
 
@@ -15,15 +15,15 @@ _SHAPES = {"0.weight": (126, 784), "0.bias": (126,), "2.weight": (10, 126), "2.b
 
 def measure(quick: bool) -> Section:
     """Measure `aggregate_train` with hundreds to ten thousand replies."""
-    cases = {name: {"strategy": name} for name in ("FedAvg", "default", "0.5.0", "root")}
-    counts = (20,) if quick else (200, 1000, 2000, 10_000)
-    tables = [compared(f"{nodes} replies", f"{__name__}:prepare", cases, nodes=nodes) for nodes in counts]
+    cases = {name: {"strategy": name} for name in ("FedAvg", "default", "root")}
+    counts = (20,) if quick else (200, 2000, 10_000)
+    tables = [compared_runs(f"{nodes} replies", f"{__name__}:prepare", cases, nodes=nodes) for nodes in counts]
     by_turns = {f"{nodes} replies": {"nodes": nodes} for nodes in counts}  # the machine's speed drifts between two tables
-    tables.append(compared("The default's growth", f"{__name__}:prepare", by_turns))
-    return Section("The server's round by nodes, on one thread", f"Medians of {REPETITIONS} repetitions by turns.", tables)
+    tables.append(compared_runs("The default's growth", f"{__name__}:prepare", by_turns))
+    return Section("The server's round by nodes, on one thread", RUN_METHOD, tables)
 
 
-def prepare(nodes: int, strategy: str = "default") -> Step:
+def prepare(nodes: int, folder: str, strategy: str = "default") -> Step:
     """Collect replies whose updates share a fifth of their energy."""
 
     def normal(seed: int) -> Weights:
@@ -35,4 +35,4 @@ def prepare(nodes: int, strategy: str = "default") -> Step:
     def trained(node: int) -> Weights:
         return {name: start[name] + 0.01 * (shared[name] + 2 * noise) for name, noise in normal(node).items()}
 
-    return server_step(start, trained, nodes, strategy)
+    return server_step("synthetic", start, trained, nodes, strategy, folder)

@@ -5,13 +5,15 @@ Both sides have an empty run config.
 
 from __future__ import annotations
 
-import copy
 import itertools
 import logging
+import pickle
 import statistics
+import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -26,14 +28,23 @@ from benchmarks.harness.report import Section, Table, milliseconds, times
 from benchmarks.harness.worker import Measurement, Step, Worker
 from flwr_robustcomp import Arraywise, CompressionMod, Drive, NonZeros, Settings, TrustedRoot, configured_strategy, wire
 from flwr_robustcomp.clients.node import round_of
-from flwr_robustcomp.flower import addressed, private_copy
+from flwr_robustcomp.compressors.by_array import PackedArrays
+from flwr_robustcomp.flower import addressed
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.runs.run import quiet_flower
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
-from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 
-__all__ = ["both_ways", "client", "compared", "costly", "prepare_round", "prepare_server", "scaling", "server", "server_step"]
+__all__ = [
+    "both_ways",
+    "client",
+    "compared_runs",
+    "costly",
+    "prepare_round",
+    "prepare_server",
+    "scaling",
+    "server",
+    "server_step",
+]
 
 Weights = dict[str, Tensor]
 
@@ -45,32 +56,50 @@ class _Subclass(FedAvg):
         return super().aggregate_train(server_round, replies)
 
 
-_PACKED_STAGES = DEFENCE.replace("+coordinate-limit", "")
 _UPLINK = {"robustcomp.downlink": "dense"}  # so that nodes without a state can answer two rounds
 _STRATEGIES = {
     "default": lambda: configured_strategy(FedAvg(), _UPLINK),
-    "0.5.0": lambda: configured_strategy(FedAvg(), _UPLINK | {"robustcomp.strategy.filters": CHAIN_OF_0_5}),
-    "packed": lambda: configured_strategy(FedAvg(), _UPLINK | {"robustcomp.strategy.filters": _PACKED_STAGES}),
+    "strict": lambda: configured_strategy(FedAvg(), _UPLINK | {"robustcomp.strategy.strict": True}),
     "drive": lambda: Settings.from_run_config({"robustcomp.compressor": "drive"}).make_strategy(),
     "subclass": lambda: configured_strategy(_Subclass(), _UPLINK),
     "FedAvg": FedAvg,
     "FedTrimmedAvg": FedTrimmedAvg,
 }
 _FEDERATIONS = {"mlp-1000": 200, "resnet18": 20, "minilm": 20}
+_SERVER_FEDERATIONS = (
+    ("mlp-1000", 200),
+    ("mlp-1000-non-iid", 200),
+    ("mlp-126", 2000),
+    ("mlp-126-non-iid", 2000),
+    ("resnet18", 20),
+    ("minilm", 20),
+)
 _QUICK = {"mlp-100": 20}
 _COSTLY = {"exact arrays": Arraywise(), "drive": Drive(), "non-zeros of drive": NonZeros(Drive())}
 REPETITIONS = 5
+
+_FIRST_ROUNDS = 4
+"""The stage "input-watch" looks in all of these, and then in one of every four."""
+
+_ROUNDS = _FIRST_ROUNDS + 8
+
+RUN_METHOD = (
+    f"Processor times of a run of {_ROUNDS} rounds, by turns, a process for each case. Where no rounds are named, they are "
+    f"means of rounds {_FIRST_ROUNDS + 1} to {_ROUNDS}. Memory is the peak of any round."
+)
 
 
 def server(quick: bool) -> Section:
     """Measure `aggregate_train` of the default and of Flower's strategies."""
     tables = []
-    for model, nodes in (_QUICK if quick else _FEDERATIONS).items():
-        cases = {"default": {}, "default, two threads": {"threads": 2}, "without coordinate-limit": {"strategy": "packed"}}
-        others = ("0.5.0", "subclass", "root", "drive", "FedAvg", "FedTrimmedAvg")
-        cases |= {name: {"strategy": name} for name in others}
-        tables.append(_compared(f"{model}, {nodes} replies", "server", cases, model=model, nodes=nodes))
-    return _section("The server's round, on one thread unless stated", tables)
+    cases = {name: {"strategy": name} for name in ("FedAvg", "default", "strict")}
+    for model, nodes in _QUICK.items() if quick else _SERVER_FEDERATIONS:
+        tables.append(_runs(f"{model}, {nodes} replies", cases, model=model, nodes=nodes))
+    model, nodes = next(iter(_QUICK.items() if quick else _SERVER_FEDERATIONS))
+    others = {name: {"strategy": name} for name in ("default", "subclass", "root", "drive", "FedTrimmedAvg")}
+    others["default, two threads"] = {"threads": 2}
+    tables.append(_runs(f"Other strategies: {model}, {nodes} replies", others, model=model, nodes=nodes))
+    return _section("The server's round, on one thread unless stated", tables, RUN_METHOD)
 
 
 def costly(quick: bool) -> Section:
@@ -78,16 +107,16 @@ def costly(quick: bool) -> Section:
     tables = []
     for model, nodes in (_QUICK if quick else {"mlp-1000": 200, "resnet18": 20}).items():
         cases: dict[str, dict[str, Any]] = {"clean": {}} | {kind: {"odd": nodes // 5, "kind": kind} for kind in _COSTLY}
-        tables.append(_compared(f"{model}, {nodes} replies", "server", cases, model=model, nodes=nodes))
-    return _section("Costly replies from a fifth of the nodes, one thread", tables)
+        tables.append(_runs(f"{model}, {nodes} replies", cases, model=model, nodes=nodes))
+    return _section("Costly replies from a fifth of the nodes, one thread", tables, RUN_METHOD)
 
 
 def scaling(quick: bool) -> Section:
     """Measure the server with ten times the coordinates, and with ten times the nodes."""
     hidden = 10 if quick else 1000
     cases = {"base": {}, "ten times the coordinates": {"model": f"mlp-{10 * hidden}"}, "ten times the nodes": {"nodes": 200}}
-    table = _compared(f"mlp-{hidden}, 20 replies", "server", cases, model=f"mlp-{hidden}", nodes=20)
-    return _section("Scaling, one thread", [table])
+    table = _runs(f"mlp-{hidden}, 20 replies", cases, model=f"mlp-{hidden}", nodes=20)
+    return _section("Scaling, one thread", [table], RUN_METHOD)
 
 
 def client(quick: bool) -> Section:
@@ -103,30 +132,63 @@ def both_ways(quick: bool) -> Section:
 def _rounds(quick: bool, timed: str) -> list[Table]:
     drive = {"robustcomp.compressor": "drive", "robustcomp.downlink": "replica"}
     cases = {"default": {"table": {}}, "drive with replica": {"table": drive}, "FedAvg": {"table": None}}
-    return [_compared(model, "round", cases, model=model, timed=timed) for model in (_QUICK if quick else _FEDERATIONS)]
+    return [_compared(model, cases, model=model, timed=timed) for model in (_QUICK if quick else _FEDERATIONS)]
 
 
-def _section(title: str, tables: Sequence[Table]) -> Section:
-    method = f"Images: {trained.image_source()}. Medians of {REPETITIONS} repetitions by turns, a process for each case."
-    return Section(title, method, tables)
+def _section(title: str, tables: Sequence[Table], method: str = "") -> Section:
+    method = method or f"Medians of {REPETITIONS} repetitions by turns, a process for each case."
+    return Section(title, f"Images: {trained.image_source()}. {method}", tables)
 
 
-def _compared(title: str, side: str, cases: Mapping[str, Mapping[str, Any]], **shared: Any) -> Table:
-    for arguments in ({**shared, **case} for case in cases.values()):
-        trained.train(arguments["model"], arguments.get("nodes", 5))
-    return compared(title, f"{__name__}:prepare_{side}", cases, **shared)
-
-
-def compared(title: str, prepare: str, cases: Mapping[str, Mapping[str, Any]], **shared: Any) -> Table:
-    """Time the cases by turns, each in a process that has called the function ``prepare`` with its arguments."""
+def _by_turns(
+    prepare: str, cases: Mapping[str, Mapping[str, Any]], shared: Mapping[str, Any], count: int
+) -> dict[str, list[Measurement]]:
+    """Measure each case ``count`` times, in a process that has called the function ``prepare`` with its arguments."""
     measured: dict[str, list[Measurement]] = {name: [] for name in cases}
     with ExitStack() as stack:
         workers = {name: stack.enter_context(Worker(prepare, **{**shared, **case})) for name, case in cases.items()}
-        for worker in workers.values():
-            worker.measure()  # warm up
-        for _ in range(REPETITIONS):
+        for _ in range(count):
             for name, worker in workers.items():
                 measured[name].append(worker.measure())
+    return measured
+
+
+def _runs(title: str, cases: Mapping[str, Mapping[str, Any]], **shared: Any) -> Table:
+    for arguments in ({**shared, **case} for case in cases.values()):
+        trained.train(arguments["model"], arguments["nodes"])
+    return compared_runs(title, f"{__name__}:prepare_server", cases, **shared)
+
+
+def compared_runs(title: str, prepare: str, cases: Mapping[str, Mapping[str, Any]], **shared: Any) -> Table:
+    """Time the rounds of a server's run for each case; ``prepare`` returns a `server_step`."""
+    with tempfile.TemporaryDirectory() as folder:
+        measured = _by_turns(prepare, cases, {**shared, "folder": folder}, _ROUNDS)
+    early = [statistics.mean(run.processor_seconds for run in runs[1:_FIRST_ROUNDS]) for runs in measured.values()]
+    later = [statistics.mean(run.processor_seconds for run in runs[_FIRST_ROUNDS:]) for runs in measured.values()]
+    rows = []
+    for i, (name, runs) in enumerate(measured.items()):
+        d, sent, _ = runs[-1].value
+        clipped_sums = statistics.mean(run.value[2] for run in runs[_FIRST_ROUNDS:])
+        models = max(run.extra_bytes for run in runs[1:]) / (4 * d)  # the first round also imports modules
+        durations = milliseconds(later[i]), f"{later[i] / later[0]:.2f}", f"{early[i] / early[0]:.2f}"
+        rows.append((name, *durations, f"{clipped_sums:.2f}", f"{models:.2f}", f"{8 * sent / d:.3f}"))
+    ratios = ("against the first", f"the same in rounds 2 to {_FIRST_ROUNDS}")
+    columns = (
+        "case",
+        "processor time",
+        *ratios,
+        "sums with clipped coordinates",
+        "extra memory, models",
+        "bits per coordinate",
+    )
+    return Table(title, columns, rows)
+
+
+def _compared(title: str, cases: Mapping[str, Mapping[str, Any]], **shared: Any) -> Table:
+    """Time repetitions of `prepare_round` for each case, after one that warms up."""
+    trained.train(shared["model"], 5)
+    with_warm_up = _by_turns(f"{__name__}:prepare_round", cases, shared, 1 + REPETITIONS)
+    measured = {name: runs[1:] for name, runs in with_warm_up.items()}
     seconds = [statistics.median(run.processor_seconds for run in runs) for runs in measured.values()]
     rows = []
     for (name, runs), took in zip(measured.items(), seconds, strict=True):
@@ -147,20 +209,35 @@ def _rooted(start: Weights, models: Iterable[Weights]) -> Any:
 
 
 def prepare_server(model: str, nodes: int, strategy: str = "default", **options: Any) -> Step:
-    """Prepare a server's round on the updates that `trained.train` has left."""
-    return server_step(trained.weights(model), partial(trained.weights, model), nodes, strategy, **options)
+    """Prepare a server's run on the updates that `trained.train` has left."""
+    return server_step(model, trained.weights(model), partial(trained.weights, model), nodes, strategy, **options)
 
 
 def server_step(
-    start: Weights, of_node: Callable[[int], Weights], nodes: int, strategy: str, threads: int = 1, odd: int = 0, kind: str = ""
+    name: str,
+    start: Weights,
+    update_of: Callable[[int], Weights],
+    nodes: int,
+    strategy: str,
+    folder: str,
+    threads: int = 1,
+    odd: int = 0,
+    kind: str = "",
 ) -> Step:
-    """Collect the replies of a round, ``odd`` of them of a costly ``kind``; the step is `aggregate_train`."""
+    """Prepare a run whose step is the next round's `aggregate_train`. ``odd`` replies are of a costly ``kind``.
+
+    Every round starts from one model, and passes each trained model on to the next node, as if that had drawn new batches.
+    Cases with equal replies share them through ``folder``, under the models' ``name``.
+    """
     torch.set_num_threads(1)
-    server_ = _rooted(start, map(of_node, range(nodes))) if strategy == "root" else _STRATEGIES[strategy]()
+    server_ = _rooted(start, map(update_of, range(nodes))) if strategy == "root" else _STRATEGIES[strategy]()
     layout, arrays, grid = Layout.of(start), ArrayRecord(start), InProcessGrid(ClientApp(), nodes)
 
+    rounds = itertools.count(1)
+    clipped_sums = _counted(PackedArrays, "write_clipped")
+
     def answer(node: int, request: Message) -> Message:
-        local = of_node(node)
+        local = update_of((node + round_of(request)) % nodes)
         if strategy.startswith("Fed"):
             return _reply(request, local)
         mod = CompressionMod(_COSTLY[kind] if node < odd else Arraywise())
@@ -171,32 +248,50 @@ def server_step(
         return reply
 
     def collect(server_round: int) -> list[Message]:
-        requests = server_.configure_train(server_round, arrays, ConfigRecord(), grid)
-        return [answer(node, request) for node, request in enumerate(requests)]
-
-    with quiet_flower():
-        if not strategy.startswith("Fed"):  # so that there is a round to judge in hindsight
-            server_.aggregate_train(1, collect(1))
-        replies = collect(2)
-    sent = statistics.mean(_bytes(reply.content) for reply in replies)
-    threadpool_limits(threads)
-    torch.set_num_threads(threads)
+        requests = [*server_.configure_train(server_round, arrays, ConfigRecord(), grid)]
+        requests.sort(key=lambda message: message.metadata.dst_node_id)
+        if strategy.startswith("Fed"):
+            return [*itertools.starmap(answer, enumerate(requests))]
+        replies = f"{name}-{nodes}-{odd}-{kind}-{strategy == 'drive'}"
+        Path(folder, f"{replies}.{server_round - 1}").unlink(missing_ok=True)
+        file = Path(folder, f"{replies}.{server_round}")
+        if not file.exists():
+            file.write_bytes(pickle.dumps([answer(node, request).content for node, request in enumerate(requests)]))
+        contents = pickle.loads(file.read_bytes())
+        return [Message(content, reply_to=request) for content, request in zip(contents, requests, strict=True)]
 
     def arm() -> Callable[[], tuple[int, float, int]]:
-        copies = [copy.copy(reply) for reply in replies]
-        for reply in copies:  # FedTrimmedAvg takes the arrays out of the replies that it is given
-            reply.content = private_copy(reply.content)
+        server_round = next(rounds)
+        with quiet_flower():
+            replies = collect(server_round)
+        sent = statistics.mean(_bytes(reply.content) for reply in replies)
+        clipped_sums.clear()
 
         def aggregate() -> tuple[int, float, int]:
             with quiet_flower():
-                result, _ = server_.aggregate_train(2, copies)
+                result, _ = server_.aggregate_train(server_round, replies)
             if result is None or (strategy == "default" and server_.reports[-1].rejected):
                 raise RuntimeError(f"{strategy} did not take all replies")
-            return layout.dim, sent, 0
+            return layout.dim, sent, len(clipped_sums)
 
         return aggregate
 
+    threadpool_limits(threads)
+    torch.set_num_threads(threads)
     return arm
+
+
+def _counted(cls: type, name: str) -> list[None]:
+    """Return a list that grows with each call of a method, for the rest of this process."""
+    calls: list[None] = []
+    method = getattr(cls, name)
+
+    def counting(*args: Any, **options: Any) -> Any:
+        calls.append(None)
+        return method(*args, **options)
+
+    setattr(cls, name, counting)
+    return calls
 
 
 def prepare_round(model: str, table: dict[str, str] | None, timed: str) -> Step:
