@@ -10,7 +10,7 @@ from itertools import compress
 from pathlib import Path
 from typing import Any
 
-from flwr_robustcomp.errors import printable
+from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.core.round import SkippedRound
 from flwr_robustcomp.strategies.defence.stage import Stage
@@ -47,11 +47,11 @@ def run_stage(stage: Stage, survivors: Survivors, state: Any) -> tuple[Survivors
         raise
     except Exception as error:
         culprits = _culprits(nodes, survivors.expected(stage.trim), passes)
-        trusted = _trusted(survivors)
-        if not culprits or trusted.intersection(culprits):
-            error.add_note(
-                f"The stage {stage.name!r} raised this in round {survivors.round_.number}, by no untrusted reply's fault."
-            )
+        if not culprits or _trusted(survivors).intersection(culprits):
+            failure = f"The stage {stage.name!r} failed in round {survivors.round_.number}"
+            if isinstance(error, ConfigurationError):  # a server would take it for a round with too few replies
+                raise RuntimeError(f"{failure}: {error}") from error
+            error.add_note(f"{failure}.")
             raise
         _log(error, stage, survivors.round_.number, culprits)
     return run_on(set(nodes).difference(culprits))

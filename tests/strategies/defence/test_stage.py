@@ -1,12 +1,13 @@
 """A stage of the user's own runs beside the default ones, with its own state."""
 
+import traceback
 from dataclasses import dataclass, replace
 
 import numpy as np
 import pytest
 
 from flwr_robustcomp import Arraywise, Checkpointed, ConfigurationError, RobustCompressed
-from flwr_robustcomp.strategies import Stage, default_defence
+from flwr_robustcomp.strategies import SkippedRound, Stage, default_defence
 from flwr_robustcomp.strategies.defence.default import STAGES
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from flwr_robustcomp.testing import BrokenPromise, check_stage
@@ -94,15 +95,28 @@ def test_a_stage_drops_an_update_after_the_filters():
 
 
 @pytest.mark.parametrize(("factors", "words"), [(np.ones(5), "shape"), (np.full((5, 2), np.nan), "in [0, 1]")])
-def test_wrong_factors_skip_the_round_with_one_line(factors, words):
+def test_wrong_factors_end_the_run_with_the_stages_traceback(factors, words):
     class Wrong(Stage):
         name = "wrong"
 
         def __call__(self, survivors, state):
             return survivors.scaled(factors, self.name), state
 
-    Federation(fit).run(MODEL, 1, strategy=(strategy := strategy_with(Wrong())))
-    assert "'wrong'" in strategy.reports[0].skipped and words in strategy.reports[0].skipped
+    with pytest.raises(RuntimeError, match="'wrong' failed in round 1") as raised:
+        Federation(fit).run(MODEL, 1, strategy=strategy_with(Wrong()))
+    assert words in str(raised.value)
+    assert "survivors.scaled(factors" in "".join(traceback.format_exception(raised.value))
+
+
+def test_a_stage_can_skip_a_round():
+    class Skipping(Stage):
+        name = "skipping"
+
+        def __call__(self, survivors, state):
+            raise SkippedRound("not today")
+
+    Federation(fit).run(MODEL, 1, strategy=(strategy := strategy_with(Skipping())))
+    assert strategy.reports[0].skipped == "not today"
 
 
 @pytest.mark.parametrize(
@@ -116,11 +130,11 @@ def test_wrong_factors_skip_the_round_with_one_line(factors, words):
         (lambda survivors, state: (survivors.without([0], "mine"), state), "survivors.round_.nodes"),
     ],
 )
-def test_a_wrong_result_skips_the_round_and_names_the_stage(call, words):
+def test_a_wrong_result_ends_the_run_and_names_the_stage(call, words):
     stage = type("Mine", (Stage,), {"name": "mine", "__call__": staticmethod(call)})()
     strategy = RobustCompressed(compressor=Arraywise(), filters=[stage], fraction_evaluate=0.0)
-    Federation(fit, nodes=5).run(MODEL, rounds=1, strategy=strategy)
-    assert words in strategy.reports[0].skipped
+    with pytest.raises(RuntimeError, match=words):
+        Federation(fit, nodes=5).run(MODEL, rounds=1, strategy=strategy)
 
 
 @pytest.mark.slow
