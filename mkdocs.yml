@@ -76,9 +76,10 @@ nav:  # docs/site/hooks.py makes index.md from the README, and copies the change
   - Get started: [installation.md, trial.md, tutorial.md, integration.md]
   - Choose a recipe: [compression.md, aggregation.md, privacy.md, settings.md]
   - Run a federation: [deployment.md, operations.md, troubleshooting.md, changelog.md]
-  - Check the claims: [results.md, performance.md, threat-model.md, theory.md]
+  - Check the claims: [results.md, performance.md, defence.md, threat-model.md, theory.md]
   - Build on it: [simulation.md, extending.md, architecture.md, wire-format.md]
   - Reference:
+      - glossary.md
       - reference/command-line.md
       - reference/strategies.md
       - API:
