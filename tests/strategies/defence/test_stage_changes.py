@@ -172,3 +172,16 @@ def test_a_resumed_run_keeps_its_chain_takes_the_changes_and_names_other_paramet
     assert [*resumed] == [stage.name for stage in default_defence(strict=True)][:-1]
     assert resumed["reputation"].memory == 0.5
     assert "stages.reputation.memory = 0.95 (now 0.5)" in caplog.text
+
+
+@pytest.mark.parametrize("removed", [name for name in DEFENCE.split("+") if name != "input-watch"])
+def test_the_norm_bound_holds_without_any_one_stage(removed):
+    rng = np.random.default_rng(0)
+    for factor in (1.4, 4.9, -4.9, 90.0):
+        aggregate = Aggregator(trim=2, momentum=True, stages={removed: False}, seed=0)
+        bound = aggregate._strategy.norm_bound(7)
+        for _ in range(3):
+            updates = 1 + 0.01 * rng.normal(size=(7, 50))
+            updates[:2] *= factor
+            step = aggregate(updates, sizes=[1e6, 1e6, 1, 1, 1, 1, 100])
+            assert np.linalg.norm(step) <= bound * np.linalg.norm(updates[2:], axis=1).max() * (1 + 1e-6)
