@@ -121,7 +121,7 @@ class Blocks:
 
     def piece_offsets(self, sent: Mask) -> Integers:
         """Return the `word_offsets` of the pieces, shape (pieces + 1,)."""
-        return self.word_offsets(sent)[self._piece_edges]
+        return np.asarray(self.word_offsets(sent)[self._piece_edges])
 
     def untouched_in(self, piece: Piece, rows: Mask) -> Runs:
         """Return the coordinate ranges of the model rows not marked in ``rows``, within and relative to the slice ``piece``."""

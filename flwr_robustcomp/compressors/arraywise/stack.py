@@ -194,7 +194,7 @@ class Unpacker:
         m = len(self._addresses)
         dots = np.empty((m, len(integers)), np.int32)
         squares = np.empty(m, np.int32)
-        pointers = map(kernels.address, (dots, squares, self._addresses, integers))
+        pointers = [kernels.address(array) for array in (dots, squares, self._addresses, integers)]
         kernel(*pointers, m, len(integers), self._form.bits, start, self._piece.first_sign, self._seed)
         return Products(dots.astype(np.float64), squares.astype(np.float64))
 
