@@ -166,7 +166,7 @@ def address(array: npt.NDArray[Any]) -> int:
         raise ConfigurationError("an array for a kernel must be contiguous, got strides")
     if array.flags.writeable:  # in a third of the time
         return ctypes.addressof(_NO_BYTES.from_buffer(array))  # type: ignore[arg-type]
-    return int(array.ctypes.data)
+    return int(array.__array_interface__["data"][0])
 
 
 class Pinned(Sequence[bytes]):
