@@ -17,6 +17,7 @@ from typing import Any, cast
 import numpy as np
 import numpy.typing as npt
 
+from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, Blocks, Piece
 from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes, level_norms, quantise
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask, read_mask, write_mask
@@ -88,6 +89,11 @@ class Coded:
     def exact_norms(self) -> list[float]:
         """The l2 norm of each large array that was sent unquantised, without the entries past its last multiple of 64."""
         return [*map(array_norm, self.exact.values())]
+
+    @functools.cached_property
+    def address(self) -> int:
+        """The address of `planes`, which is slow to look up for a read-only array."""
+        return kernels.address(self.planes)
 
     @functools.cached_property
     def piece_offsets(self) -> Integers:
