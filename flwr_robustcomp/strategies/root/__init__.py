@@ -1,4 +1,4 @@
-"""What the server does with the clean examples of a `TrustedRoot`. A run without one imports none of it."""
+"""The server's use of the clean examples of a `TrustedRoot`. `witness.RootWitness` explains a round."""
 
 from __future__ import annotations
 

@@ -29,17 +29,25 @@ _MARGIN = 5.0
 
 def bounded_buffers(round_: Round, trained: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the next values of the arrays that travel losslessly, such as BatchNorm statistics, from the root's model."""
-    updates, model, statistics = round_.updates, round_.model, statistics_of(round_.model)
+    updates = round_.updates
+    statistics = statistics_of(round_.model)
     senders = Counter(name for update in updates for name in (*update.buffers, *update.exact))
-    names = [name for name, count in senders.items() if count * (3 if name in statistics else 2) >= len(updates)]
     sent = [update.buffers | update.exact for update in updates]
-    return {name: _bounded(trained[name], [arrays.get(name, model[name]) for arrays in sent]) for name in names}
+    buffers = {}
+    for name, count in senders.items():
+        quorum = len(updates) / 3 if name in statistics else len(updates) / 2  # an honest third suffices for statistics
+        if count >= quorum:
+            of_nodes = [arrays.get(name, round_.model[name]) for arrays in sent]
+            buffers[name] = _clip_to_middle_third(trained[name], of_nodes)
+    return buffers
 
 
-def _bounded(own: Tensor, sent: list[Tensor]) -> Tensor:
-    dtype = sent[0].dtype
-    values = torch.stack([own.to(dtype), *sent]).to(torch.float32 if dtype == torch.bfloat16 else dtype).numpy()
-    return torch.from_numpy(np.asarray(np.clip(values[0], *middle_third(values[1:])))).to(dtype)
+def _clip_to_middle_third(of_root: Tensor, of_nodes: list[Tensor]) -> Tensor:
+    dtype = of_nodes[0].dtype
+    numpy_dtype = torch.float32 if dtype == torch.bfloat16 else dtype
+    values = torch.stack([of_root.to(dtype), *of_nodes]).to(numpy_dtype).numpy()  # (1 + m, ...)
+    clipped = np.clip(values[0], *middle_third(values[1:]))
+    return torch.from_numpy(np.asarray(clipped)).to(dtype)
 
 
 def array_factors(round_: Round, update: Tensor, trim: int) -> Matrix:
@@ -48,11 +56,17 @@ def array_factors(round_: Round, update: Tensor, trim: int) -> Matrix:
     ``update`` is the root's. Its share of each array counts up to the (``trim`` + 1)-th largest of the nodes'.
     """
     norms = round_.array_norms()
-    own = _shares(np.array([vector_norm(update[slot.start : slot.stop], 2) for slot in round_.layout.compressed]))
     shares = _shares(norms)
-    if np.count_nonzero(norms.any(axis=1)) > trim:
-        own = np.minimum(np.maximum(own, middle_third(shares)[0]), np.sort(shares, axis=0)[-1 - trim])
-    return shortening(shares, np.where(own > 0, 1.0, 0.0) if is_small_model(round_.layout.shapes) else _MARGIN * own)
+    root_norms = np.array([vector_norm(update[slot.start : slot.stop], 2) for slot in round_.layout.compressed])
+    usual_shares = _shares(root_norms)
+    moving_nodes = np.count_nonzero(norms.any(axis=1))
+    if moving_nodes > trim:
+        lower_tercile, _ = middle_third(shares)
+        vouched_shares = np.sort(shares, axis=0)[-1 - trim]
+        usual_shares = np.minimum(np.maximum(usual_shares, lower_tercile), vouched_shares)
+    if is_small_model(round_.layout.shapes):  # only its frozen arrays are protected
+        return shortening(shares, np.where(usual_shares > 0, 1.0, 0.0))
+    return shortening(shares, _MARGIN * usual_shares)
 
 
 def _shares(norms: Matrix) -> Matrix:

@@ -9,59 +9,80 @@ from statistics import median_high
 import numpy as np
 
 from flwr_robustcomp.compressors.coding.masks import Mask
+from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.cosines import robust_deviation
+from flwr_robustcomp.strategies.defence.parameters import check_tuned, tuned
 from flwr_robustcomp.strategies.root.majority import MajoritySigns
-from flwr_robustcomp.strategies.root.testimony import BARRED, FAVOURED, Records, Testimony, Trust, middle_third
+from flwr_robustcomp.strategies.root.testimony import BARRED, FAVOURED, Records, Testimony, Trust, upper_tercile
 
 __all__ = ["Judge"]
+
+_WARM_UP_ROUNDS = 3
+"""For so many rounds, lasting help is no sign of a majority: a new model has much to learn from any node like the root."""
+
+_PROVEN_REPLIES = 3
+"""A node needs so many replies before its past help earns it patience."""
+
+_MINORITY = 1 / 3
+"""The alert fades only while doubt has taken at most this share of the weight."""
 
 
 @dataclass(frozen=True)
 class Judge:
     """Test each update for whether it helps the root as much as the median one does, or not at all, and sum the evidence up.
 
-    This is Page's (1954) CUSUM test. The log-likelihood ratio grows with the median cosine, so the root counts against a node
-    only as far as most nodes bear it out. Honest nodes that have settled are neutral to any root, however biased.
+    This is Page's (1954) CUSUM test. With c a node's recent cosine, s the median's (the *standard*), and d the *deviation* of
+    a cosine, the log-likelihood ratio of the update being useless is
 
-    After a sign that most nodes attack, the *alert* puts the best third in the median's place.
+        evidence = (s / d) (s / 2 - c) / d,    and    doubt <- doubt + (evidence - allowance) / conviction.
+
+    So the root counts against a node only as far as most nodes bear it out. Honest nodes that have settled are neutral to any
+    root, however biased. After one of the ``signs`` that most nodes attack, the *alert* puts the best third in the place of
+    both s and s / 2, and collusion adds to the doubt. A node whose cosine clearly leads the median is *favoured*.
 
     Parameters
     ----------
     smoothing : float
-        The weight of a round in the moving averages, and the most doubt that a reply takes back.
+        The weight of a round in the moving averages, and the most doubt that a reply takes back. The alert fades, and a node
+        that has helped for a while gains doubt, by half as much a round.
     most_noise : float
-        The *deviation* of a cosine is measured, but only up to this, because attackers can inflate it.
+        The deviation is measured, but only up to this, because attackers can inflate it.
     clear, strongest : float
-        So many deviations are a clear difference, and the most that the standard's cosine counts.
+        So many deviations are a clear difference, and the most that s / d counts.
     pardon : float
-        The evidence that is free in each reply. A node with its full weight also gets ``clear``.
+        The allowance of each reply, except under the alert. A node with its full weight gets ``clear`` in addition.
     conviction, most_doubt : float
         The evidence that excludes a node, and how many times as much is remembered.
+    signs : MajoritySigns
+        The tests for an attacking majority.
     """
 
-    smoothing: float = 0.2
-    most_noise: float = 0.1
-    clear: float = 3.0
-    strongest: float = 5.0
-    pardon: float = 2.0
-    conviction: float = 7.0
-    most_doubt: float = 3.0
+    smoothing: float = tuned(0.2, least=0.001, most=1)
+    most_noise: float = tuned(0.1, least=0.001, most=1)
+    clear: float = tuned(3.0, least=1)
+    strongest: float = tuned(5.0, least=1)
+    pardon: float = tuned(2.0, least=0)
+    conviction: float = tuned(7.0, least=1)
+    most_doubt: float = tuned(3.0, least=1)
     signs: MajoritySigns = field(default_factory=MajoritySigns)
+
+    def __post_init__(self) -> None:
+        check_tuned(self, "root-witness.judge")
+        require(isinstance(self.signs, MajoritySigns), "signs of 'root-witness.judge'", self.signs, "a MajoritySigns")
 
     def __call__(self, trust: Trust, nodes: Sequence[int], testimony: Testimony) -> Trust:
         """Return the trust after a round's testimony."""
         before = trust.of(nodes)
         records = before.after(testimony.cosines, self.smoothing)
         noise = min(self._noise(trust, before, testimony), self.most_noise)
-        scatter = min(robust_deviation(records.cosine), self.most_noise)
-        deviation = max(noise, scatter, testimony.chance)
+        deviation = max(noise, self._scatter(records), testimony.chance)
 
         collusion = self.signs.collusion(records, testimony, trust.agreement.value)
         alert = self._alert(trust, records, testimony, collusion, deviation)
-        free = self.pardon * (1 - alert) + self.clear * records.weights
-        excess = self._evidence(records, testimony, deviation, alert) - free
-        change = self._pace(excess / self.conviction + alert * collusion, records, collusion)
+        allowance = self.pardon * (1 - alert) + self.clear * records.weights
+        excess = self._evidence(records, testimony, deviation, alert) - allowance
+        change = self._paced(excess / self.conviction + alert * collusion, records, collusion)
         change[self._missed(records, testimony, deviation)] = -self.most_doubt
 
         records = records._replace(doubt=np.clip(before.doubt + testimony.fresh * change, 0, self.most_doubt))
@@ -72,44 +93,66 @@ class Judge:
     def _noise(self, trust: Trust, before: Records, testimony: Testimony) -> float:
         """Return how much a node's cosine varies between rounds. At first, assume that the larger cosines are just clear."""
         if not trust.nodes:
-            return float(middle_third(abs(testimony.at_model))[1]) / self.clear
+            return upper_tercile(abs(testimony.at_model)) / self.clear
         weight = max(self.smoothing, 1 / trust.agreement.rounds)
-        return trust.noise + weight * (robust_deviation(testimony.cosines - before.cosine) - trust.noise)
+        latest_noise = robust_deviation(testimony.cosines - before.cosine)
+        return trust.noise + weight * (latest_noise - trust.noise)
+
+    def _scatter(self, records: Records) -> float:
+        """Return how much the average cosine varies between nodes."""
+        return min(robust_deviation(records.cosine), self.most_noise)
 
     def _alert(self, trust: Trust, records: Records, testimony: Testimony, collusion: Matrix, deviation: float) -> float:
-        """Return 1 after a sign that most nodes attack. The signs vanish with the attackers' weight, so it then stays."""
+        """Return 1 after a sign that most nodes attack, and otherwise what is left of the last alert."""
         is_early = trust.agreement.rounds <= 1 / self.smoothing
-        if records.best_third > deviation and (
+        has_sign = (
             self.signs.collude(collusion)
             or self.signs.cancel(records, testimony, deviation, is_early=is_early)
             or self.signs.split(records, deviation, self.strongest)
-        ):
+        )
+        if has_sign and records.best_third > deviation:
             return 1.0
         alert = trust.alert
-        if records.lost <= 1 / 3:
+        if not self._holds_alert(records):
             alert *= 1 - self.smoothing / 2
-        if trust.agreement.rounds > 3:  # a new model has much to learn from any node that resembles the root
+        if trust.agreement.rounds > _WARM_UP_ROUNDS:
             alert = max(alert, self.signs.neglect(records, testimony))
         return alert
+
+    def _holds_alert(self, records: Records) -> bool:
+        """Whether many nodes are doubted. The signs vanish with the attackers' weight, so the alert must then stay."""
+        return records.lost > _MINORITY
 
     def _evidence(self, records: Records, testimony: Testimony, deviation: float, alert: float) -> Matrix:
         """Return the log-likelihood ratio of each update being useless or, under the alert, worse than the best third."""
         recent = (records.cosine + testimony.cosines) / 2  # one round has outliers, and the average alone would miss a strike
-        tercile = float(middle_third(recent)[1])
+        tercile = upper_tercile(recent)
         median = max(0.0, min(median_high(recent), median_high(records.cosine)))
         standard = np.interp(alert, (0, 1), (median, max(records.best_third, deviation)))
         expected = np.interp(alert, (0, 1), (min(median / 2, tercile), tercile))
         strength = min(standard / deviation, self.strongest)
         return np.asarray(strength * (expected - recent) / deviation)
 
-    def _pace(self, change: Matrix, records: Records, collusion: Matrix) -> Matrix:
+    def _paced(self, change: Matrix, records: Records, collusion: Matrix) -> Matrix:
         """Let doubt come fast and go slowly, but the other way round for nodes that have helped for a while.
 
         Two honest groups pull against each other, and the root sides with whichever is losing. It must not swing between them.
         """
-        has_helped = (records.replies > 2) & (records.merit > abs(records.merit.mean()) / 2)
-        is_hostile = (collusion > self.signs.alignment) | (records.cosine < -self.clear * self.most_noise)
-        return np.where(has_helped & ~is_hostile, np.minimum(change, self.smoothing / 2), np.maximum(change, -self.smoothing))
+        gets_patience = self._has_helped(records) & ~self._is_hostile(records, collusion)
+        slow_rise = np.minimum(change, self.smoothing / 2)
+        slow_fall = self._slow_fall(change)
+        return np.where(gets_patience, slow_rise, slow_fall)
+
+    def _slow_fall(self, change: Matrix) -> Matrix:
+        return np.maximum(change, -self.smoothing)
+
+    def _has_helped(self, records: Records) -> Mask:
+        """Mark the nodes whose early cosines reached half of the mean's size."""
+        return np.asarray((records.replies >= _PROVEN_REPLIES) & (records.merit > abs(records.merit.mean()) / 2))
+
+    def _is_hostile(self, records: Records, collusion: Matrix) -> Mask:
+        """Mark the nodes that collude, or that clearly oppose the root."""
+        return np.asarray((collusion > self.signs.alignment) | (records.cosine < -self.clear * self.most_noise))
 
     def _missed(self, records: Records, testimony: Testimony, deviation: float) -> Mask:
         """Mark the excluded nodes that clearly help while those with full weight do harm: the model lacks their data."""
@@ -118,14 +161,19 @@ class Judge:
         return np.asarray((records.doubt >= 1) & (records.merit > 0) & helps & others_harm)
 
     def _favour(self, records: Records, testimony: Testimony, deviation: float) -> Matrix:
-        """Favour a node from a clear lead on, until it is doubted. Bar it for good after an exclusion or a suspect start.
+        """Favour a node from a clear lead on, until it is doubted. Bar it for good after an exclusion or a suspect start."""
+        unit = min(deviation, self.most_noise)
+        leads = records.lead > self.clear * unit
+        is_excluded = records.doubt >= 1
+        barred = (records.favour == BARRED) | is_excluded | self._starts_badly(records, testimony, leads, unit)
+        favoured = (leads | (records.favour == FAVOURED)) & (records.doubt == 0)
+        return np.select([barred, favoured], [BARRED, FAVOURED], 0.0)
+
+    def _starts_badly(self, records: Records, testimony: Testimony, leads: Mask, unit: float) -> Mask:
+        """Mark the new nodes that oppose the root, that arrive while most do, or that lead at once.
 
         A node that leads at once resembles a one-sided sample, unless its long update shows that its data are new to the model.
         """
-        unit = min(deviation, self.most_noise)
-        leads = records.lead > self.clear * unit
         opposes = np.minimum(testimony.at_model, np.median(testimony.cosines)) < -unit
-        starts_badly = (records.replies == 1) & (opposes | (leads & ~testimony.long))
-        barred = (records.favour == BARRED) | (records.doubt >= 1) | starts_badly
-        favoured = (leads | (records.favour == FAVOURED)) & (records.doubt == 0)
-        return np.select([barred, favoured], [BARRED, FAVOURED], 0.0)
+        resembles_sample = leads & ~testimony.long
+        return np.asarray((records.replies == 1) & (opposes | resembles_sample))

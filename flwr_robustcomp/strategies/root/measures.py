@@ -29,14 +29,16 @@ def cosines_with(survivors: Survivors, direction: Tensor) -> Matrix:
     norms = survivors.updates.norms
     spans = survivors.round_.by_span()
     products = sum(rough_dots(span.compressor, payloads, direction[span.start : span.stop]) for span, payloads in spans)
-    return np.asarray(np.clip(np.nan_to_num(products / np.where(norms > 0, norms, 1)), -1, 1))
+    cosines = np.nan_to_num(products / np.where(norms > 0, norms, 1))
+    return np.asarray(np.clip(cosines, -1, 1))
 
 
 def alignments(survivors: Survivors) -> Matrix:
     """Return each update's cosine with the sum of the others' directions, or 0 if that is negative; shape (m,)."""
     norms = survivors.updates.norms
     moving = norms > _SHORTEST
-    total = survivors.round_.sum(np.divide(1, norms, out=np.zeros_like(norms), where=moving).tolist())
+    to_unit_length = np.divide(1, norms, out=np.zeros_like(norms), where=moving)
+    total = survivors.round_.sum(to_unit_length.tolist())
     length = vector_norm(total, 2)
     if not 0 < length < math.inf:
         return np.zeros_like(norms)

@@ -30,8 +30,10 @@ def asked(root: Functions, round_: Round, filters: Sequence[Filter], longest: fl
     """
     wanted = {name for stage in filters for name in stage.looks_at}
     trusted = any(stage.trusts_root for stage in filters)
-    x = buffers = None
-    if "root" in wanted or (trusted and (round_.layout.uncompressed or statistics(root, round_))):
+    x = None
+    buffers = None
+    sets_buffers = trusted and bool(round_.layout.uncompressed or statistics(root, round_))
+    if "root" in wanted or sets_buffers:
         x, trained = trained_update(root, round_, wire.to_arrays(round_.model))
         names = statistics(root, round_).union(slot.name for slot in round_.layout.uncompressed)
         buffers = {name: trained[name].to(round_.model[name].dtype) for name in names}
@@ -70,7 +72,9 @@ class AskedRoot:
         if self.root.loss is None:
             return joined
         before = loss_of(self.root, self.round_, self.round_.model)
-        for _ in range(_HALVINGS if math.isfinite(before) else 0):
+        if not math.isfinite(before):
+            return joined
+        for _ in range(_HALVINGS):
             if self._loss_at(joined) <= before:
                 break
             joined = joined.div_(2)
@@ -78,9 +82,9 @@ class AskedRoot:
 
     def _losses(self, mixing: Matrix) -> Matrix:
         """Return the loss on the server's data after each of k trial steps. ``mixing``, shape (k, m), weights the updates."""
-        return np.array([self._loss_less(row) for row in mixing])
+        return np.array([self._loss_of_mixture(row) for row in mixing])
 
-    def _loss_less(self, weights: Matrix) -> float:
+    def _loss_of_mixture(self, weights: Matrix) -> float:
         with np.errstate(over="ignore", invalid="ignore"):  # overflow gives an infinite loss
             return self._loss_at(self.round_.sum(weights.tolist()))
 

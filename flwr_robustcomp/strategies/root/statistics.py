@@ -24,6 +24,9 @@ _SHIFT = 1000.0
 _ERRORS = (0.2, 0.4)
 """Between these relative errors, the root's statistics cease to count. A random sample has about 0.1, and one class 0.6."""
 
+_RATE_FACTOR = 2.0
+"""A measured rate may be off by this factor. An entry's may differ from its array's by the rate over this."""
+
 
 def renewal_rates(train: Callable[[Model], Model], model: Model, trained: Model, names: Sequence[str]) -> Matrix:
     """Return the share of each named array that training replaces, such as 1 - 0.9^steps; 0 if it is no moving average."""
@@ -33,7 +36,8 @@ def renewal_rates(train: Callable[[Model], Model], model: Model, trained: Model,
     for name, shift in shifts.items():
         by_entry = 1 - (probed[name].double() - trained[name].double()) / shift
         rate = float(by_entry.median())
-        is_average = 1 / _SHIFT < rate < 2 and bool(((by_entry - rate).abs() < rate / 2).all())
+        is_uniform = bool(((by_entry - rate).abs() < rate / _RATE_FACTOR).all())
+        is_average = is_uniform and 1 / _SHIFT < rate < _RATE_FACTOR
         rates.append(min(rate, 1.0) if is_average else 0.0)
     return np.array(rates)
 
@@ -44,7 +48,8 @@ def moved_statistics(rate: float, old: tuple[Tensor, Tensor], new: tuple[Tensor,
     The nodes check the root on the old model (`_ERRORS`). ``old`` and ``new`` hold the array in the two models, before and
     after the root's training, which renews the share ``rate`` of it.
     """
-    before, after = (torch.lerp(given.double(), trained.double(), 1 / rate) for given, trained in (old, new))
+    before = _measured_by_root(*old, rate)
+    after = _measured_by_root(*new, rate)
     of_nodes = new[0].double()
     measured = _measured_by_nodes(old[0].double(), of_nodes, before, rate)
     error = float(before.dist(measured) / measured.norm())
@@ -57,8 +62,13 @@ def moved_statistics(rate: float, old: tuple[Tensor, Tensor], new: tuple[Tensor,
     return torch.where(usable, moved, new[0])
 
 
+def _measured_by_root(given: Tensor, trained: Tensor, rate: float) -> Tensor:
+    """Return where the root's moving average is heading."""
+    return torch.lerp(given.double(), trained.double(), 1 / rate)
+
+
 def _measured_by_nodes(old: Tensor, new: Tensor, of_root: Tensor, rate: float) -> Tensor:
     """Return where the nodes' average is heading. Their rate is unknown, so take the one from ``rate`` / 2 that fits best."""
     change = new - old
     stretch = ((of_root - old) * change).sum() / change.square().sum()
-    return old + stretch.nan_to_num(1).clamp(1, 2 / rate) * change
+    return old + stretch.nan_to_num(1).clamp(1, _RATE_FACTOR / rate) * change

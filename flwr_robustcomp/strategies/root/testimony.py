@@ -15,10 +15,17 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.cosines import robust_deviation
 from flwr_robustcomp.filters.early_mean import EarlyMean
 
-__all__ = ["BARRED", "FAVOURED", "Records", "Testimony", "Trust", "middle_third"]
+__all__ = ["BARRED", "FAVOURED", "Records", "Testimony", "Trust", "middle_third", "upper_tercile"]
 
 BARRED = -1
 FAVOURED = 1
+
+_STANDOUT = 2.0
+"""A member of too large a favoured group is spared only if it leads by this multiple of the (trim + 1)-th largest lead."""
+
+
+def _third(values: Matrix) -> int:
+    return math.ceil(len(values) / 3)
 
 
 def middle_third(values: Matrix) -> tuple[Matrix, Matrix]:
@@ -30,8 +37,13 @@ def middle_third(values: Matrix) -> tuple[Matrix, Matrix]:
     return ordered[rank], ordered[-1 - rank]
 
 
+def upper_tercile(values: Matrix) -> float:
+    """Return the smallest of the highest third of the values, shape (m,)."""
+    return float(middle_third(values)[1])
+
+
 class Testimony(NamedTuple):
-    """What a round shows about m updates: first of all, their cosines with the root's. Each array has shape (m,)."""
+    """A round's measurements of m updates, above all their cosines with the root's. Each array has shape (m,)."""
 
     at_model: Matrix  # where the nodes began, so no reply changes another's cosine
     at_candidate: Matrix  # on the way of the planned step, where it shows what an update breaks
@@ -53,7 +65,8 @@ class Testimony(NamedTuple):
         median = np.median(self.cosines)
         deviation = max(robust_deviation(self.cosines), self.chance)
         now = (self.cosines - median) / deviation
-        before = (earlier - np.median(earlier)) / max(robust_deviation(earlier), self.chance)
+        earlier_deviation = max(robust_deviation(earlier), self.chance)
+        before = (earlier - np.median(earlier)) / earlier_deviation
         borne_out = np.clip(median / deviation, 0, 1)
         return np.asarray(self.fresh * borne_out * np.maximum(now, before))
 
@@ -64,13 +77,17 @@ class Testimony(NamedTuple):
         honest updates overshoot too, and the later stages hold a minority, so half of the turns must be ``sharp``.
         """
         turn = self.at_model - self.at_candidate
-        usual = max(float(middle_third(turn)[0]), noise)
-        overshoots = (self.at_model > noise) & (self.at_candidate < 0) & (median_high(turn) > sharp)
-        return np.where(overshoots, np.square(usual / np.maximum(turn, usual)), 1.0)
+        if not median_high(turn) > sharp:
+            return np.ones_like(turn)
+        calm_turn, _ = middle_third(turn)
+        usual_turn = max(float(calm_turn), noise)
+        factors = np.square(usual_turn / np.maximum(turn, usual_turn))
+        overshoots = (self.at_model > noise) & (self.at_candidate < 0)
+        return np.where(overshoots, factors, 1.0)
 
 
 class Records(NamedTuple):
-    """What is known of m nodes. Each field has shape (m,), and is zero for a new node."""
+    """The history of m nodes with the root. Each field has shape (m,), and is zero for a new node."""
 
     replies: Matrix
     cosine: Matrix  # a moving average
@@ -89,7 +106,8 @@ class Records(NamedTuple):
     def weights(self) -> Matrix:
         """The factor on each node's weight. The least doubted third keep all of theirs, whoever was sampled."""
         weights = np.clip(1 - self.doubt, 0, 1)
-        weights[np.lexsort((-self.cosine, self.doubt))[: math.ceil(len(weights) / 3)]] = 1
+        by_doubt = np.lexsort((-self.cosine, self.doubt))  # the higher cosine breaks a tie
+        weights[by_doubt[: _third(weights)]] = 1
         return weights
 
     @property
@@ -100,12 +118,13 @@ class Records(NamedTuple):
     @property
     def best(self) -> Mask:
         """A mask of the third of the nodes with the highest average cosines."""
-        return self.cosine >= middle_third(self.cosine)[1]
+        return self.cosine >= upper_tercile(self.cosine)
 
     @property
     def best_third(self) -> float:
         """The lower median of the highest third of the average cosines, or 0 if that is negative."""
-        return max(0.0, float(np.sort(self.cosine)[-1 - math.ceil(len(self.cosine) / 3) // 2]))
+        rank = _third(self.cosine) // 2
+        return max(0.0, float(np.sort(self.cosine)[-1 - rank]))
 
     @property
     def lead(self) -> Matrix:
@@ -117,7 +136,8 @@ class Records(NamedTuple):
         """Mark up to ``trim`` favoured nodes. A larger group vouches for itself; sparing a part would leave the rest alone."""
         favoured = (self.weights == 1) & (self.favour == FAVOURED)
         if favoured.sum() > trim:
-            favoured &= self.lead > 2 * max(0.0, np.sort(self.lead[favoured])[-1 - trim])
+            group_lead = max(0.0, np.sort(self.lead[favoured])[-1 - trim])
+            favoured &= self.lead > _STANDOUT * group_lead
         return np.asarray(favoured)
 
 
@@ -135,7 +155,7 @@ class Trust:
         unknown = [0.0] * len(Records._fields)
         return Records(*np.array([self.nodes.get(node, unknown) for node in nodes]).T)
 
-    def checked(self, cosines: Matrix) -> Trust:
+    def with_agreement(self, cosines: Matrix) -> Trust:
         """Add a round's cosines at the model to the agreement. Attackers can only raise it above the best honest third's."""
-        best_third = np.sort(cosines)[-math.ceil(len(cosines) / 3) :]
+        best_third = np.sort(cosines)[-_third(cosines) :]
         return replace(self, agreement=self.agreement.after(float(best_third.mean())))

@@ -20,6 +20,9 @@ from flwr_robustcomp.strategies.core.round import Round
 
 __all__ = ["Functions", "loss_of", "statistics", "trained_update"]
 
+_LONGEST_MESSAGE = 300
+"""The log shows so many characters of an exception from the user's function."""
+
 
 class Functions(Protocol):
     """The fields of a `TrustedRoot`."""
@@ -60,12 +63,13 @@ def trained_update(root: Functions, round_: Round, arrays: ArrayRecord) -> tuple
         frame = traceback.extract_tb(error.__traceback__, limit=2)[-1]
         place = f"{Path(frame.filename).name}:{frame.lineno}"
         raise ConfigurationError(
-            f"the root raised {_told(error)} (called as train(server_round, arrays)) at {place}"
+            f"the root raised {_one_line(error)} (called as train(server_round, arrays)) at {place}"
         ) from error
     if root_arrays.keys() != layout.names:
         raise ConfigurationError(f"the root must return the model's arrays {sorted(layout.order)}, got {sorted(root_arrays)}")
     for slot in (*layout.compressed, *layout.uncompressed):
-        shape, dtype = root_arrays[slot.name].shape, root_arrays[slot.name].dtype
+        shape = root_arrays[slot.name].shape
+        dtype = root_arrays[slot.name].dtype
         require(shape == slot.shape, f"shape of the root's {slot.name!r}", tuple(shape), f"{tuple(slot.shape)}")
         require(not dtype.is_complex, f"dtype of the root's {slot.name!r}", dtype, f"{slot.dtype}")
     require(is_finite_model(root_arrays, round_.model), "arrays of the root", "NaN or inf", "finite")
@@ -86,7 +90,7 @@ def loss_of(root: Functions, round_: Round, model: Mapping[str, Tensor]) -> floa
     try:
         return float(root.loss(round_.number, wire.to_arrays(model)))
     except Exception as error:  # as in `trained_update`
-        raise ConfigurationError(f"the loss of the root raised {_told(error)}") from error
+        raise ConfigurationError(f"the loss of the root raised {_one_line(error)}") from error
 
 
 def _tensors(returned: object) -> dict[str, Tensor]:
@@ -103,5 +107,5 @@ def _tensors(returned: object) -> dict[str, Tensor]:
     return {str(name): torch.as_tensor(value).detach().cpu() for name, value in returned.items()}
 
 
-def _told(error: Exception) -> str:
-    return " ".join(f"{type(error).__name__}: {error}".split())[:300]
+def _one_line(error: Exception) -> str:
+    return " ".join(f"{type(error).__name__}: {error}".split())[:_LONGEST_MESSAGE]

@@ -38,11 +38,14 @@ from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffer
 from flwr_robustcomp.strategies.root.judge import Judge
 from flwr_robustcomp.strategies.root.measures import alignments, chance_cosine, cosines_with
 from flwr_robustcomp.strategies.root.statistics import Model, moved_statistics, renewal_rates
-from flwr_robustcomp.strategies.root.testimony import FAVOURED, Records, Testimony, Trust, middle_third
+from flwr_robustcomp.strategies.root.testimony import FAVOURED, Records, Testimony, Trust, middle_third, upper_tercile
 from flwr_robustcomp.strategies.root.training import trained_update
 from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
 
 __all__ = ["RootVerdict", "RootWitness"]
+
+_ID_BYTES = 8
+"""The length of a node id in a checkpoint."""
 
 
 @dataclass(frozen=True)
@@ -64,20 +67,66 @@ class _State(NamedTuple):
 
 @dataclass(frozen=True)
 class RootWitness(Stage):
-    """Weight the nodes by a `TrustedRoot`, before the stages that need an honest majority. Its update never enters the model.
+    """Weight the nodes by the server's clean examples (a `TrustedRoot`), before the stages that need an honest majority.
 
-    The root trains from the round's model, and from a candidate on the way of the planned step. If even the best third of the
-    nodes point against it, this stage changes nothing.
+    From the updates alone, an attacking majority looks like the truth, and a site with rare data like an attacker. The root
+    tells them apart, because it shows which direction helps. Its update never enters the model. The *best third* are the nodes
+    whose updates x have the highest cosines with it. A round has six steps:
+
+    1. The root trains from the model w, which gives its update x_0, and each node the cosine a = cos(x, x_0). The *usual norm*
+       u is ||x_0||, clipped to the middle third of the nodes' norms. If the training fails, only earlier exclusions apply.
+    2. The nodes check the root. If the best third's a is negative on average over the run, the stage changes nothing.
+    3. The root bounds single arrays. An array that it leaves frozen stays so, and no update may concentrate on one array. A
+       buffer takes the root's value, clipped to the middle third of the nodes' values.
+    4. The root checks the step. With g the mean under last round's weights and the chain's limits, it trains again from the
+       *candidate* w - probe g, times the server's learning rate. The cosine b with that update shows what x breaks.
+    5. The `Judge` compares each node's c = (a + b) / 2 with the median's, or after a sign that most nodes attack, with the best
+       third's. A shortfall adds to the node's *doubt*, and a lasting lead earns it *favour*. Then
+
+           weight = max(0, 1 - doubt),    and    ||x|| <= u ordinary^(weight^2).
+
+       The least doubted third keep the weight 1. An update *helps* if a > 0 and b is above both 0 and half of the upper
+       tercile. With the weight 1, its limit is then u most. Reported sizes have the same limits, with the lower tercile as u.
+    6. The later stages get exceptions and hints. They spare a few favoured nodes, and let a large site that helps count with
+       its long update and its size. `Reputation` hears of a low c. If most updates overshoot (a > 0 > b), the worst are
+       shortened.
+
+    Once the strategy has taken its step, the root measures running statistics such as BatchNorm's on the new model, and moves
+    them along with the weights.
 
     Parameters
     ----------
     ordinary, most : float
-        An update's norm and size count up to ``most`` times the usual ones if it helps at the candidate, and otherwise up to
-        ``ordinary`` times. The usual norm is the root's, within the nodes' middle third.
+        The multiples of the usual norm and size up to which an update counts: any update, and one that helps.
     probe : float
         The share of the step at which the candidate lies. At its end, even the best step has stopped helping.
     judge : Judge
         The rule for doubt and favour.
+
+    Examples
+    --------
+    Two nodes and the root move the weights up, and three nodes move them down.
+
+    >>> import numpy as np
+    >>> from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
+    >>> from flwr.clientapp import ClientApp
+    >>> from flwr.serverapp.strategy import FedAvg
+    >>> from flwr_robustcomp import configured_mod, configured_strategy
+    >>> from flwr_robustcomp.simulations import InProcessGrid
+    >>> from flwr_robustcomp.strategies.root.witness import RootWitness
+    >>> def moved(arrays, by):
+    ...     return ArrayRecord({"w": Array(arrays["w"].numpy() + by)})
+    >>> app = ClientApp(mods=[configured_mod])
+    >>> @app.train()
+    ... def train(message, context):
+    ...     arrays = moved(message.content["arrays"], 1 if context.node_config["partition-id"] < 2 else -1)
+    ...     return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
+    >>> options = {"root": lambda _, arrays: moved(arrays, 1), "stages": {"root-witness": RootWitness(most=10)}}
+    >>> strategy = configured_strategy(FedAvg(fraction_evaluate=0.0), {}, **options)
+    >>> with InProcessGrid(app, 5) as grid:
+    ...     result = strategy.start(grid, ArrayRecord({"w": Array(np.zeros(100))}), num_rounds=1)
+    >>> sorted(strategy.reports[-1].weights.values())
+    [0.0, 0.0, 0.0, 0.5, 0.5]
     """
 
     ordinary: float = tuned(3.0, least=1)
@@ -91,6 +140,10 @@ class RootWitness(Stage):
     learns: ClassVar[bool] = True
     runs_first: ClassVar[bool] = True  # a majority that the root excludes must not set the length screen
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        require(isinstance(self.judge, Judge), f"judge of {self.name!r}", self.judge, "a Judge")
+
     def for_chain(self, chain: Sequence[Stage], context: RunContext) -> Stage:
         """Return the stage with the run's root, and with the chain's limits for its candidate."""
         limits = tuple(stage for stage in chain if stage.is_limit)
@@ -98,53 +151,64 @@ class RootWitness(Stage):
 
     @np.errstate(over="ignore")  # a ratio of hostile norms may be infinite, and is then clipped
     def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
-        """Hear the root, and weight and limit the updates. While it fails, it only keeps the excluded nodes out."""
+        """Hear the root, and weight and limit the updates. The numbers are those of the class's steps."""
         survivors = without_overflows(survivors)
         round_ = survivors.round_
         if not survivors.updates.norms.any():
             return survivors, state
         before = state.trust.of(round_.nodes)
+
+        # 1. The root trains from the model.
         try:
             direction, root_norm, trained = self._direction(round_, wire.to_arrays(round_.model))
         except ConfigurationError as error:
-            excluded = before._replace(doubt=np.floor(before.doubt))
-            return self._weighted(survivors, excluded).with_note(RootVerdict(failure=str(error))), state
-
-        norms = survivors.full_lengths
-        usual = float(np.clip(root_norm, *middle_third(norms[norms > 0])))
+            only_exclusions = before._replace(doubt=np.floor(before.doubt))
+            return self._apply_weights(survivors, only_exclusions).with_note(RootVerdict(failure=str(error))), state
         at_model = cosines_with(survivors, direction)
-        trust = state.trust.checked(at_model)
-        if trust.agreement.value < -chance_cosine(round_):
-            opposed = replace(trust, nodes={})
-            return survivors.with_note(RootVerdict(opposed=True)), state._replace(trust=opposed)
+        norms = survivors.full_lengths
+        usual_norm = float(np.clip(root_norm, *middle_third(norms[norms > 0])))
 
-        survivors = masked(survivors, self).scaled(array_factors(round_, direction, survivors.expected(self.trim)), self.name)
+        # 2. The nodes check the root.
+        trust = state.trust.with_agreement(at_model)
+        if trust.agreement.value < -chance_cosine(round_):
+            without_records = replace(trust, nodes={})
+            return survivors.with_note(RootVerdict(opposed=True)), state._replace(trust=without_records)
+
+        # 3. The root bounds single arrays.
+        factors = array_factors(round_, direction, survivors.expected(self.trim))
+        survivors = masked(survivors, self).scaled(factors, self.name)
         buffers = bounded_buffers(round_, trained)
-        statistics = _changed(round_.model, trained, buffers)
+        statistics = _changed_buffers(round_.model, trained, buffers)
         verdict = RootVerdict(cosines=survivors.by_node(at_model), buffers=buffers, statistics=statistics)
-        del direction, trained
-        planned = self._granted(survivors, before, usual, helping=at_model > 0)
+        del direction, trained  # each is as large as the model
+
+        # 4. The root checks the step.
+        planned = self._limit_and_weight(survivors, before, usual_norm, helping=at_model > 0)
         at_candidate = self._at_candidate(survivors, planned, state.server_rate)
         if at_candidate is None:
-            at_candidate, helping = at_model, np.zeros(len(round_), np.bool_)
+            at_candidate = at_model
+            helping = np.zeros(len(round_), np.bool_)
         else:
-            helping = (at_model > 0) & (at_candidate > max(0.0, float(middle_third(at_candidate)[1]) / 2))
-        testimony = self._testimony(survivors, at_model, at_candidate, usual)
-        trust = self.judge(trust, round_.nodes, testimony)
-        favoured = [node for node, favour in survivors.by_node(before.favour).items() if favour == FAVOURED]
-        scores = OutsideScores(survivors.by_node(testimony.scores(before.cosine)), cleared=favoured)
+            least_help = max(0.0, upper_tercile(at_candidate) / 2)
+            helping = (at_model > 0) & (at_candidate > least_help)
 
-        # The root has not tried a step with what a node gains in this round, so only its losses count at once.
-        records = before._replace(doubt=np.maximum(before.doubt, trust.of(round_.nodes).doubt))
-        kept = self._granted(survivors, records, usual, helping)
+        # 5. The judge. The root has not tried a step with what a node gains in this round, so only its losses count at once.
+        testimony = self._testimony(survivors, at_model, at_candidate, usual_norm)
+        trust = self.judge(trust, round_.nodes, testimony)
+        doubt = np.maximum(before.doubt, trust.of(round_.nodes).doubt)
+        kept = self._limit_and_weight(survivors, before._replace(doubt=doubt), usual_norm, helping)
+
+        # 6. Overshooting updates are shortened, and the later stages get their hints.
         noise = self.judge.most_noise
         damping = _unless_trusted(survivors, testimony.damping(noise, sharp=self.judge.strongest * noise))
         kept = kept.shortened(np.array([damping[node] for node in kept.round_.nodes]), self.name)
+        favoured = [node for node, favour in survivors.by_node(before.favour).items() if favour == FAVOURED]
+        scores = OutsideScores(survivors.by_node(testimony.scores(before.cosine)), cleared=favoured)
         return kept.with_note(verdict).with_note(scores), state._replace(trust=trust)
 
-    def _testimony(self, survivors: Survivors, at_model: Matrix, at_candidate: Matrix, usual: float) -> Testimony:
+    def _testimony(self, survivors: Survivors, at_model: Matrix, at_candidate: Matrix, usual_norm: float) -> Testimony:
         norms = survivors.full_lengths
-        effort = np.minimum(1, self.ordinary * norms / usual)  # a very short update neither helps nor harms
+        effort = self._effort(norms, usual_norm)
         return Testimony(
             effort * at_model,
             effort * at_candidate,
@@ -153,6 +217,10 @@ class RootWitness(Stage):
             fresh=np.divide(survivors.updates.lengths, norms, out=np.ones_like(norms), where=norms > 0),
             chance=chance_cosine(survivors.round_),
         )
+
+    def _effort(self, norms: Matrix, usual_norm: float) -> Matrix:
+        """Return factors on the cosines, because a very short update neither helps nor harms."""
+        return np.asarray(np.minimum(1, self.ordinary * norms / usual_norm))
 
     def _direction(self, round_: Round, arrays: ArrayRecord) -> tuple[Tensor, float, Model]:
         """Let the root train from a model; return its update at unit length, that update's norm, and the trained model."""
@@ -168,60 +236,78 @@ class RootWitness(Stage):
 
     def _at_candidate(self, survivors: Survivors, planned: Survivors, server_rate: float) -> Matrix | None:
         """Return the cosines on the way of the ``planned`` step; None if its length is unknown, or the root fails there."""
-        round_, context = survivors.round_, survivors.context
-        if not server_rate and not context.plain_steps:
-            return None
+        round_ = survivors.round_
+        context = survivors.context
+        if not server_rate:
+            if not context.plain_steps:
+                return None
+            server_rate = context.step_size
         # Momentum and Adam make a step longer only in flat directions. Along the mean, such a length would overshoot.
-        rate = min(server_rate or context.step_size, max(1.0, context.step_size))
+        rate = min(server_rate, max(1.0, context.step_size))
         for limit in self.limits:
             planned, _ = limit(planned, limit.load(RecordDict()))
         arrays = stepped(round_.model, round_.layout, round_.spans, clipped_sum(planned).total, self.probe * rate)
+        del planned
         buffers = {slot.name: round_.model[slot.name] for slot in round_.layout.uncompressed}
         candidate = Finish(round_, round_.model, survivors.expected(self.trim))(arrays, buffers)
-        del planned
+        if candidate is None:
+            return None
         try:
-            return None if candidate is None else cosines_with(survivors, self._direction(round_, candidate.arrays)[0])
+            direction, _, _ = self._direction(round_, candidate.arrays)
+            return cosines_with(survivors, direction)
         except ConfigurationError as error:
             LOG.warning("\t> round %d: the planned step goes unchecked: %s", round_.number, error)
             return None
 
-    def _granted(self, survivors: Survivors, records: Records, usual: float, helping: Mask) -> Survivors:
+    def _limit_and_weight(self, survivors: Survivors, records: Records, usual_norm: float, helping: Mask) -> Survivors:
         """Limit the norms and sizes, which a majority could vouch for, lift later limits for a few nodes, and weight all."""
         updates = survivors.updates
-        sound = records.weights == 1
-        multiples = np.where(sound & helping, self.most, self.ordinary ** np.square(records.weights))
-        factors = shortening(updates.lengths, multiples * usual)
+        has_full_weight = records.weights == 1
+        multiples = np.where(has_full_weight & helping, self.most, self.ordinary ** np.square(records.weights))
+        factors = shortening(updates.lengths, multiples * usual_norm)
         survivors = survivors.shortened(factors, self.name)
-        usual_size = middle_third(updates.sizes)[0]
+        usual_size, _ = middle_third(updates.sizes)
         sizes = np.where(updates.believed, updates.sizes, np.minimum(updates.sizes, multiples * usual_size))
 
-        ratios = factors * updates.lengths / max(usual, np.median(survivors.full_lengths[sound]))
-        large = sound & helping & (records.lead > 0) & (ratios > self.ordinary)
-        believed = large & ~updates.believed & survivors.context.caps_sizes
-        explained = np.minimum(ratios**2, self.most) * usual_size  # noisy steps add up like a random walk
-        sizes = np.where(believed, np.minimum(survivors.claimed_sizes, explained), sizes)
-        favoured = records.spared(survivors.expected(self.trim))
+        typical_norm = max(usual_norm, np.median(survivors.full_lengths[has_full_weight]))
+        norm_ratios = factors * updates.lengths / typical_norm
+        large = self._large_sites(records, helping, norm_ratios)
+        newly_believed = large & ~updates.believed & survivors.context.caps_sizes
+        explained_sizes = np.minimum(norm_ratios**2, self.most) * usual_size  # noisy steps add up like a random walk
+        sizes = np.where(newly_believed, np.minimum(survivors.claimed_sizes, explained_sizes), sizes)
+        spared = records.spared(survivors.expected(self.trim))
 
-        if updates.weights is not None or (favoured | large).any():
-            weights = updates.weights or Weights(sizes, favoured, np.inf)
+        if updates.weights is not None or (spared | large).any():
+            weights = updates.weights or Weights(sizes, spared, np.inf)
             shares = np.maximum(sizes / sizes.sum(), np.finfo(float).tiny)
             updates = replace(
                 updates,
-                scales=updates.scales * np.where(large, ratios, 1),
+                scales=updates.scales * np.where(large, norm_ratios, 1),  # so later limits take their norms for typical
                 sizes=sizes,
-                believed=updates.believed | believed,
-                weights=Weights(shares, weights.trusted | favoured, weights.budget),
+                believed=updates.believed | newly_believed,
+                weights=Weights(shares, weights.trusted | spared, weights.budget),
             )
-        return self._weighted(replace(survivors, updates=updates), records)
+        return self._apply_weights(replace(survivors, updates=updates), records)
 
-    def _weighted(self, survivors: Survivors, records: Records) -> Survivors:
+    def _large_sites(self, records: Records, helping: Mask, norm_ratios: Matrix) -> Mask:
+        """Mark the undoubted nodes whose updates are unusually long, and help more than most."""
+        return np.asarray((records.weights == 1) & helping & (records.lead > 0) & (norm_ratios > self.ordinary))
+
+    def _apply_weights(self, survivors: Survivors, records: Records) -> Survivors:
         """Apply the nodes' weights. The excluded ones are removed, so that they are no witnesses and set no limit."""
         factors = _unless_trusted(survivors, records.weights)
         excluded = [node for node, factor in factors.items() if not factor]
         kept = survivors.weighted(factors, self.name).without(excluded, self.name)
-        # They may be honest, and a backdoor among the rest. So later stages expect as many attackers as they can outvote.
-        surplus = survivors.budget.left(self.trim) - (len(kept.round_) - 1) // 2
-        return replace(kept, budget=survivors.budget.charged(int(np.clip(surplus, 0, len(excluded)))))
+        return replace(kept, budget=survivors.budget.charged(self._counted_as_attackers(survivors, len(excluded))))
+
+    def _counted_as_attackers(self, survivors: Survivors, excluded: int) -> int:
+        """Return how many of the ``excluded`` nodes count against the trim.
+
+        They may be honest, and a backdoor among the rest. So later stages expect as many attackers as they can outvote.
+        """
+        outvoted = (len(survivors.round_) - excluded - 1) // 2
+        surplus = survivors.budget.left(self.trim) - outvoted
+        return int(np.clip(surplus, 0, excluded))
 
     def norm_bound(self, bound: float, context: RunContext) -> float:
         """Return the largest multiple of the usual norm that the root allows."""
@@ -276,7 +362,7 @@ class RootWitness(Stage):
         return replace(model, arrays=ArrayRecord({**model.arrays, **wire.to_arrays(moved)})), state
 
     def save(self, state: _State) -> RecordDict:
-        """Serialise the nodes' records, and what is known of the root, for a checkpoint."""
+        """Serialise the nodes' records and the measurements of the root for a checkpoint."""
         trust = state.trust
         return super().save(
             {
@@ -293,24 +379,32 @@ class RootWitness(Stage):
         state = super().load(records)
         if not state:
             return _State()
-        count = np.size(state.get("nodes")) // 8
-        shapes = {"nodes": (count, 8), "records": (count, len(Records._fields)), "renewal": (np.size(state.get("renewal")),)}
-        shapes["agreement"] = (max(1, np.size(state.get("agreement"))),)  # format 6 has a second value
-        self.finite(state, signed=["records", "agreement"], scalars=(5,), **shapes)
+        count = np.size(state.get("nodes")) // _ID_BYTES
+        shapes = {
+            "nodes": (count, _ID_BYTES),
+            "records": (count, len(Records._fields)),
+            "agreement": (max(1, np.size(state.get("agreement"))),),  # format 6 has a second value
+            "scalars": (5,),
+            "renewal": (np.size(state.get("renewal")),),
+        }
+        self.finite(state, signed=["records", "agreement"], **shapes)
         nodes = dict(zip(ids_from_bytes(state["nodes"]), state["records"].tolist(), strict=True))
         weight, rounds, noise, alert, server_rate = state["scalars"].tolist()
-        trust = Trust(nodes, EarlyMean(float(state["agreement"][0]), weight, rounds), noise, alert)
-        return _State(trust, server_rate, state["renewal"])
+        agreement = EarlyMean(float(state["agreement"][0]), weight, rounds)
+        return _State(Trust(nodes, agreement, noise, alert), server_rate, state["renewal"])
 
 
 def _unless_trusted(survivors: Survivors, factors: Matrix) -> dict[int, float]:
     """Return the factors by node, with 1 for a trusted one."""
     weights = survivors.updates.weights
-    return survivors.by_node(np.where(weights is not None and weights.trusted, 1.0, factors))
+    if weights is None:
+        return survivors.by_node(factors)
+    return survivors.by_node(np.where(weights.trusted, 1.0, factors))
 
 
-def _changed(model: Model, trained: Model, buffers: Model) -> dict[str, Tensor]:
+def _changed_buffers(model: Model, trained: Model, buffers: Model) -> dict[str, Tensor]:
     """Return the root's values of the floating buffers that both it and the nodes change, in the model's order."""
     names = [name for name in model if name in buffers and model[name].is_floating_point()]
-    own = {name: trained[name].to(model[name].dtype, copy=True) for name in names}  # the root may reuse its tensors
-    return {name: own[name] for name in names if not (model[name].equal(own[name]) or model[name].equal(buffers[name]))}
+    of_root = {name: trained[name].to(model[name].dtype, copy=True) for name in names}  # the root may reuse its tensors
+    unchanged = {name for name in names if model[name].equal(of_root[name]) or model[name].equal(buffers[name])}
+    return {name: of_root[name] for name in names if name not in unchanged}

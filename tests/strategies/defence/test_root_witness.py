@@ -16,7 +16,9 @@ from flwr_robustcomp.strategies.defence.recorded_chain import chain_of_0_5
 from flwr_robustcomp.strategies.finding import ROOT
 from flwr_robustcomp.strategies.root import testimony
 from flwr_robustcomp.strategies.root.judge import Judge
+from flwr_robustcomp.strategies.root.majority import MajoritySigns
 from flwr_robustcomp.strategies.root.statistics import moved_statistics, renewal_rates
+from flwr_robustcomp.strategies.root.witness import RootWitness
 from tests.strategies.defence.rooted import (
     SHAPE,
     START,
@@ -109,7 +111,7 @@ def judged(cosines_of, m, rounds, alignment=0.0):
     for number in range(rounds):
         cosines = np.clip(cosines_of(number, trust.of(nodes).weights), -1, 1)
         heard = testimony.Testimony(cosines, cosines, np.full(m, alignment), np.zeros(m, bool), np.ones(m), 1e-3)
-        trust = Judge()(trust.checked(cosines), nodes, heard)
+        trust = Judge()(trust.with_agreement(cosines), nodes, heard)
         history.append(trust.of(nodes).weights)
     return np.array(history)
 
@@ -328,6 +330,30 @@ def test_a_checkpoint_with_learnt_weights_resumes_with_them(tmp_path):
     model, strategy = run(3, rounds=4, folder=tmp_path)
     assert strategy.defence.length_screen is None
     assert np.array_equal(model["w"], run(3, rounds=4, filters=chain)[0]["w"])
+
+
+@pytest.mark.parametrize(
+    ("part", "name", "value"),
+    [
+        (Judge, "smoothing", -1),
+        (Judge, "smoothing", 0),
+        (Judge, "conviction", math.nan),
+        (Judge, "most_doubt", 0.5),
+        (Judge, "signs", None),
+        (MajoritySigns, "own_data", 2),
+        (MajoritySigns, "lasting_help", (0.5, 0.35)),
+        (MajoritySigns, "lasting_help", 0.5),
+        (RootWitness, "judge", "strict"),
+    ],
+)
+def test_a_parameter_out_of_range_is_refused_in_one_line(part, name, value):
+    with pytest.raises(ConfigurationError, match=rf"^{name} of 'root-witness.*' must be .*, got .*$"):
+        part(**{name: value})
+
+
+def test_a_run_config_sets_the_judges_signs():
+    table = {"strategy.stages.root-witness.judge.signs.lasting_help": [0.2, 0.6]}
+    assert [*run(rounds=1, table=table)[1].clipping[0].judge.signs.lasting_help] == [0.2, 0.6]
 
 
 @pytest.mark.parametrize("damage", [{"records": np.full((5, 5), np.nan)}, {"records": np.zeros(3)}, {"scalars": -np.ones(5)}])

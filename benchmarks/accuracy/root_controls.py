@@ -1,0 +1,143 @@
+"""Leaves parts of `RootWitness` out, one at a time (benchmarks/results/controls.md).
+
+Each finished run is a row of a CSV file, so the command resumes. It ends by printing the means with and without each part.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import csv
+import re
+import statistics
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+from unittest import mock
+
+import numpy as np
+
+from benchmarks.accuracy.federations import ATTACKS, MEASURES, Cell, measure, scenario_of
+from flwr_robustcomp.simulations.scenario import Scenario
+from flwr_robustcomp.strategies.root import witness
+from flwr_robustcomp.strategies.root.judge import Judge
+from flwr_robustcomp.strategies.root.majority import MajoritySigns
+from flwr_robustcomp.strategies.root.testimony import Testimony
+from flwr_robustcomp.strategies.root.witness import RootWitness
+
+ATTACKED_ROUNDS = 30
+SLOW_ROUNDS = 20
+"""The rounds of an attacked run, and those of a run with a CNN or with attackers who search."""
+
+FURTHER_ATTACKS = {"idle": {"name": "scaling", "factor": 0.02}}
+"""The attacks that `federations` lacks."""
+
+
+def _zero(result: Any, *_: Any) -> Any:
+    return np.zeros_like(result)
+
+
+def _one(result: Any, *_: Any) -> Any:
+    return np.ones_like(result)
+
+
+class Part(NamedTuple):
+    """A function of the root, and how to do without it: ``neutral`` gets its result and arguments, and returns another."""
+
+    owner: Any
+    function: str
+    neutral: Callable[..., Any] = _zero
+
+    @contextlib.contextmanager
+    def left_out(self) -> Iterator[None]:
+        """Replace the function's results."""
+        original = getattr(self.owner, self.function)
+
+        def replaced(*args: Any, **kwargs: Any) -> Any:
+            return self.neutral(original(*args, **kwargs), *args)
+
+        with mock.patch.object(self.owner, self.function, replaced):
+            yield
+
+
+PARTS = {
+    "alert": Part(Judge, "_alert", lambda *_: 0.0),
+    "held-alert": Part(Judge, "_holds_alert"),
+    "collude": Part(MajoritySigns, "collude"),
+    "collusion": Part(MajoritySigns, "collusion"),
+    "cancel": Part(MajoritySigns, "cancel"),
+    "stalemate": Part(MajoritySigns, "_move_without_best_third"),
+    "split": Part(MajoritySigns, "split"),
+    "neglect": Part(MajoritySigns, "neglect", lambda *_: 0.0),
+    "scatter": Part(Judge, "_scatter", lambda *_: 0.0),
+    "patience": Part(Judge, "_has_helped"),
+    "hostility": Part(Judge, "_is_hostile"),
+    "slow-fall": Part(Judge, "_slow_fall", lambda _, judge, change: change),
+    "missed": Part(Judge, "_missed"),
+    "favour": Part(Judge, "_favour", lambda favour, *_: np.minimum(favour, 0)),
+    "bad-start": Part(Judge, "_starts_badly"),
+    "damping": Part(Testimony, "damping", _one),
+    "scores": Part(Testimony, "scores"),
+    "effort": Part(RootWitness, "_effort", _one),
+    "candidate": Part(RootWitness, "_at_candidate", lambda *_: None),
+    "large-sites": Part(RootWitness, "_large_sites"),
+    "kept-trim": Part(RootWitness, "_counted_as_attackers", lambda _, stage, survivors, excluded: excluded),
+    "statistics": Part(witness, "moved_statistics", lambda _, rate, old, new: new[0]),
+}
+
+
+def short_scenario(cell: str, seed: int, data: Path) -> Scenario:
+    """Return a scenario of `federations`, named FEDERATION/SERVER/ATTACK, without compression and with fewer rounds."""
+    with mock.patch.dict(ATTACKS, FURTHER_ATTACKS):
+        fields = scenario_of(Cell(*cell.split("/")), seed, data).model_dump(exclude_unset=True)
+    fields["compressor"] = "identity"
+    del fields["downlink"]
+    attack = fields.get("attack", {})
+    if cell.startswith("cnn") or "search" in attack.get("name", ""):
+        fields["rounds"] = SLOW_ROUNDS
+    elif attack:
+        fields["rounds"] = ATTACKED_ROUNDS
+    if "start" in attack:
+        attack["start"] = fields["rounds"] // 2 + 1
+    return Scenario.parse(fields)
+
+
+def _read(path: Path) -> dict[tuple[str, str, int], dict[str, str]]:
+    """Return the finished runs by cell, the part left out, and seed."""
+    rows = csv.DictReader(path.read_text(encoding="utf-8").splitlines())
+    return {(row["cell"], row["without"], int(row["seed"])): row for row in rows}
+
+
+def main() -> None:
+    """Run what the results file lacks, and print the accuracy with and without each part."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("data", type=Path, help="a folder with fashion-mnist/")
+    parser.add_argument("--out", type=Path, default=Path("out/root-controls.csv"))
+    parser.add_argument("--seeds", type=int, nargs="+", default=[30, 31, 32])
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=[*PARTS])
+    parser.add_argument("--cell", help="FEDERATION/SERVER/ATTACK, in the place of each part's own")
+    args = parser.parse_args()
+    if not args.out.exists():
+        args.out.parent.mkdir(parents=True, exist_ok=True)
+        args.out.write_text(",".join(COLUMNS) + "\n", encoding="utf-8")
+
+    print("part", "cell", "measure", "with", "without", "gain by seed", sep=" | ")
+    for name in args.parts:
+        part = PARTS[name]
+        cell = args.cell or part.cell
+        for seed, without in itertools.product(args.seeds, ("", name)):
+            if (cell, without, seed) in _read(args.out):
+                continue
+            with part.left_out() if without else contextlib.nullcontext():
+                early, end, *_ = measure(short_scenario(cell, seed, args.data))
+            with args.out.open("a", encoding="utf-8") as file:
+                print(cell, without, seed, early, end, sep=",", file=file)
+        runs = _read(args.out)
+        column = "end" if args.cell else part.column
+        accuracies = np.array([[float(runs[cell, without, seed][column]) for seed in args.seeds] for without in ("", name)])
+        gains = accuracies[0] - accuracies[1]
+        print(name, cell, column, *accuracies.mean(axis=1).round(1), gains.round(1).tolist(), sep=" | ", flush=True)
+
+
+if __name__ == "__main__":
+    main()
