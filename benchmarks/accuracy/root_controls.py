@@ -8,8 +8,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import csv
-import re
-import statistics
+import itertools
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,13 +16,15 @@ from unittest import mock
 
 import numpy as np
 
-from benchmarks.accuracy.federations import ATTACKS, MEASURES, Cell, measure, scenario_of
+from benchmarks.accuracy.federations import ATTACKS, Cell, measure, scenario_of
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.strategies.root import witness
 from flwr_robustcomp.strategies.root.judge import Judge
 from flwr_robustcomp.strategies.root.majority import MajoritySigns
 from flwr_robustcomp.strategies.root.testimony import Testimony
 from flwr_robustcomp.strategies.root.witness import RootWitness
+
+COLUMNS = ("cell", "without", "seed", "early", "end")
 
 ATTACKED_ROUNDS = 30
 SLOW_ROUNDS = 20
@@ -42,11 +43,13 @@ def _one(result: Any, *_: Any) -> Any:
 
 
 class Part(NamedTuple):
-    """A function of the root, and how to do without it: ``neutral`` gets its result and arguments, and returns another."""
+    """A function of the root, and the scenario (``cell``) that it is for."""
 
     owner: Any
     function: str
-    neutral: Callable[..., Any] = _zero
+    cell: str
+    neutral: Callable[..., Any] = _zero  # (the function's result, its arguments) -> the result without the part
+    column: str = "end"  # the measure that shows its effect
 
     @contextlib.contextmanager
     def left_out(self) -> Iterator[None]:
@@ -60,29 +63,32 @@ class Part(NamedTuple):
             yield
 
 
+_FLIPPED = "dirichlet-0.1/root/majority-label-flipping"
+_COPIED = "dirichlet-0.5/root/majority-little-is-enough"
+_REVERSED = "dirichlet-0.1/root/reversed"
+_OVERSHOOT = "equal/root/majority-overshoot"
 PARTS = {
-    "alert": Part(Judge, "_alert", lambda *_: 0.0),
-    "held-alert": Part(Judge, "_holds_alert"),
-    "collude": Part(MajoritySigns, "collude"),
-    "collusion": Part(MajoritySigns, "collusion"),
-    "cancel": Part(MajoritySigns, "cancel"),
-    "stalemate": Part(MajoritySigns, "_move_without_best_third"),
-    "split": Part(MajoritySigns, "split"),
-    "neglect": Part(MajoritySigns, "neglect", lambda *_: 0.0),
-    "scatter": Part(Judge, "_scatter", lambda *_: 0.0),
-    "patience": Part(Judge, "_has_helped"),
-    "hostility": Part(Judge, "_is_hostile"),
-    "slow-fall": Part(Judge, "_slow_fall", lambda _, judge, change: change),
-    "missed": Part(Judge, "_missed"),
-    "favour": Part(Judge, "_favour", lambda favour, *_: np.minimum(favour, 0)),
-    "bad-start": Part(Judge, "_starts_badly"),
-    "damping": Part(Testimony, "damping", _one),
-    "scores": Part(Testimony, "scores"),
-    "effort": Part(RootWitness, "_effort", _one),
-    "candidate": Part(RootWitness, "_at_candidate", lambda *_: None),
-    "large-sites": Part(RootWitness, "_large_sites"),
-    "kept-trim": Part(RootWitness, "_counted_as_attackers", lambda _, stage, survivors, excluded: excluded),
-    "statistics": Part(witness, "moved_statistics", lambda _, rate, old, new: new[0]),
+    "alert": Part(Judge, "_alert", _FLIPPED, lambda *_: 0.0),
+    "held-alert": Part(Judge, "_holds_alert", _FLIPPED),
+    "cancel": Part(MajoritySigns, "cancel", _FLIPPED),
+    "stalemate": Part(MajoritySigns, "_move_without_best_third", _FLIPPED),
+    "collude": Part(MajoritySigns, "collude", _COPIED),
+    "collusion": Part(MajoritySigns, "collusion", "dirichlet-0.5/root/majority-late-inner-product"),
+    "split": Part(MajoritySigns, "split", "equal/root/majority-hidden-ascent"),
+    "neglect": Part(MajoritySigns, "neglect", "dirichlet-0.5/root/majority-push", lambda *_: 0.0),
+    "patience": Part(Judge, "_has_helped", _FLIPPED),
+    "hostility": Part(Judge, "_is_hostile", "dirichlet-0.1/root/majority-late-reversed-short"),
+    "slow-fall": Part(Judge, "_slow_fall", _REVERSED, lambda _, judge, change: change),
+    "effort": Part(RootWitness, "_effort", "dirichlet-0.5/root/majority-idle", _one),
+    "candidate": Part(RootWitness, "_at_candidate", _OVERSHOOT, lambda *_: None),
+    "damping": Part(Testimony, "damping", _OVERSHOOT, _one),
+    "favour": Part(Judge, "_favour", "rare-classes/root/none", lambda favour, *_: np.minimum(favour, 0)),
+    "bad-start": Part(Judge, "_starts_badly", "one-large/root/majority-label-flipping"),
+    "large-sites": Part(RootWitness, "_large_sites", "one-large/root/none", column="early"),
+    "statistics": Part(witness, "moved_statistics", "cnn-dirichlet-0.5/root/none", lambda _, rate, old, new: new[0], "early"),
+    "scatter": Part(Judge, "_scatter", _REVERSED, lambda *_: 0.0),
+    "scores": Part(Testimony, "scores", _REVERSED),
+    "kept-trim": Part(RootWitness, "_counted_as_attackers", _REVERSED, lambda _, stage, survivors, excluded: excluded),
 }
 
 
@@ -133,10 +139,11 @@ def main() -> None:
             with args.out.open("a", encoding="utf-8") as file:
                 print(cell, without, seed, early, end, sep=",", file=file)
         runs = _read(args.out)
-        column = "end" if args.cell else part.column
-        accuracies = np.array([[float(runs[cell, without, seed][column]) for seed in args.seeds] for without in ("", name)])
+        accuracies = np.array(
+            [[float(runs[cell, without, seed][part.column]) for seed in args.seeds] for without in ("", name)]
+        )
         gains = accuracies[0] - accuracies[1]
-        print(name, cell, column, *accuracies.mean(axis=1).round(1), gains.round(1).tolist(), sep=" | ", flush=True)
+        print(name, cell, part.column, *accuracies.mean(axis=1).round(1), gains.round(1).tolist(), sep=" | ", flush=True)
 
 
 if __name__ == "__main__":

@@ -83,7 +83,6 @@ class Judge:
         allowance = self.pardon * (1 - alert) + self.clear * records.weights
         excess = self._evidence(records, testimony, deviation, alert) - allowance
         change = self._paced(excess / self.conviction + alert * collusion, records, collusion)
-        change[self._missed(records, testimony, deviation)] = -self.most_doubt
 
         records = records._replace(doubt=np.clip(before.doubt + testimony.fresh * change, 0, self.most_doubt))
         records = records._replace(favour=self._favour(records, testimony, deviation))
@@ -140,10 +139,10 @@ class Judge:
         """
         gets_patience = self._has_helped(records) & ~self._is_hostile(records, collusion)
         slow_rise = np.minimum(change, self.smoothing / 2)
-        slow_fall = self._slow_fall(change)
-        return np.where(gets_patience, slow_rise, slow_fall)
+        return np.where(gets_patience, slow_rise, self._slow_fall(change))
 
     def _slow_fall(self, change: Matrix) -> Matrix:
+        """Limit the doubt that a reply takes back, so that one good round does not restore an attacker."""
         return np.maximum(change, -self.smoothing)
 
     def _has_helped(self, records: Records) -> Mask:
@@ -153,12 +152,6 @@ class Judge:
     def _is_hostile(self, records: Records, collusion: Matrix) -> Mask:
         """Mark the nodes that collude, or that clearly oppose the root."""
         return np.asarray((collusion > self.signs.alignment) | (records.cosine < -self.clear * self.most_noise))
-
-    def _missed(self, records: Records, testimony: Testimony, deviation: float) -> Mask:
-        """Mark the excluded nodes that clearly help while those with full weight do harm: the model lacks their data."""
-        others_harm = np.median(testimony.at_model[records.weights == 1]) < -deviation
-        helps = np.minimum(testimony.at_model, testimony.at_candidate) > self.clear * deviation
-        return np.asarray((records.doubt >= 1) & (records.merit > 0) & helps & others_harm)
 
     def _favour(self, records: Records, testimony: Testimony, deviation: float) -> Matrix:
         """Favour a node from a clear lead on, until it is doubted. Bar it for good after an exclusion or a suspect start."""

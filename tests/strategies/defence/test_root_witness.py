@@ -201,17 +201,19 @@ def test_high_cosines_of_all_nodes_are_no_sign_of_a_majority():
     assert judged(lambda *_: np.linspace(0.4, 0.8, 10), 10, 25).all()
 
 
-def test_an_excluded_group_returns_at_once_if_the_model_misses_its_data():
-    rounds = [(0.0, 0.5), (0.8, -0.3)]
-    history = judged(lambda number, _: np.repeat(rounds[number], (6, 4)), 10, 2)
-    assert history[:, 0].tolist() == [0, 1]
-
-
 def test_the_later_stages_leave_a_third_too():
     rng = np.random.default_rng(0)
     rows = np.repeat([1, -1], (3, 6))[:, None] + 0.3 * rng.normal(size=(9, 20_000))
     rows[0, :200] += 10
     assert len(play(steady(np.ones(20_000)), rows, [1] * 9, 1).kept) == 3
+
+
+def test_an_excluded_node_leaves_the_trim_to_the_stages_that_stop_a_backdoor():
+    rows = 1 + 0.5 * np.random.default_rng(0).normal(size=(6, 20_000))
+    rows[0, :200] += 12
+    rows[5] *= -1
+    report = play(steady(np.ones(20_000), trim=1, stages={"leniency": False}), rows, [1] * 6, 1)
+    assert [report.filtered[node].filter for node in sorted(report.trimmed)] == ["overreach", "root-witness"]
 
 
 @pytest.mark.parametrize("seen_by_root", [False, True])
@@ -352,8 +354,8 @@ def test_a_parameter_out_of_range_is_refused_in_one_line(part, name, value):
 
 
 def test_a_run_config_sets_the_judges_signs():
-    table = {"strategy.stages.root-witness.judge.signs.lasting_help": [0.2, 0.6]}
-    assert [*run(rounds=1, table=table)[1].clipping[0].judge.signs.lasting_help] == [0.2, 0.6]
+    table = {"strategy.stages.root-witness.judge.signs.separation": 20}
+    assert run(rounds=1, table=table)[1].clipping[0].judge.signs.separation == 20
 
 
 @pytest.mark.parametrize("damage", [{"records": np.full((5, 5), np.nan)}, {"records": np.zeros(3)}, {"scalars": -np.ones(5)}])
