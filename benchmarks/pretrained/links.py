@@ -1,4 +1,8 @@
-"""Time ResNet-18 on a SuperLink and SuperNodes, each behind a rate-limited link. Runs that --out already has are skipped."""
+"""Time ResNet-18 on a SuperLink and SuperNodes, each behind a rate-limited link. Runs that --out already has are skipped.
+
+A combination is FedAvg or the default, on flower-supernode or robustcomp supernode. Stock Flower, fedavg/flower, sets each seed's
+target accuracy and needs all rounds. The others can be cut short with --rounds.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from typing import Any
 
 from huggingface_hub import hf_hub_download
 
-from benchmarks.harness.deployment.superlink import Deployment, wait_for
+from benchmarks.harness.deployment.superlink import SUPERNODES, Deployment, wait_for
 from benchmarks.harness.machine import describe
 from benchmarks.harness.run_config import run_config_toml
 from benchmarks.harness.tcp_counter import TcpCounter
@@ -42,6 +46,10 @@ LATENCY = 0.05
 RECIPES = ("fedavg", "default")
 """The app without the plugin, and with it but without a root."""
 
+STOCK = "fedavg/flower"
+COMBINATIONS = {f"{recipe}/{kind}": {"recipe": recipe, "supernode": kind} for kind in SUPERNODES for recipe in RECIPES}
+"""The fields of each combination's runs."""
+
 _WITHOUT_PLUGIN = (
     ("client_app.py", "from flwr_robustcomp import configured_mod\n", ""),
     ("client_app.py", "mods=[configured_mod]", ""),
@@ -49,7 +57,7 @@ _WITHOUT_PLUGIN = (
     ("server_app.py", "    strategy = configured_strategy(strategy, config, root=root_training(config))\n", ""),
 )
 
-_COMMANDS = ("flower-superlink", "flwr-serverapp", "flower-supernode", "flower-superexec", "flwr-clientapp")
+_COMMANDS = ("flower-superlink", "flwr-serverapp", "flower-supernode", "robustcomp", "flower-superexec", "flwr-clientapp")
 _COMPLETE = re.compile(rf"aggregate_train: (?:Received {NODES} results and 0 failures|kept \d+, trimmed \d+, rejected 0 )")
 
 _STOPWATCH = (
@@ -71,8 +79,11 @@ def _copy_app(folder: Path, config: dict[str, Any], *, plugin: bool) -> Path:
     return folder
 
 
-def measure(config: dict[str, Any], recipe: str, mbit: float) -> list[dict[str, float]]:
-    """Run a deployment; return each round's accuracy, seconds, bytes of a node, and processor seconds by command."""
+def measure(config: dict[str, Any], recipe: str, supernode: str, mbit: float) -> dict[str, Any]:
+    """Run a deployment; return the bytes of memory of an idle node after the run, and the rounds.
+
+    A round has its accuracy, its seconds, the bytes of a node, and processor seconds by command.
+    """
     weights = Path(hf_hub_download(config["model"], "model.safetensors")).parent  # the deployment stays on loopback
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="links-")))
@@ -82,7 +93,9 @@ def measure(config: dict[str, Any], recipe: str, mbit: float) -> list[dict[str, 
         links = {f"node-{index}": stack.enter_context(TcpCounter(deployment.port, mbit, LATENCY)) for index in range(NODES)}
         deployment.register(*links)
         nodes = [
-            deployment.supernode(name, {"num-partitions": NODES, "partition-id": index}, port=link.port, home=name)
+            deployment.supernode(
+                name, {"num-partitions": NODES, "partition-id": index}, port=link.port, home=name, kind=supernode
+            )
             for index, (name, link) in enumerate(links.items())
         ]
         wait_for(lambda: all(node.connected for node in nodes), "the SuperNodes")
@@ -98,13 +111,16 @@ def measure(config: dict[str, Any], recipe: str, mbit: float) -> list[dict[str, 
         wait_for(is_over, "the run", patience=7200)
         if not times.exists() or len(_COMPLETE.findall(run.log)) != config["timed-rounds"]:
             raise RuntimeError(f"the run failed or lacks replies:\n{run.log[-3000:]}")
+        deployment.status()  # meanwhile the last message's process ends
+        idle_bytes = deployment.memory("node-0")
         rounds = json.loads(times.read_text(encoding="utf-8"))
     ends = [record.pop("end") for record in rounds]
     totals = [{"seconds": end} | samples[max(moment for moment in samples if moment <= end)] for end in ends]
-    return [
+    records = [
         record | {field: round(after[field] - before[field], 2) for field in after}
         for record, (before, after) in zip(rounds[1:], itertools.pairwise(totals), strict=True)
     ]
+    return {"idle_bytes": idle_bytes, "rounds": records}
 
 
 def estimate(data: Path, rounds: int) -> dict[str, Any]:
@@ -127,8 +143,8 @@ def _overhead(record: dict[str, float]) -> float:
 
 
 def target_of(file: Path, mbit: float, seed: int) -> float:
-    """Return the accuracy at which FedAvg levels off, less a point; NaN if its run stopped before the schedule did."""
-    rounds = read_runs(file, recipe="fedavg", mbit=mbit, seed=seed)[0]["rounds"]
+    """Return the accuracy at which FedAvg levels off, less a point; NaN without a whole run of stock Flower."""
+    rounds = next((run["rounds"] for run in read_runs(file, **COMBINATIONS[STOCK], mbit=mbit, seed=seed)), [])
     whole = len(rounds) == _SCHEDULE["num-server-rounds"]
     return fmean(record["accuracy"] for record in rounds[-_LAST:]) - _SHORTFALL if whole else math.nan
 
@@ -137,16 +153,47 @@ def _reached(run: dict[str, Any], target: float) -> int | None:
     return next((number for number, record in enumerate(run["rounds"], 1) if record["accuracy"] >= target), None)
 
 
-def _seconds_to_target(file: Path, recipe: str, mbit: float) -> float:
-    """Return the mean time to each seed's target; NaN unless every run reaches it."""
-    counted = [(run, _reached(run, target_of(file, mbit, run["seed"]))) for run in read_runs(file, recipe=recipe, mbit=mbit)]
-    return fmean(sum(r["seconds"] for r in run["rounds"][:count]) if count else math.nan for run, count in counted)
+def _seconds_to_target(file: Path, run: dict[str, Any]) -> float:
+    """Return a run's time to its seed's target; NaN if it does not reach it."""
+    count = _reached(run, target_of(file, run["mbit"], run["seed"]))
+    return sum(record["seconds"] for record in run["rounds"][:count]) if count else math.nan
+
+
+def compare(file: Path, mbit: float, seeds: list[int]) -> None:
+    """Print a line for each combination that has all these seeds, with means over them."""
+    stock_seconds = math.nan
+    for name, fields in COMBINATIONS.items():
+        runs = [run for run in read_runs(file, **fields, mbit=mbit) if run["seed"] in seeds]
+        if len(runs) < len(seeds):
+            continue
+        seconds = fmean(_seconds_to_target(file, run) for run in runs)
+        if name == STOCK:
+            stock_seconds = seconds
+        later = [record["seconds"] for run in runs for record in run["rounds"][1:]]
+        print(
+            f"{mbit:g} Mbit/s, {name}: {seconds:.0f} s to the target, {stock_seconds / seconds:.1f} times sooner than stock; "
+            f"a later round {fmean(later):.1f} s; an idle node {fmean(run['idle_bytes'] for run in runs) / 1e6:.0f} MB"
+        )
+
+
+def check_trial(options: argparse.Namespace) -> None:
+    """Print the seconds that the default saves on Flower's SuperNodes, beside the estimate of `robustcomp trial`."""
+    trial = {"recipe": "trial", "rounds": options.rounds}
+    if not read_runs(options.out, **trial):
+        append_run(options.out, trial | estimate(options.data, options.rounds))
+    predicted = Saving(**read_runs(options.out, **trial)[0]["saving"])
+    for mbit in options.mbit:
+        runs = {recipe: read_runs(options.out, recipe=recipe, supernode="flower", mbit=mbit) for recipe in RECIPES}
+        seconds = {recipe: fmean(sum(map(_overhead, run["rounds"])) for run in runs[recipe]) for recipe in RECIPES}
+        saved = seconds["fedavg"] - seconds["default"]
+        print(f"{mbit:g} Mbit/s, equal rounds: {saved:.0f} s saved; the trial estimates {predicted.seconds(mbit):.0f} s")
 
 
 def show(run: dict[str, Any], target: float) -> None:
     """Print where the time went, until the target accuracy and in the whole run."""
     rounds, reached = run["rounds"], _reached(run, target)
-    print(f"{run['recipe']} at {run['mbit']:g} Mbit/s, seed {run['seed']}, reaches {target:.1%} in round {reached}")
+    name = f"{run['recipe']}/{run['supernode']}"
+    print(f"{name} at {run['mbit']:g} Mbit/s, seed {run['seed']}, reaches {target:.1%} in round {reached}")
     for count in sorted({reached or len(rounds), len(rounds)}):
         total = {field: sum(record[field] for record in rounds[:count]) for field in rounds[0].keys() - {"empty"}}
         transfer = 8 * (total["down"] + total["up"]) / (run["mbit"] * 1e6)
@@ -171,26 +218,25 @@ def main() -> None:
     parser.add_argument("--mbit", type=float, nargs="+", default=[10], help="of each node, in each direction")
     parser.add_argument("--seeds", type=int, nargs="+", default=[FIRST_SEED, FIRST_SEED + 1])
     parser.add_argument("--rounds", type=int, default=_SCHEDULE["num-server-rounds"], help="stop the schedule early")
+    parser.add_argument("--only", nargs="+", choices=COMBINATIONS, default=COMBINATIONS, help="the combinations to run")
+    parser.add_argument("--trial", action="store_true", help="also check the estimate of robustcomp trial")
     options = parser.parse_args()
-    for seed, mbit, recipe in itertools.product(options.seeds, options.mbit, RECIPES):
-        case = {"recipe": recipe, "mbit": mbit, "seed": seed}
+    if not 2 <= options.rounds <= _SCHEDULE["num-server-rounds"]:
+        parser.error(f"--rounds must be from 2 to {_SCHEDULE['num-server-rounds']}, got {options.rounds}")
+    if options.trial and not {STOCK, "default/flower"} <= set(options.only):
+        parser.error(f"--only must include {STOCK} and default/flower for --trial, got {' '.join(options.only)}")
+    chosen = [fields for name, fields in COMBINATIONS.items() if name in options.only]
+    for seed, mbit, fields in itertools.product(options.seeds, options.mbit, chosen):
+        case = fields | {"mbit": mbit, "seed": seed}
         if not read_runs(options.out, **case):
             config = APP.run_config(options.data) | _SCHEDULE | {"seed": seed, "timed-rounds": options.rounds}
             machine = {"machine": describe(), "load": round(os.getloadavg()[0], 1)}
-            append_run(options.out, case | machine | {"rounds": measure(config, recipe, mbit)})
+            append_run(options.out, case | machine | measure(config, **fields, mbit=mbit))
         show(read_runs(options.out, **case)[0], target_of(options.out, mbit, seed))
     for mbit in options.mbit:
-        dense, packed = (_seconds_to_target(options.out, recipe, mbit) for recipe in RECIPES)
-        print(f"{mbit:g} Mbit/s, to the target: {packed:.0f} s against {dense:.0f} s, {dense / packed:.1f} times sooner")
-    trial = {"recipe": "trial", "rounds": options.rounds}
-    if not read_runs(options.out, **trial):
-        append_run(options.out, trial | estimate(options.data, options.rounds))
-    predicted = Saving(**read_runs(options.out, **trial)[0]["saving"])
-    for mbit in options.mbit:
-        runs = {recipe: read_runs(options.out, recipe=recipe, mbit=mbit) for recipe in RECIPES}
-        seconds = {recipe: fmean(sum(map(_overhead, run["rounds"])) for run in runs[recipe]) for recipe in RECIPES}
-        saved = seconds["fedavg"] - seconds["default"]
-        print(f"{mbit:g} Mbit/s, equal rounds: {saved:.0f} s saved; the trial estimates {predicted.seconds(mbit):.0f} s")
+        compare(options.out, mbit, options.seeds)
+    if options.trial:
+        check_trial(options)
 
 
 if __name__ == "__main__":

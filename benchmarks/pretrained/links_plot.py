@@ -8,10 +8,12 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
+from benchmarks.harness.deployment.superlink import SUPERNODES
 from benchmarks.pretrained.apps import RESULTS, read_runs
-from benchmarks.pretrained.links import target_of
+from benchmarks.pretrained.links import COMBINATIONS, STOCK, target_of
 
-_LINES = {"fedavg": ("FedAvg", "#D55E00", "s"), "default": ("default", "#0072B2", "o")}
+_RECIPES = {"fedavg": ("FedAvg", "#D55E00", "s"), "default": ("default", "#0072B2", "o")}
+_NODES = {"flower": {"linestyle": "--", "markerfacecolor": "white"}, "robustcomp": {"linestyle": "-"}}
 
 
 def main() -> None:
@@ -23,13 +25,15 @@ def main() -> None:
     options = parser.parse_args()
     figure = Figure(figsize=(8, 3), layout="constrained")
     axes = figure.subplots()
-    for recipe, (label, colour, marker) in _LINES.items():
-        runs = read_runs(options.runs, recipe=recipe, mbit=options.mbit)
-        for index, run in enumerate(runs):
+    for fields in COMBINATIONS.values():
+        recipe, colour, marker = _RECIPES[fields["recipe"]]
+        label = f"{recipe}, {' '.join(SUPERNODES[fields['supernode']])}"
+        style = {"color": colour, "marker": marker, "markersize": 4, **_NODES[fields["supernode"]]}
+        for index, run in enumerate(read_runs(options.runs, **fields, mbit=options.mbit)):
             minutes = [*accumulate(record["seconds"] / 60 for record in run["rounds"])]
             accuracies = [100 * record["accuracy"] for record in run["rounds"]]
-            axes.plot(minutes, accuracies, color=colour, marker=marker, label=None if index else label)
-    for index, run in enumerate(runs):
+            axes.plot(minutes, accuracies, label=None if index else label, **style)
+    for index, run in enumerate(read_runs(options.runs, **COMBINATIONS[STOCK], mbit=options.mbit)):
         label = "" if index else "FedAvg's last three rounds, less a point"
         axes.axhline(100 * target_of(options.runs, options.mbit, run["seed"]), color="0.4", linestyle=":", label=label)
     axes.set(xlabel=f"minutes at {options.mbit:g} Mbit/s", ylabel="test accuracy, %", xlim=(0, None))

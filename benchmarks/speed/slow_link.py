@@ -67,7 +67,7 @@ def measure(recipe: str) -> list[dict[str, Any]]:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="slow-link-")))
         app = _copy_app(folder, recipe)
-        deployment = stack.enter_context(Deployment(folder / "deployment", warm=True, hasty=True))
+        deployment = stack.enter_context(Deployment(folder / "deployment", warm=True))
         links = {name: stack.enter_context(TcpCounter(deployment.port, mbit)) for name, mbit in MBIT.items()}
         slow, events = deployment.register(*links)["slow"], {}
         (file := folder / "rounds.jsonl").touch()

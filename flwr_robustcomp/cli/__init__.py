@@ -22,6 +22,7 @@ class _Command(NamedTuple):
     function: str
     summary: str
     example: str
+    parsing: dict[str, bool] | None = None
 
 
 _COMMANDS = {
@@ -36,6 +37,12 @@ _COMMANDS = {
     ),
     "report": _Command("report:report_command", "Make an HTML report of recorded runs.", "out/regression"),
     "watch": _Command("watch:watch_command", "Follow a run in the browser or the terminal.", "out/regression"),
+    "supernode": _Command(
+        "supernode:supernode_command",
+        "Run a SuperNode that imports an app's libraries once.",
+        "--superlink 127.0.0.1:8000 --insecure",
+        {"allow_extra_args": True, "ignore_unknown_options": True},
+    ),
     "roster": _Command("roster:roster_command", "Draft a roster from the sizes that nodes reported.", "records"),
     "rollback": _Command(
         "rollback:rollback_command", "Set a run back to an earlier round, without a node.", "checkpoints --to 19 --without 4711"
@@ -59,7 +66,8 @@ class _LazyCommands(UserDict[str, click.Command]):
         command = _COMMANDS[name]
         function = pkgutil.resolve_name(f"{__name__}.{command.function}")
         single = typer.Typer(add_completion=False)
-        single.command(name, cls=Command, epilog=f"Example: robustcomp {name} {command.example}".rstrip())(function)
+        epilog = f"Example: robustcomp {name} {command.example}".rstrip()
+        single.command(name, cls=Command, epilog=epilog, context_settings=command.parsing)(function)
         return typer.main.get_command(single)
 
 
@@ -103,6 +111,8 @@ def _before_command(
     """Silence Flower's per-round log messages, which would bury the progress bar."""
     from flwr_robustcomp.flower import LOG
 
+    if context.invoked_subcommand == "supernode":  # whose output is Flower's log
+        return
     level = LOG.level
     context.call_on_close(lambda: LOG.setLevel(level))
     LOG.setLevel(logging.ERROR)

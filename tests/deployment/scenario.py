@@ -83,7 +83,7 @@ def play(folder: Path, *, warm: bool = not EXHAUSTIVE) -> Outcome:
         deployment.make_key("stranger")
         ports = {"first": relay.port}
         nodes = {name: _start(deployment, name, ports.get(name)) for name in ROLES if name != "late"}
-        stranger = deployment.supernode("stranger", _node_config("first"), cold=True)
+        stranger = deployment.supernode("stranger", _node_config("first"))
         wait_for(lambda: all(node.connected for node in nodes.values()), "the SuperNodes")
         run = deployment.run(app, {"num-server-rounds": ROUNDS, "fraction-evaluate": 0.0, "min-nodes": 4})
         with pauses.after(run, 1):

@@ -12,6 +12,7 @@ import re
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
@@ -21,12 +22,16 @@ from typing import Any, Self
 
 from benchmarks.harness.deployment.credentials import make_certificates, make_node_key
 from benchmarks.harness.deployment.relay import Relay, relay
-from benchmarks.harness.deployment.warm import READY, Forked, fork, write_commands
+from benchmarks.harness.deployment.warm import Forked, write_commands
 from benchmarks.harness.machine import free_ports
 from benchmarks.harness.processes import Family, Process
 from benchmarks.harness.run_config import ConfigValue, run_config_toml, toml_value
+from flwr_robustcomp.supernode.launcher import SOCKET
 
-__all__ = ["Deployment", "Node", "Run", "wait_for"]
+__all__ = ["SUPERNODES", "Deployment", "Node", "Run", "wait_for"]
+
+SUPERNODES = {"flower": ("flower-supernode",), "robustcomp": ("robustcomp", "supernode")}
+"""The commands that start a node."""
 
 _POLL = "FLWR_SUPEREXEC_TASK_POLL_INTERVAL"
 _TOKEN = "FLWR_DEPLOYMENT_TOKEN"
@@ -116,7 +121,7 @@ class Run(_Logged):
         """Wait until it is over; raise with the end of its log if that takes too long."""
         try:
             self.process.wait(timeout=patience)
-        except (TimeoutError, subprocess.TimeoutExpired) as error:
+        except subprocess.TimeoutExpired as error:
             raise TimeoutError(f"the run did not end in {patience:g} s:\n{self.log[-3000:]}") from error
 
 
@@ -128,12 +133,11 @@ class Deployment:
     folder : Path
         Holds Flower's home, credentials and logs.
     warm : bool
-        Whether Flower's processes are forked from a warm one, and look for messages more often (`warm.py`).
-    hasty : bool
-        Whether warm processes look about three times a second instead of once. That costs processor time.
+        Whether the nodes are `robustcomp supernode`, and all processes are forks of one (`warm.py`), which no user has.
+        Otherwise every command runs as installed.
     """
 
-    def __init__(self, folder: Path, *, warm: bool = False, hasty: bool = False) -> None:
+    def __init__(self, folder: Path, *, warm: bool = False) -> None:
         self.folder = folder
         self.home = folder / "home"
         self.home.mkdir(parents=True)
@@ -154,13 +158,9 @@ class Deployment:
             "NO_PROXY": "*",
             "no_proxy": "*",
         }
-        self._warm = f"flwr-{token}" if warm else ""
-        self._patience = 0.4 if hasty else 1.0
-        if hasty:
-            self._environ[_POLL] = "0.3"
-        if warm:
-            commands = write_commands(folder / "bin", self._warm)
-            self._environ["PATH"] = os.pathsep.join([str(commands), self._environ["PATH"]])
+        self._warm = warm
+        self._fork_server: Path | None = None
+        self._stack = contextlib.ExitStack()
         (self.home / "config.toml").write_text(
             '[superlink]\ndefault = "deployment"\n\n[superlink.deployment]\n'
             f'address = "127.0.0.1:{self.port}"\nroot-certificates = "{self.certificates.authority}"\n',
@@ -173,20 +173,23 @@ class Deployment:
         tls = ["--ssl-ca-certfile", str(own.authority), "--ssl-certfile", str(own.certificate), "--ssl-keyfile", str(own.key)]
         command = ["flower-superlink", *tls, "--enable-supernode-auth", "--host", "127.0.0.1", "--port", str(self.port)]
         try:
+            # A socket's path must be short. A node that is killed leaves its folder here.
+            scratch = tempfile.TemporaryDirectory(prefix="fl-", ignore_cleanup_errors=True)
+            self._environ["TMPDIR"] = self._stack.enter_context(scratch)
             if self._warm:
-                forking = [sys.executable, "-m", "benchmarks.harness.deployment.warm", self._warm, str(self._patience)]
-                forks = _Logged(*self._start("warm", forking, cold=True))
-                wait_for(lambda: READY in self._living(forks).log, "the process that forks")
+                self._start_fork_server(Path(scratch.name, "forks"))
             self.superlink = _Logged(*self._start("superlink", command))
             wait_for(lambda: "Uvicorn running on" in self._living(self.superlink).log, "the SuperLink")
         except BaseException:
             self._family.end(grace=3.0)
+            self._stack.close()
             raise
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         """End everything that was started."""
-        self._family.end(grace=5.0)
+        with self._stack:
+            self._family.end(grace=5.0)
 
     def register(self, *names: str) -> dict[str, int]:
         """Make a key for each name and register it; return the node ids."""
@@ -212,19 +215,20 @@ class Deployment:
         *,
         port: int | None = None,
         home: str | None = None,
-        cold: bool = False,
+        kind: str | None = None,
     ) -> Node:
         """Start a SuperNode with the key of a name; ``port`` may be a relay's, ``home`` names an empty home of its own.
 
-        A ``cold`` one is never forked, so that its exit status is known.
+        ``kind`` is a key of `SUPERNODES`. By default a warm deployment has ours, and another one Flower's.
         """
         config = " ".join(f"{key}={toml_value(value)}" for key, value in node_config.items())
-        command = ["flower-supernode", "--root-certificates", str(self.certificates.authority)]
+        program = SUPERNODES[kind or ("robustcomp" if self._warm else "flower")]
+        command = [*program, "--root-certificates", str(self.certificates.authority)]
         command += ["--superlink", f"127.0.0.1:{port or self.port}", "--node-config", config]
         command += ["--auth-supernode-private-key", str(self.folder / f"{name}.key")]
         command += ["--host", "127.0.0.1", "--port"]
         own = {} if home is None else {"FLWR_HOME": str(self.folder / home)}
-        return Node(lambda: self._start(f"supernode-{home or name}", [*command, str(*free_ports(1))], own, cold=cold))
+        return Node(lambda: self._start(f"supernode-{home or name}", [*command, str(*free_ports(1))], own))
 
     def run(self, app: Path, run_config: Mapping[str, ConfigValue]) -> Run:
         """Start a run of an app and stream its log."""
@@ -249,29 +253,50 @@ class Deployment:
         """Return everything that lives of it: what was started here, and what that has started."""
         return self._family.living()
 
+    def memory(self, home: str) -> int:
+        """Return the bytes that the processes of the node with this home hold, without mapped files. Shared pages count once."""
+        kibibytes = 0
+        for process in Family(f"FLWR_HOME={self.folder / home}").living():
+            with contextlib.suppress(OSError):
+                rollup = Path("/proc", str(process.pid), "smaps_rollup").read_text(encoding="ascii")
+                kibibytes += sum(map(int, re.findall(r"^Pss_Anon:\s+(\d+)", rollup, re.MULTILINE)))
+        return 1024 * kibibytes
+
     @contextlib.contextmanager
     def relay(self) -> Iterator[Relay]:
         """Put a counting relay before the SuperLink."""
         with relay(self.certificates, self.port) as one:
             yield one
 
+    def _start_fork_server(self, folder: Path) -> None:
+        folder.mkdir()
+        self._environ["PATH"] = os.pathsep.join([str(write_commands(folder)), self._environ["PATH"]])
+        command = [sys.executable, "-m", "benchmarks.harness.deployment.warm", str(folder)]
+        process, log = self._start("warm", command, stdin=subprocess.PIPE)
+        self._stack.enter_context(process)
+        wait_for(lambda: self._living(_Logged(process, log)) and (folder / SOCKET).exists(), "the fork server")
+        self._fork_server = folder
+
     def _start(
-        self, name: str, command: list[str], further: Mapping[str, str] | None = None, *, cold: bool = False
+        self, name: str, command: list[str], further: Mapping[str, str] | None = None, *, stdin: int = subprocess.DEVNULL
     ) -> tuple[subprocess.Popen[bytes] | Forked, Path]:
         log = self.folder / f"{name}.log"
         environment = self._environ | dict(further or {})
         with log.open("wb") as output:
-            if self._warm and not cold:
-                return fork(self._warm, command, environment, self.folder, output.fileno()), log
+            if self._fork_server is not None:
+                forked = Forked(self._fork_server, command, environment, self.folder, output.fileno())
+                self._stack.enter_context(forked.connection)
+                return forked, log
             process = subprocess.Popen(
                 command,
                 env=environment,
                 cwd=self.folder,
-                stdin=subprocess.DEVNULL,
+                stdin=stdin,
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
             )
+        self._stack.callback(process.poll)
         return process, log
 
     @staticmethod
