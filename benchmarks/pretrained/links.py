@@ -1,7 +1,7 @@
 """Time ResNet-18 on a SuperLink and SuperNodes, each behind a rate-limited link. Runs that --out already has are skipped.
 
-A combination is FedAvg or the default, on flower-supernode or robustcomp supernode. Stock Flower, fedavg/flower, sets each seed's
-target accuracy and needs all rounds. The others can be cut short with --rounds.
+A combination is FedAvg or the default, on flower-supernode or robustcomp supernode. Stock Flower, fedavg/flower, sets each
+seed's target accuracy and needs all rounds. The others can be cut short with --rounds.
 """
 
 from __future__ import annotations

@@ -254,7 +254,7 @@ class Deployment:
         return self._family.living()
 
     def memory(self, home: str) -> int:
-        """Return the bytes that the processes of the node with this home hold, without mapped files. Shared pages count once."""
+        """Return the bytes in the processes of the node with this home, without mapped files. Shared pages count once."""
         kibibytes = 0
         for process in Family(f"FLWR_HOME={self.folder / home}").living():
             with contextlib.suppress(OSError):
