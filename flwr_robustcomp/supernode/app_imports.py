@@ -10,7 +10,7 @@ import zipfile
 from collections.abc import Iterator
 from itertools import accumulate
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 __all__ = ["LIBRARIES", "AppSource", "Import"]
 
@@ -30,7 +30,7 @@ class Import(NamedTuple):
 class AppSource:
     """The Python files of a Flower App Bundle (FAB)."""
 
-    def __init__(self, fab: Path) -> None:
+    def __init__(self, fab: Path | BinaryIO) -> None:
         with zipfile.ZipFile(fab) as bundle:
             project = tomllib.loads(bundle.read("pyproject.toml").decode())
             self._files = {name: bundle.read(name) for name in bundle.namelist() if name.endswith(".py")}

@@ -41,8 +41,7 @@ def serve(folder: str) -> None:
         os.close(stream)
     command, environment, cwd = json.loads(request)
     sys.argv = command
-    os.environ.clear()
-    os.environ.update(environment)
+    os.environ.update(environment)  # what libraries have set at their import stays
     os.chdir(cwd)
     _reseed(generators)
 

@@ -29,19 +29,16 @@ _NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 
 def main(folder: str) -> object:
     """Become the fork server of a node's folder; in a fork, return the result of ``flwr-clientapp``."""
-    environment = dict(os.environ)
     try:
         command = load_command(CLIENT_APP)
         prepare_client_app()
         with _without_cuda():
             _preload(AppSource(Path(folder, FAB)))
         _check_forkable()
-        set_by_libraries = dict(os.environ.items() - environment.items())
         serve(folder)
     except Exception as error:  # noqa: BLE001 (an import can raise anything; the node logs it and goes on cold)
         Path(folder, FAILURE).write_text(f"{type(error).__name__}: {error}", encoding="utf-8", errors="replace")
         return 1
-    os.environ.update(set_by_libraries)
     hold_lock(folder)
     return command()
 

@@ -74,7 +74,7 @@ PAPERS = {
 def play(folder: Path, *, warm: bool = not EXHAUSTIVE) -> Outcome:
     """Play it on free ports of the loopback interface, in an empty folder.
 
-    With ``warm``, Flower's processes are forked and poll more often. Without it, Flower is as installed, and takes minutes.
+    With ``warm``, the nodes are `robustcomp supernode`, and all processes are forks. Otherwise Flower is as installed.
     """
     app = _app(folder / "app")
     pauses = Pauses(app, (1, ROUNDS - 1))

@@ -175,9 +175,10 @@ class Deployment:
         try:
             # A socket's path must be short. A node that is killed leaves its folder here.
             scratch = tempfile.TemporaryDirectory(prefix="fl-", ignore_cleanup_errors=True)
-            self._environ["TMPDIR"] = self._stack.enter_context(scratch)
+            self.scratch = Path(self._stack.enter_context(scratch))
+            self._environ["TMPDIR"] = str(self.scratch)
             if self._warm:
-                self._start_fork_server(Path(scratch.name, "forks"))
+                self._start_fork_server(self.scratch / "forks")
             self.superlink = _Logged(*self._start("superlink", command))
             wait_for(lambda: "Uvicorn running on" in self._living(self.superlink).log, "the SuperLink")
         except BaseException:

@@ -1,0 +1,129 @@
+"""A node has one app's libraries in its template, keeps its messages in order, and starts them cold after a failure."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+import torch
+
+from flwr_robustcomp.supernode import node as node_module
+from flwr_robustcomp.supernode import template
+from flwr_robustcomp.supernode.launcher import COMMANDS, SOCKET
+from flwr_robustcomp.supernode.node import WarmNode
+from tests.simulations.kit import gone, until
+from tests.supernode.bundles import fab
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="forks need Linux")
+
+NUMPY = fab({"app.py": "import numpy\nfrom flwr_robustcomp import configured_mod\nraise SystemExit('the app was run')"})
+TORCH = fab({"app.py": "import torch"})
+
+
+@pytest.fixture
+def node():
+    with contextlib.closing(WarmNode()) as node:
+        yield node
+
+
+def start(node, name, bundle):
+    node.prepare(name, bundle)
+    assert until(node.is_ready, patience=300)
+
+
+def has_torch(node):
+    return "libtorch" in Path(f"/proc/{node._template.pid}/maps").read_text()
+
+
+def launch(node, *arguments, installed=Path(sys.executable).parent):
+    path = os.pathsep.join([str(node.folder / COMMANDS), str(installed), os.defpath])
+    streams = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    return subprocess.Popen(["flwr-clientapp", *arguments], env=os.environ | {"PATH": path}, text=True, **streams)
+
+
+def test_only_the_user_can_enter_the_folder_and_it_goes_with_the_node():
+    with contextlib.closing(WarmNode()) as node:
+        folder = node.folder.resolve()
+        assert folder.stat().st_mode & 0o777 == 0o700
+    assert not folder.exists()
+
+
+@pytest.mark.processes
+def test_each_app_has_its_own_libraries_and_a_killed_template_costs_one_line(node, caplog):
+    node.prepare("torch", TORCH)
+    assert not node.is_ready() or (node.folder / SOCKET).exists()
+    start(node, "torch", TORCH)
+    first = node._template.pid
+    assert has_torch(node)
+
+    start(node, "numpy", NUMPY)
+    assert not has_torch(node) and not gone([first]) and not caplog.messages
+    with launch(node, "--help") as warm:
+        assert "--token" in warm.communicate()[0]
+
+    os.kill(node._template.pid, signal.SIGKILL)
+    assert not gone([node._template.pid])
+    assert until(lambda: node.is_ready() and caplog.messages)
+    start(node, "numpy", NUMPY)
+    with launch(node, "--help") as cold:
+        output, errors = cold.communicate()
+    assert "--token" in output and "robustcomp" not in errors
+    assert len(caplog.messages) == 1 and "cold" in caplog.text
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("files", "reason"),
+    [
+        ({"app.py": "import numpy.missing"}, "numpy.missing"),
+        ({"app.py": "import flwr_robustcomp", "flwr_robustcomp/__init__.py": ""}, "its own module flwr_robustcomp"),
+    ],
+)
+def test_a_template_that_fails_costs_one_line(node, files, reason, caplog, capfd):
+    for _ in range(2):
+        start(node, "broken", fab(files))
+    (line,) = caplog.messages
+    assert "cold" in line and reason in line
+    assert not (node.folder / SOCKET).exists() and "Traceback" not in capfd.readouterr().err
+
+
+def test_a_template_refuses_to_fork_with_a_thread_or_cuda(monkeypatch):
+    monkeypatch.setattr(threading, "active_count", lambda: 2)
+    with pytest.raises(RuntimeError, match="thread"):
+        template._check_forkable()
+    monkeypatch.setattr(threading, "active_count", lambda: 1)
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+    with pytest.raises(RuntimeError, match="GPU"):
+        template._check_forkable()
+
+
+@pytest.fixture
+def saving(node, tmp_path, monkeypatch):
+    """Yield a message's process that has replied, and saves its state when its input is closed."""
+    monkeypatch.setattr(node, "_start_template", lambda fab: None)
+    (installed := tmp_path / "flwr-clientapp").write_text('#!/bin/sh\necho replied; read line; : > "$1"\n')
+    installed.chmod(0o700)
+    with launch(node, tmp_path / "saved", installed=tmp_path) as process:
+        assert process.stdout.readline() == "replied\n"
+        yield process
+
+
+def test_a_message_waits_until_the_last_ones_process_has_ended(node, saving, tmp_path):
+    (timer := threading.Timer(0.2, saving.stdin.close)).start()
+    node.prepare("numpy", NUMPY)
+    is_saved = (tmp_path / "saved").exists()
+    timer.join()
+    assert is_saved
+
+
+def test_a_process_that_hangs_holds_up_one_message_only(node, saving, monkeypatch, caplog):
+    monkeypatch.setattr(node_module, "_PATIENCE", 0.05)
+    for _ in range(2):
+        node.prepare("numpy", NUMPY)
+    assert len(caplog.messages) == 1 and saving.poll() is None
