@@ -36,7 +36,9 @@ from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp import configured_mod
 
-client, server, LOADED_IN = ClientApp(mods=[configured_mod]), ServerApp(), os.getpid()
+client = ClientApp(mods=[configured_mod])
+server = ServerApp()
+LOADED_IN = os.getpid()
 
 @client.train()
 def train(message, context):
