@@ -33,7 +33,7 @@ CLIENT_APP, SUPERNODE = "flwr-clientapp", "flower-supernode"
 _PARSER = "flwr.supernode.cli.flower_supernode:_parse_args_run_supernode"
 _STATE = "flwr.supernode.nodestate.in_memory_nodestate:InMemoryNodeState"
 _MAIN_LOOP = "flwr.supernode.start_client_internal:"
-_CLIENT_RUNTIME = "flwr.supernode.runtime.run_clientapp:"
+_RECEIVE = "_pull_and_store_message"
 
 _LATE_IMPORTS = ("httpcore", "certifi")
 """Modules that Flower's HTTP client imports when it connects."""
@@ -54,7 +54,7 @@ def reason_to_stay_cold() -> str | None:
     """Return why the SuperNode of `sys.argv` cannot use a template, or None. Exit as Flower does on ``-h`` or a wrong flag."""
     parser, state = internal(_PARSER), internal(_STATE)
     hooks_fit = _takes(getattr(state, "create_task", None), "fab_hash") and hasattr(state, "claim_task")
-    if parser is None or not hooks_fit or not hasattr(state, "get_fab"):
+    if parser is None or not hooks_fit or not hasattr(state, "get_fab") or internal(_MAIN_LOOP + _RECEIVE) is None:
         return f"Flower {flower_version()} has changed its SuperNode; upgrade flwr_robustcomp"
     options = parser().parse_args()
     if getattr(options, "isolation", None) != "subprocess":
@@ -73,50 +73,65 @@ def hook_supernode(prepare: Callable[[str, bytes], None], is_ready: Callable[[],
         Gets the hash and the bytes of a message's app, after Flower has verified it and before the message is downloaded.
     is_ready : callable
         Whether the message's process may start. Until then its task stays unclaimed, since a claim expires in 30 s.
+
+    Notes
+    -----
+    A task also stays unclaimed until its message is downloaded. A process that started earlier would ask for the message after
+    1, 2, 4 and 8 s. A quick one could also answer a message whose receipt then fails, and put every later reply off by one.
     """
-    state_class, pauses = internal(_STATE), Pauses()
+    main_loop = internal(_MAIN_LOOP)
+    state_class = internal(_STATE)
+    receive_message = getattr(main_loop, _RECEIVE)
     create_task, claim_task = state_class.create_task, state_class.claim_task
+    pauses = Pauses()
+    downloading = threading.Event()
+
+    def receive(*arguments: Any, **options: Any) -> Any:
+        try:
+            return receive_message(*arguments, **options)
+        finally:
+            downloading.clear()
 
     def create(state: Any, *arguments: Any, **options: Any) -> Any:
         fab_hash = options.get("fab_hash")
         if fab_hash and threading.current_thread() is threading.main_thread() and (fab := state.get_fab(fab_hash)):
+            downloading.set()
             pauses.reset()
             prepare(fab_hash, fab.content)
         return create_task(state, *arguments, **options)
 
     def claim(*arguments: Any, **options: Any) -> Any:
-        return claim_task(*arguments, **options) if is_ready() else None
+        return claim_task(*arguments, **options) if not downloading.is_set() and is_ready() else None
 
+    setattr(main_loop, _RECEIVE, receive)
     state_class.create_task = create
     state_class.claim_task = claim
     os.environ.setdefault(_TASK_POLL, "0.2")
-    main_loop = internal(_MAIN_LOOP)
     if hasattr(main_loop, "time"):
         main_loop.time = SimpleNamespace(**{**vars(time), "sleep": pauses.sleep})
     else:
         warn_renamed("the SuperNode's pauses", "a message waits up to 3 s longer")
-    _shorten_back_off(main_loop, "pull_objects", cap=1.0)
+    _shorten_back_off(main_loop)
 
 
 def prepare_client_app() -> None:
-    """Finish the imports of ``flwr-clientapp``, and shorten its back-off while the SuperNode still downloads the message."""
+    """Finish the imports of ``flwr-clientapp``."""
     for module in _LATE_IMPORTS:
         with contextlib.suppress(ImportError):
             importlib.import_module(module)
-    _shorten_back_off(internal(_CLIENT_RUNTIME), "pull_and_inflate_object_from_tree", cap=0.2)
 
 
 def _takes(function: Any, *parameters: str) -> bool:
     return callable(function) and inspect.signature(function).parameters.keys() >= set(parameters)
 
 
-def _shorten_back_off(module: Any, name: str, *, cap: float) -> None:
-    """Make a module's download retry within ``cap`` seconds, and not after 1, 2, 4, 8 and 10. Flower's time limit stays."""
-    options = {"initial_backoff": 0.05, "backoff_cap": cap, "max_tries_per_object": None}
-    if _takes(download := getattr(module, name, None), *options):
-        setattr(module, name, functools.partial(download, **options))  # type: ignore[arg-type]  # `_takes` has checked it
+def _shorten_back_off(main_loop: Any) -> None:
+    """Ask again within a second for an object that the ServerApp still uploads. Flower's time limit stays."""
+    options = {"initial_backoff": 0.1, "backoff_cap": 1.0, "max_tries_per_object": None}
+    if _takes(getattr(main_loop, "pull_objects", None), *options):
+        main_loop.pull_objects = functools.partial(main_loop.pull_objects, **options)
     else:
-        warn_renamed(name, "a large message waits up to 10 s longer")
+        warn_renamed("pull_objects", "a large message waits up to 10 s longer")
 
 
 class Pauses:

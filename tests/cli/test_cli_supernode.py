@@ -60,6 +60,7 @@ def test_flower_answers_a_wrong_flag_and_h(main, seen):
         ([], (node, "sys", SimpleNamespace(platform="darwin")), "darwin"),
         ([], (commands, "_STATE", "flwr.renamed:State"), "has changed"),
         ([], (commands, "_PARSER", "flwr.renamed:parser"), "has changed"),
+        ([], (commands, "_RECEIVE", "renamed"), "has changed"),
         ([], (tempfile, "tempdir", "/missing/folder"), "/missing/folder"),
         ([], (os, "access", lambda *_: False), "TMPDIR"),
     ],
@@ -72,25 +73,31 @@ def test_a_node_that_cannot_be_warm_is_flowers_with_one_line(main, seen, flags, 
     assert "cold" in line and reason in line and not seen.hooked
 
 
-def test_this_flower_takes_the_hooks_and_the_shorter_waits(monkeypatch, caplog):
-    state_class, loop, runtime = map(internal, (commands._STATE, commands._MAIN_LOOP, commands._CLIENT_RUNTIME))
-    download = "pull_and_inflate_object_from_tree"
+def test_a_message_starts_when_it_is_downloaded_and_the_template_is_ready(monkeypatch, caplog):
+    """Flower's own state, under a main loop that only creates the task."""
+    state_class, loop = internal(commands._STATE), internal(commands._MAIN_LOOP)
     for owner, name in ((state_class, "create_task"), (state_class, "claim_task"), (loop, "time"), (loop, "pull_objects")):
         monkeypatch.setattr(owner, name, getattr(owner, name))
-    monkeypatch.setattr(runtime, download, getattr(runtime, download))
     monkeypatch.setenv(commands._TASK_POLL, "7")
-    apps, ready = [], []
-    commands.hook_supernode(lambda *app: apps.append(app), lambda: bool(ready))
-    commands.prepare_client_app()
-    assert not caplog.messages and os.environ[commands._TASK_POLL] == "7"
-    assert max(function.keywords["backoff_cap"] for function in (loop.pull_objects, getattr(runtime, download))) <= 1
-
     state = loop.NodeStateFactory(internal("flwr.supercore.object_store:ObjectStoreFactory")()).state()
     monkeypatch.setattr(state, "get_fab", lambda fab_hash: SimpleNamespace(content=b"app"))
     state.store_run(loop.Run.create_empty(1))
-    task = state.create_task(task_type=loop.TaskType.CLIENT_APP, run_id=1, fab_hash="hash")
+
+    def receive():
+        task = state.create_task(task_type=loop.TaskType.CLIENT_APP, run_id=1, fab_hash="hash")
+        assert state.claim_task(task) is None
+        return task
+
+    monkeypatch.setattr(loop, commands._RECEIVE, receive)
+    apps, hooked = [], SimpleNamespace(is_ready=True)
+    commands.hook_supernode(lambda *app: apps.append(app), lambda: hooked.is_ready)
+    assert not caplog.messages and os.environ[commands._TASK_POLL] == "7"
+    assert loop.pull_objects.keywords["backoff_cap"] <= 1
+
+    task = getattr(loop, commands._RECEIVE)()
+    hooked.is_ready = False
     assert apps == [("hash", b"app")] and state.claim_task(task) is None
-    ready.append(True)
+    hooked.is_ready = True
     assert state.claim_task(task)
 
 
