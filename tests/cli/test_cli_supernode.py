@@ -89,6 +89,7 @@ def test_a_message_starts_when_it_is_downloaded_and_the_template_is_ready(monkey
         return task
 
     monkeypatch.setattr(loop, commands._RECEIVE, receive)
+    caplog.clear()
     apps, hooked = [], SimpleNamespace(is_ready=True)
     commands.hook_supernode(lambda *app: apps.append(app), lambda: hooked.is_ready)
     assert not caplog.messages and os.environ[commands._TASK_POLL] == "7"
