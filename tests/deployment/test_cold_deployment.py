@@ -30,6 +30,7 @@ config = { file = "", robustcomp.strategy.trim = 0 }
 APP = f"""
 import json, os, sys, time
 import numpy as np
+import numpy.random  # so that the template has the generator
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
