@@ -29,7 +29,8 @@ _LONGEST_REQUEST = 1 << 20
 def serve(folder: str) -> None:
     """Serve on a socket in a private folder. Return only in a fork, whose `sys.argv` is the command that it must run.
 
-    The server lives as long as its standard input, a pipe from its owner. Then it ends its forks and removes the folder.
+    The server lives as long as its standard input, a pipe from its owner. Then it ends its forks. If ``folder`` is a link
+    that has gone with the owner, as one in ``/proc`` does, it also removes the real folder.
     """
     gc.collect()
     generators = [value for value in gc.get_objects() if type(value) is Sampler]
@@ -75,7 +76,8 @@ class _Server:
     """The listening socket, and each living fork's connection to its launcher."""
 
     def __init__(self, folder: str) -> None:
-        self._folder = os.path.realpath(folder)  # the given path may end with the owner
+        self._folder = folder
+        self._location = os.path.realpath(folder)
         self._forks: dict[int, socket.socket] = {}
         self._wakeups, self._waker = socket.socketpair()
         self._waker.setblocking(False)
@@ -149,5 +151,6 @@ class _Server:
             self._reap()
         for pid in groups:
             _signal_group(pid, signal.SIGKILL)
-        shutil.rmtree(self._folder, ignore_errors=True)
+        if not os.path.exists(self._folder):  # a living owner may still need it
+            shutil.rmtree(self._location, ignore_errors=True)
         os._exit(0)

@@ -83,6 +83,7 @@ def test_a_subclass_trains_asynchronously_with_one_attacker(federation, tmp_path
     assert "rejected node" not in played.log
     assert float(re.findall(r"accuracy after the last round: ([\d.]+)", played.log)[0]) > 0.8
     assert played.log.count(LIMITS) == renamed
+    assert not any("start cold" in node.log for node in nodes)
 
 
 def test_a_round_goes_on_at_the_deadline(federation, tmp_path: Path) -> None:

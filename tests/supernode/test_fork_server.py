@@ -114,7 +114,7 @@ def test_nothing_outlives_the_owner_even_if_it_ignores_sigterm():
         pids = [*map(int, launcher.stdout.readline().split())]
         server.stdin.close()
         assert not gone([*pids, server.pid, launcher.pid])
-        assert not Path(command).parents[1].exists()
+        assert Path(command).exists()  # the owner lives, and may start another server
 
 
 def test_another_user_gets_no_fork_and_a_launcher_without_one_runs_the_installed_command(tmp_path):

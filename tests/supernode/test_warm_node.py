@@ -93,6 +93,25 @@ def test_a_template_that_fails_costs_one_line(node, files, reason, caplog, capfd
     assert not (node.folder / SOCKET).exists() and "Traceback" not in capfd.readouterr().err
 
 
+OWNER = """
+import os, time
+from flwr_robustcomp.supernode.node import WarmNode
+from tests.supernode.bundles import fab
+node = WarmNode()
+node.prepare("empty", fab({}))
+while not node.is_ready():
+    time.sleep(0.05)
+print(node._template.pid, node.folder.resolve(), flush=True)
+os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.processes
+def test_a_node_that_is_killed_leaves_no_template_and_no_folder():
+    pid, folder = subprocess.run([sys.executable, "-c", OWNER], stdout=subprocess.PIPE, text=True, timeout=300).stdout.split()
+    assert not gone([int(pid)]) and not Path(folder).exists()
+
+
 def test_a_template_refuses_to_fork_with_a_thread_or_cuda(monkeypatch):
     monkeypatch.setattr(threading, "active_count", lambda: 2)
     with pytest.raises(RuntimeError, match="thread"):
