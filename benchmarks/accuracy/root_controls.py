@@ -17,7 +17,7 @@ from unittest import mock
 import numpy as np
 
 from benchmarks.accuracy.federations import ATTACKS, Cell, measure, scenario_of
-from flwr_robustcomp.simulations.scenario import Scenario
+from flwr_robustcomp.simulations.scenario import Scenario, setup
 from flwr_robustcomp.strategies.root import witness
 from flwr_robustcomp.strategies.root.judge import Judge
 from flwr_robustcomp.strategies.root.majority import MajoritySigns
@@ -85,7 +85,7 @@ PARTS = {
     "favour": Part(Judge, "_favour", "rare-classes/root/none", lambda favour, *_: np.minimum(favour, 0)),
     "bad-start": Part(Judge, "_starts_badly", "one-large/root/majority-label-flipping"),
     "large-sites": Part(RootWitness, "_large_sites", "one-large/root/none", column="early"),
-    "statistics": Part(witness, "moved_statistics", "cnn-dirichlet-0.5/root/none", lambda _, rate, old, new: new[0], "early"),
+    "statistics": Part(witness, "moved_statistics", "cnn-dirichlet-0.5/root/none", lambda _, rate, old, new: new[0]),
     "scatter": Part(Judge, "_scatter", _REVERSED, lambda *_: 0.0),
     "scores": Part(Testimony, "scores", _REVERSED),
     "kept-trim": Part(RootWitness, "_counted_as_attackers", _REVERSED, lambda _, stage, survivors, excluded: excluded),
@@ -134,16 +134,16 @@ def main() -> None:
         for seed, without in itertools.product(args.seeds, ("", name)):
             if (cell, without, seed) in _read(args.out):
                 continue
+            setup._setup.cache_clear()  # a repeated scenario would get the problem and attackers of its last run
             with part.left_out() if without else contextlib.nullcontext():
                 early, end, *_ = measure(short_scenario(cell, seed, args.data))
             with args.out.open("a", encoding="utf-8") as file:
                 print(cell, without, seed, early, end, sep=",", file=file)
         runs = _read(args.out)
-        accuracies = np.array(
-            [[float(runs[cell, without, seed][part.column]) for seed in args.seeds] for without in ("", name)]
-        )
+        column = part.column if cell.endswith("/none") else "end"  # an attacked run has no other
+        accuracies = np.array([[float(runs[cell, without, seed][column]) for seed in args.seeds] for without in ("", name)])
         gains = accuracies[0] - accuracies[1]
-        print(name, cell, part.column, *accuracies.mean(axis=1).round(1), gains.round(1).tolist(), sep=" | ", flush=True)
+        print(name, cell, column, *accuracies.mean(axis=1).round(1), gains.round(1).tolist(), sep=" | ", flush=True)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.cosines import robust_deviation
 from flwr_robustcomp.strategies.defence.parameters import check_tuned, tuned
 from flwr_robustcomp.strategies.root.majority import MajoritySigns
-from flwr_robustcomp.strategies.root.testimony import BARRED, FAVOURED, Records, Testimony, Trust, upper_tercile
+from flwr_robustcomp.strategies.root.testimony import BARRED, FAVOURED, MIDWAY, Records, Testimony, Trust, upper_tercile
 
 __all__ = ["Judge"]
 
@@ -23,6 +23,9 @@ _WARM_UP_ROUNDS = 3
 
 _PROVEN_REPLIES = 3
 """A node needs so many replies before its past help earns it patience."""
+
+_SLOW = 0.5
+"""The alert fades, and a proven node gains doubt, at this share of `Judge.smoothing` a round."""
 
 _MINORITY = 1 / 3
 """The alert fades only while doubt has taken at most this share of the weight."""
@@ -113,7 +116,7 @@ class Judge:
             return 1.0
         alert = trust.alert
         if not self._holds_alert(records):
-            alert *= 1 - self.smoothing / 2
+            alert *= 1 - _SLOW * self.smoothing
         if trust.agreement.rounds > _WARM_UP_ROUNDS:
             alert = max(alert, self.signs.neglect(records, testimony))
         return alert
@@ -128,7 +131,7 @@ class Judge:
         tercile = upper_tercile(recent)
         median = max(0.0, min(median_high(recent), median_high(records.cosine)))
         standard = np.interp(alert, (0, 1), (median, max(records.best_third, deviation)))
-        expected = np.interp(alert, (0, 1), (min(median / 2, tercile), tercile))
+        expected = np.interp(alert, (0, 1), (min(MIDWAY * median, tercile), tercile))
         strength = min(standard / deviation, self.strongest)
         return np.asarray(strength * (expected - recent) / deviation)
 
@@ -138,7 +141,7 @@ class Judge:
         Two honest groups pull against each other, and the root sides with whichever is losing. It must not swing between them.
         """
         gets_patience = self._has_helped(records) & ~self._is_hostile(records, collusion)
-        slow_rise = np.minimum(change, self.smoothing / 2)
+        slow_rise = np.minimum(change, _SLOW * self.smoothing)
         return np.where(gets_patience, slow_rise, self._slow_fall(change))
 
     def _slow_fall(self, change: Matrix) -> Matrix:
@@ -147,7 +150,7 @@ class Judge:
 
     def _has_helped(self, records: Records) -> Mask:
         """Mark the nodes whose early cosines reached half of the mean's size."""
-        return np.asarray((records.replies >= _PROVEN_REPLIES) & (records.merit > abs(records.merit.mean()) / 2))
+        return np.asarray((records.replies >= _PROVEN_REPLIES) & (records.merit > MIDWAY * abs(records.merit.mean())))
 
     def _is_hostile(self, records: Records, collusion: Matrix) -> Mask:
         """Mark the nodes that collude, or that clearly oppose the root."""

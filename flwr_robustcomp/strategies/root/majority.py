@@ -11,7 +11,7 @@ import numpy as np
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.strategies.defence.parameters import check_tuned, tuned
-from flwr_robustcomp.strategies.root.testimony import Records, Testimony, upper_tercile
+from flwr_robustcomp.strategies.root.testimony import MIDWAY, Records, Testimony, upper_tercile
 
 __all__ = ["MajoritySigns"]
 
@@ -20,6 +20,9 @@ _AGREEMENT_FACTOR = 2.0
 
 _MOST_EXPLAINED = 2 / 3
 """No agreement explains more alignment than this."""
+
+_MEAN_ALIGNMENT = 0.5
+"""The updates have a common direction if their mean alignment exceeds this share of `MajoritySigns.alignment`."""
 
 _LEAST_OPPOSITION = 2.0
 """The best third and the median node oppose each other if both are this many deviations from zero."""
@@ -91,7 +94,7 @@ class MajoritySigns:
 
     def _move_without_best_third(self, records: Records, testimony: Testimony) -> bool:
         """Whether the updates have a common direction, and the best third do not share it."""
-        are_aligned = testimony.alignment.mean() > self.alignment / 2
+        are_aligned = testimony.alignment.mean() > _MEAN_ALIGNMENT * self.alignment
         best_are_aligned = np.median(testimony.alignment[records.best]) > self.alignment
         return bool(are_aligned and not best_are_aligned)
 
@@ -109,6 +112,6 @@ class MajoritySigns:
         """
         tercile = upper_tercile(records.cosine)
         is_fading = upper_tercile(testimony.cosines) < _LASTING_SHARE * upper_tercile(records.merit)
-        if is_fading or median_low(records.cosine) > tercile / 2:
+        if is_fading or median_low(records.cosine) > MIDWAY * tercile:
             return 0.0
         return float(np.interp(tercile, self.lasting_help, (0, 1)))

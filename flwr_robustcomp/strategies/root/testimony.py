@@ -15,10 +15,13 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.cosines import robust_deviation
 from flwr_robustcomp.filters.early_mean import EarlyMean
 
-__all__ = ["BARRED", "FAVOURED", "Records", "Testimony", "Trust", "middle_third", "upper_tercile"]
+__all__ = ["BARRED", "FAVOURED", "MIDWAY", "Records", "Testimony", "Trust", "middle_third", "upper_tercile"]
 
 BARRED = -1
 FAVOURED = 1
+
+MIDWAY = 0.5
+"""Below this share of a helpful update's cosine, an update is more likely to be useless than to be like that one."""
 
 _STANDOUT = 2.0
 """A member of too large a favoured group is spared only if it leads by this multiple of the (trim + 1)-th largest lead."""

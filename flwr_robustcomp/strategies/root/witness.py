@@ -38,7 +38,7 @@ from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffer
 from flwr_robustcomp.strategies.root.judge import Judge
 from flwr_robustcomp.strategies.root.measures import alignments, chance_cosine, cosines_with
 from flwr_robustcomp.strategies.root.statistics import Model, moved_statistics, renewal_rates
-from flwr_robustcomp.strategies.root.testimony import FAVOURED, Records, Testimony, Trust, middle_third, upper_tercile
+from flwr_robustcomp.strategies.root.testimony import FAVOURED, MIDWAY, Records, Testimony, Trust, middle_third, upper_tercile
 from flwr_robustcomp.strategies.root.training import trained_update
 from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
 
@@ -189,7 +189,7 @@ class RootWitness(Stage):
             at_candidate = at_model
             helping = np.zeros(len(round_), np.bool_)
         else:
-            least_help = max(0.0, upper_tercile(at_candidate) / 2)
+            least_help = max(0.0, MIDWAY * upper_tercile(at_candidate))
             helping = (at_model > 0) & (at_candidate > least_help)
 
         # 5. The judge. The root has not tried a step with what a node gains in this round, so only its losses count at once.
