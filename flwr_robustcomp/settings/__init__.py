@@ -109,10 +109,11 @@ class Settings(ClientSettings):
         """Build the server's strategy.
 
         ``options`` go to its constructor: Flower's own (``fraction_train``, ``min_available_nodes``, ...), the callback
-        ``on_round``, ``root`` (trusted data on the server), and ``roster`` (the declared nodes, as a mapping or a path).
+        ``on_round``, ``root`` (trusted data on the server), ``roster`` (the declared nodes, as a mapping or a path), and
+        ``stages`` (changes to other stages than the table changes).
         """
         table_keys = {"trim", "filters", "step_size", "radius", "length_screen", "sketch", "memory", "seed", "rule"}
-        table_keys |= {name for name in ("roster", "stages", "weighting") if name in self.strategy.params}
+        table_keys |= {name for name in ("roster", "weighting") if name in self.strategy.params}
         if twice := sorted(options.keys() & table_keys):
             key = f"{TABLE}.strategy.{twice[0]}"
             raise ConfigurationError(f"{twice[0]} is set by the table, as {key}: put it in the run config, not in a keyword")
@@ -125,9 +126,12 @@ class Settings(ClientSettings):
             fits = isinstance(factory, type) and issubclass(factory, RobustCompressed)
             require(fits, f"{TABLE}.step", self.step.name, f"left out with the strategy {self.strategy.name!r}")
             options["step"] = build(f"{TABLE}.step", STEPS, self.step)
+        strategy = self._without_idle_trim()
+        if "stages" in options and "stages" in strategy.params:
+            strategy = _with_more_stages(strategy, options.pop("stages") or {})
         return build_strategy(
             f"{TABLE}.strategy",
-            self._without_idle_trim(),
+            strategy,
             packing=self.make_packing(),
             policy=self.make_policy(),
             downlink=self.make_downlink(),
@@ -162,3 +166,13 @@ class Settings(ClientSettings):
 
 _ANY_ROOT = TrustedRoot(lambda server_round, arrays: arrays, lambda server_round, arrays: 0.0)
 """A dummy for the server's own trusted training data (`TrustedRoot`), so that settings can be validated without it."""
+
+
+def _with_more_stages(strategy: Component, changes: Any) -> Component:
+    """Add changes to stages from a keyword to those of the run config."""
+    require(isinstance(changes, Mapping), "stages", changes, "a mapping by stage name")
+    configured = strategy.params["stages"]
+    for name in changes:
+        is_new = str(name).replace("-", "_") not in {key.replace("-", "_") for key in configured}
+        require(is_new, f"stages.{name}", changes[name], f"left out, because {TABLE}.strategy.stages changes that stage")
+    return Component(name=strategy.name, **strategy.params | {"stages": {**configured, **changes}})

@@ -435,7 +435,7 @@ class RobustCompressed(CompressedStrategy):
         LOG.info("\t├──> RobustCompressed settings:")
         LOG.info("\t│\t├── Compressor: %s", self.packing)
         omits_coordinates = self._default_filters and bool(self.clipping) and self._sparse
-        log_settings(self._pipeline(), self.clipping, self.rule, self.memory, omits_coordinates=omits_coordinates)
+        log_settings(self._pipeline(), self.rule, self.memory, omits_coordinates=omits_coordinates)
         LOG.info("\t│\t└── Step: %s | radius: %s", self.step, self.radius)
         super().summary()
 

@@ -17,7 +17,7 @@ __all__ = ["StageChanges", "with_changes"]
 StageChanges = Mapping[str, Any]
 """By a stage's name: False to remove it, True to keep it, some of its parameters, or another stage for its place."""
 
-_ALLOWED = "true, false, a table of parameters, or a stage or its import path"
+_ALLOWED = "true, false, a table of parameters, or a stage's name or import path"
 
 
 def with_changes(stages: Sequence[Stage], changes: StageChanges) -> list[Stage]:
@@ -29,7 +29,8 @@ def with_changes(stages: Sequence[Stage], changes: StageChanges) -> list[Stage]:
     for key, change in changes.items():
         name = _name_of(str(key), by_name)
         field = f"stages.{printable(name)}"
-        require(isinstance(change, bool | str | Mapping | Stage), field, change, _ALLOWED)
+        names_stage = isinstance(change, str) and (change in STAGES or ":" in change)
+        require(names_stage or isinstance(change, bool | Mapping | Stage), field, change, _ALLOWED)
         if isinstance(change, Stage):
             by_name[name] = change
         elif isinstance(change, str):
@@ -44,7 +45,14 @@ def with_changes(stages: Sequence[Stage], changes: StageChanges) -> list[Stage]:
         elif not change:
             require(name != Comparison.name, field, change, "left in, because it only runs for the stages that need it")
             del by_name[name]
-    return [stage for stage in by_name.values() if stage in stages or stage != Comparison()]
+    changed = {key: stage for key, stage in by_name.items() if stage in stages or stage != Comparison()}
+    names = [stage.name for stage in changed.values()]
+    for key, stage in changed.items():
+        is_second = key != stage.name and names.count(stage.name) > 1
+        require(
+            not is_second, f"stages.{printable(key)}", stage.name, f"a stage that the chain lacks, or under stages.{stage.name}"
+        )
+    return [*changed.values()]
 
 
 def _name_of(key: str, stages: Mapping[str, Stage]) -> str:

@@ -13,6 +13,7 @@ from typing import Any
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.core.round import SkippedRound
+from flwr_robustcomp.strategies.defence.notes import ExcusedDrops
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.flower.builtin import is_user_code
@@ -54,7 +55,9 @@ def run_stage(stage: Stage, survivors: Survivors, state: Any) -> tuple[Survivors
             error.add_note(f"{failure}.")
             raise
         _log(error, stage, survivors.round_.number, culprits)
-    return run_on(set(nodes).difference(culprits))
+    rest, state = run_on(set(nodes).difference(culprits))
+    excused = rest.note(ExcusedDrops) or ExcusedDrops()
+    return rest.with_note(excused.including(culprits)), state
 
 
 def _culprits(nodes: Sequence[int], attackers: int, passes: _Test) -> list[int]:

@@ -256,7 +256,8 @@ class InputScreen(InputWatch):
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
         """Tell the findings that this stage drops nodes, and on weaker evidence than a finding needs."""
         evidence.strict = True
-        evidence.barely_suspected = {node for node, verdict in outcome.filtered.items() if verdict.filter == self.name}
+        dropped = [node for node, verdict in outcome.filtered.items() if verdict.filter == self.name]
+        evidence.excused = {*evidence.excused, *dropped}
         return super().add_to_report(round_, survivors, outcome, evidence)
 
     def round_notices(self, survivors: Survivors) -> Iterable[Notice]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from flwr_robustcomp.filters.cosines import Cosines
 
-__all__ = ["Directions", "LoneArrays", "OutsideScores", "RelaxedLimits"]
+__all__ = ["Directions", "ExcusedDrops", "LoneArrays", "OutsideScores", "RelaxedLimits"]
 
 
 @dataclass(frozen=True)
@@ -40,3 +40,14 @@ class LoneArrays:
     """The arrays that stay unchanged, because too few nodes have trained them."""
 
     trainers: Mapping[str, list[int]]  # by array name, the ids of these nodes
+
+
+@dataclass(frozen=True)
+class ExcusedDrops:
+    """The nodes whose drop says nothing about their data, so that it should raise no finding."""
+
+    nodes: frozenset[int] = frozenset()
+
+    def including(self, nodes: Collection[int]) -> ExcusedDrops:
+        """Return a copy with more nodes."""
+        return ExcusedDrops(self.nodes.union(nodes))

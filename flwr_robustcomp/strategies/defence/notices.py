@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import fields
 
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.weights import weight_budget
@@ -12,16 +13,13 @@ from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, federatio
 from flwr_robustcomp.strategies.core.memory import Memory
 from flwr_robustcomp.strategies.defence.pipeline import Pipeline
 from flwr_robustcomp.strategies.defence.sizes import Sizes
-from flwr_robustcomp.strategies.defence.stage import Stage
 
 __all__ = ["log_settings", "roster_warnings"]
 
 
-def log_settings(
-    pipeline: Pipeline, stages: Sequence[Stage], rule: Rule, memory: Memory | None, *, omits_coordinates: bool
-) -> None:
-    """Log the settings and the configured ``stages``, in the tree that Flower's summaries have."""
-    chain = ", then ".join(map(str, (*pipeline.filters, *stages))) or "none"
+def log_settings(pipeline: Pipeline, rule: Rule, memory: Memory | None, *, omits_coordinates: bool) -> None:
+    """Log the settings, in the tree that Flower's summaries have."""
+    filters = ", then ".join(map(str, pipeline.filters)) or "none"
     screen = "none"
     if pipeline.screen.factor is not None:
         screen = f"{pipeline.screen.factor:g} times the median norm"
@@ -31,7 +29,10 @@ def log_settings(
     sites = pipeline.sizes.roster.sites.values()
     trusted = sum(site.trusted for site in sites)
 
-    LOG.info("\t│\t├── Filters: %s | rule: %s", chain, rule.name)
+    LOG.info("\t│\t├── Filters: %s | rule: %s", filters, rule.name)
+    for stage in pipeline.chain:
+        parameters = (f"{field.name}={getattr(stage, field.name)!r}" for field in fields(stage) if field.repr)
+        LOG.info("\t│\t├── Stage %s: %s", stage.name, ", ".join(parameters))
     if omits_coordinates:
         LOG.info("\t│\t├── Left out: the limit on coordinates, because sparse updates give most coordinates no range")
     LOG.info("\t│\t├── Length screen: %s | sketch: %s | memory: %s", screen, pipeline.sketch.size or "none", decay)

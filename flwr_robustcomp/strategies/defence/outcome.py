@@ -16,7 +16,7 @@ from flwr_robustcomp.rules.base import surviving_shares
 from flwr_robustcomp.strategies.core.filtering import distances, longest_left, verdicts
 from flwr_robustcomp.strategies.core.next_model import PackedSum
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.defence.notes import LoneArrays
+from flwr_robustcomp.strategies.defence.notes import ExcusedDrops, LoneArrays
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, clipped_terms
 from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
@@ -124,6 +124,7 @@ def with_reports(outcome: Outcome, stages: Sequence[Stage], round_: Round, survi
     lone_arrays = survivors.note(LoneArrays)
     if lone_arrays is not None and survivors.is_clipped:
         evidence.silenced = lone_arrays.trainers
+    evidence.excused = (survivors.note(ExcusedDrops) or ExcusedDrops()).nodes
     for stage in reversed(stages):
         outcome = stage.add_to_report(round_, survivors, outcome, evidence)
     return outcome

@@ -105,7 +105,7 @@ class Evidence:
     heard_root: bool = False
     from_stages: Mapping[int, Symptom] | None = None  # those that the defence has noticed
     strict: bool = False  # whether it drops the nodes with other inputs
-    barely_suspected: Collection[int] = ()  # those that it drops on too weak evidence for a finding
+    excused: Collection[int] = ()  # the nodes that a stage has dropped for a cause that is no symptom
     moves: Mapping[int, Move] | None = None  # for `ChangeWatch`
 
     @np.errstate(all="ignore")  # a ratio of hostile values may be infinite or undefined
@@ -190,7 +190,7 @@ class _Peers:
         self.norms = norms
         self.peak = evidence.peak
         self.agreement = evidence.agreement
-        self.barely_suspected = evidence.barely_suspected
+        self.excused = evidence.excused
         self.clips_large_nodes = evidence.heard_root or not learns
 
         self.sizes = dict.fromkeys(norms, 1.0)
@@ -265,7 +265,7 @@ class _Peers:
         share = self.report.survived.get(node, 1)
         if share != 0 and self.sizes[node] >= _LARGE_SIZE and self.clips_large_nodes:
             return False  # large nodes are clipped for no fault of their own
-        if node in self.barely_suspected:
+        if node in self.excused:
             return False
         if ratio > _ORDINARY_NORM:
             return share < _HELD_SHARE * self.usual_share

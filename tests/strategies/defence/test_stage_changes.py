@@ -87,7 +87,8 @@ def test_a_table_reaches_the_roots_judge():
         ({"comparison": False}, "stages.comparison must be left in"),
         ({"comparison.witnesses": 2}, "witnesses of 'comparison' must be an integer from 3, got 2"),
         ({"mine": "no_such_module:Stage"}, "stages.mine must be importable"),
-        ({"mine": "reputation"}, "stages with different names"),
+        ({"reputaton": "reputation"}, "stages.reputaton must be a stage that the chain lacks, or under stages.reputation"),
+        ({"catch-up": "False"}, "stages.catch-up must be true, false, a table"),
         ({"root-witness.most": 5}, "stages.root-witness is no stage of this chain"),
     ],
 )
@@ -97,9 +98,18 @@ def test_a_wrong_change_gets_one_line(table, words):
     assert "\n" not in str(raised.value)
 
 
-def test_changes_cannot_come_from_both_the_run_config_and_python():
-    with pytest.raises(ConfigurationError, match="stages is set by the table"):
-        configured({"catch-up": False}, stages={"overreach": False})
+def test_the_run_config_and_python_can_change_different_stages():
+    assert [*by_name(configured({"catch-up": False}, stages={"thaw": Thaw()}))][-2:] == ["overreach", "thaw"]
+    with pytest.raises(ConfigurationError, match=r"stages\.catch-up must be left out"):
+        configured({"catch-up": False}, stages={"catch-up": {"exponent": 1}})
+
+
+def test_the_summary_has_the_stages_in_running_order(caplog):
+    with caplog.at_level(logging.INFO):
+        configured({"thaw": THAW, "comparison.witnesses": 8}).summary()
+    lines = [message.partition("Stage ")[2] for message in caplog.messages if "Stage " in message]
+    assert [line.partition(":")[0] for line in lines[-2:]] == ["thaw", "catch-up"]
+    assert "witnesses=8" in lines[2]
 
 
 def test_a_stage_added_under_differential_privacy_is_said_to_void_it(caplog):

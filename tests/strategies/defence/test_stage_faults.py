@@ -89,7 +89,7 @@ def test_a_run_drops_the_node_or_ends_with_the_stages_traceback_if_that_is_trust
         return fit(model, node, round_) | ({"head": model["head"]} if node == 2 else {})
 
     def run():
-        federation.run(MODEL, 2, stages={"mine": stage_of(needs_a_last_array)}, roster={"partition-2": {"trusted": trusted}})
+        federation.run(MODEL, 6, stages={"mine": stage_of(needs_a_last_array)}, roster={"partition-2": {"trusted": trusted}})
 
     federation = Federation(frozen_head)
     if trusted:
@@ -98,4 +98,5 @@ def test_a_run_drops_the_node_or_ends_with_the_stages_traceback_if_that_is_trust
         assert "needs_a_last_array" in "".join(traceback.format_tb(raised.tb))
     else:
         run()
-        assert [len(report.kept) for report in federation.strategy.reports] == [4, 4]
+        assert [len(report.kept) for report in federation.strategy.reports] == 6 * [4]
+        assert not any(report.findings for report in federation.strategy.reports)
