@@ -159,7 +159,7 @@ class Judge:
     def _favour(self, records: Records, testimony: Testimony, deviation: float) -> Matrix:
         """Favour a node from a clear lead on, until it is doubted. Bar it for good after an exclusion or a suspect start."""
         unit = min(deviation, self.most_noise)
-        leads = records.lead > self.clear * unit
+        leads = records.advantage > self.clear * unit
         is_excluded = records.doubt >= 1
         barred = (records.favour == BARRED) | is_excluded | self._starts_badly(records, testimony, leads, unit)
         favoured = (leads | (records.favour == FAVOURED)) & (records.doubt == 0)

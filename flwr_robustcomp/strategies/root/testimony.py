@@ -130,17 +130,17 @@ class Records(NamedTuple):
         return max(0.0, float(np.sort(self.cosine)[-1 - rank]))
 
     @property
-    def lead(self) -> Matrix:
+    def advantage(self) -> Matrix:
         """How far each node's average cosine exceeds both zero and the median; at most 0 if it is barred from favour."""
-        lead = self.cosine - max(0.0, float(np.median(self.cosine)))
-        return np.where(self.favour == BARRED, np.minimum(lead, 0), lead)
+        advantage = self.cosine - max(0.0, float(np.median(self.cosine)))
+        return np.where(self.favour == BARRED, np.minimum(advantage, 0), advantage)
 
     def spared(self, trim: int) -> Mask:
         """Mark up to ``trim`` favoured nodes. A larger group vouches for itself; sparing a part would leave the rest alone."""
         favoured = (self.weights == 1) & (self.favour == FAVOURED)
         if favoured.sum() > trim:
-            group_lead = max(0.0, np.sort(self.lead[favoured])[-1 - trim])
-            favoured &= self.lead > _STANDOUT * group_lead
+            group_advantage = max(0.0, np.sort(self.advantage[favoured])[-1 - trim])
+            favoured &= self.advantage > _STANDOUT * group_advantage
         return np.asarray(favoured)
 
 

@@ -113,7 +113,7 @@ class RootWitness(Stage):
     >>> from flwr.serverapp.strategy import FedAvg
     >>> from flwr_robustcomp import configured_mod, configured_strategy
     >>> from flwr_robustcomp.simulations import InProcessGrid
-    >>> from flwr_robustcomp.strategies.root.witness import RootWitness
+    >>> from flwr_robustcomp.stages import RootWitness
     >>> def moved(arrays, by):
     ...     return ArrayRecord({"w": Array(arrays["w"].numpy() + by)})
     >>> app = ClientApp(mods=[configured_mod])
@@ -291,7 +291,7 @@ class RootWitness(Stage):
 
     def _large_sites(self, records: Records, helping: Mask, norm_ratios: Matrix) -> Mask:
         """Mark the undoubted nodes whose updates are unusually long, and help more than most."""
-        return np.asarray((records.weights == 1) & helping & (records.lead > 0) & (norm_ratios > self.ordinary))
+        return np.asarray((records.weights == 1) & helping & (records.advantage > 0) & (norm_ratios > self.ordinary))
 
     def _apply_weights(self, survivors: Survivors, records: Records) -> Survivors:
         """Apply the nodes' weights. The excluded ones are removed, so that they are no witnesses and set no limit."""

@@ -11,8 +11,8 @@ from flwr_robustcomp import (
 )
 from flwr_robustcomp.strategies.defence.earlier.root_reputation import Evidence, Reputation
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5, chain_of_0_5
-from tests.strategies.defence import rooted
-from tests.strategies.defence.rooted import (
+from tests.strategies.root import rooted
+from tests.strategies.root.rooted import (
     SHAPE,
     START,
     error,

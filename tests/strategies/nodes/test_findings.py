@@ -17,8 +17,8 @@ from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
 from flwr_robustcomp.strategies.nodes.symptom_tracker import KINDS
 from tests.docs.blocks import ROOT
 from tests.strategies.core.test_weighting import similar, strategy_of
-from tests.strategies.defence.rooted import play, steady
 from tests.strategies.nodes.sites import BUGS, FIRST, HONEST, START, Site, Sites
+from tests.strategies.root.rooted import play, steady
 from tests.strategies.rounds import MODEL, answer, ask
 from tests.support import old_apps
 from tests.support.effort import effort, in_turn

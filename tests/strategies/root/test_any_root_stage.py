@@ -16,8 +16,8 @@ from flwr_robustcomp import (
 )
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.strategies.defence.recorded_chain import chain_of_0_5
-from tests.strategies.defence import rooted
-from tests.strategies.defence.rooted import (
+from tests.strategies.root import rooted
+from tests.strategies.root.rooted import (
     START,
     error,
     fit,

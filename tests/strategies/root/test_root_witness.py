@@ -19,7 +19,7 @@ from flwr_robustcomp.strategies.root.judge import Judge
 from flwr_robustcomp.strategies.root.majority import MajoritySigns
 from flwr_robustcomp.strategies.root.statistics import moved_statistics, renewal_rates
 from flwr_robustcomp.strategies.root.witness import RootWitness
-from tests.strategies.defence.rooted import (
+from tests.strategies.root.rooted import (
     SHAPE,
     START,
     TARGET,
