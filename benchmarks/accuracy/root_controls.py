@@ -17,6 +17,7 @@ from unittest import mock
 import numpy as np
 
 from benchmarks.accuracy.federations import ATTACKS, Cell, measure, scenario_of
+from benchmarks.pretrained import training
 from flwr_robustcomp.simulations.scenario import Scenario, setup
 from flwr_robustcomp.strategies.root import witness
 from flwr_robustcomp.strategies.root.judge import Judge
@@ -67,6 +68,9 @@ _FLIPPED = "dirichlet-0.1/root/majority-label-flipping"
 _COPIED = "dirichlet-0.5/root/majority-little-is-enough"
 _REVERSED = "dirichlet-0.1/root/reversed"
 _OVERSHOOT = "equal/root/majority-overshoot"
+_SHORT_ROUNDS = "cnn/root/hide"
+"""A cell of `benchmarks.pretrained`, whose CNN takes so few steps a round that attackers can leave its statistics behind."""
+
 PARTS = {
     "alert": Part(Judge, "_alert", _FLIPPED, lambda *_: 0.0),
     "held-alert": Part(Judge, "_holds_alert", _FLIPPED),
@@ -85,9 +89,8 @@ PARTS = {
     "favour": Part(Judge, "_favour", "rare-classes/root/none", lambda favour, *_: np.minimum(favour, 0)),
     "bad-start": Part(Judge, "_starts_badly", "one-large/root/majority-label-flipping"),
     "large-sites": Part(RootWitness, "_large_sites", "one-large/root/none", column="early"),
-    "statistics": Part(witness, "moved_statistics", "cnn-dirichlet-0.5/root/none", lambda _, rate, old, new: new[0]),
+    "statistics": Part(witness, "moved_statistics", _SHORT_ROUNDS, lambda _, rate, old, new: new[0]),
     "scatter": Part(Judge, "_scatter", _REVERSED, lambda *_: 0.0),
-    "scores": Part(Testimony, "scores", _REVERSED),
     "kept-trim": Part(RootWitness, "_counted_as_attackers", _REVERSED, lambda _, stage, survivors, excluded: excluded),
 }
 
@@ -106,6 +109,17 @@ def short_scenario(cell: str, seed: int, data: Path) -> Scenario:
     if "start" in attack:
         attack["start"] = fields["rounds"] // 2 + 1
     return Scenario.parse(fields)
+
+
+def _accuracies(cell: str, seed: int, data: Path) -> tuple[Any, Any]:
+    """Run a cell; return its accuracy in the first rounds, if that is measured, and at the end."""
+    if cell == _SHORT_ROUNDS:
+        training.prepare_process()
+        app, server, attack = cell.split("/")
+        return "", training.measure(data, app, server, attack, seed)["accuracy"][-1]
+    setup._setup.cache_clear()  # a repeated scenario would get the problem and attackers of its last run
+    early, end, *_ = measure(short_scenario(cell, seed, data))
+    return early, end
 
 
 def _read(path: Path) -> dict[tuple[str, str, int], dict[str, str]]:
@@ -134,9 +148,8 @@ def main() -> None:
         for seed, without in itertools.product(args.seeds, ("", name)):
             if (cell, without, seed) in _read(args.out):
                 continue
-            setup._setup.cache_clear()  # a repeated scenario would get the problem and attackers of its last run
             with part.left_out() if without else contextlib.nullcontext():
-                early, end, *_ = measure(short_scenario(cell, seed, args.data))
+                early, end = _accuracies(cell, seed, args.data)
             with args.out.open("a", encoding="utf-8") as file:
                 print(cell, without, seed, early, end, sep=",", file=file)
         runs = _read(args.out)
