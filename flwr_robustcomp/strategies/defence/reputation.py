@@ -43,7 +43,7 @@ class Reputation(Stage):
         doubt = (the (t + 1)-th lowest standing) - tolerance - standing.
 
     A node with a positive doubt keeps exp(-doubt) of its weight, and none from a doubt of ``exclusion`` on. That affects at
-    most t nodes, and no `ClearedNodes`. Their updates are still scored, so they can return.
+    most t nodes, whose updates are still scored, so they can return. `ClearedNodes` keep their weight.
 
     Under `RelaxedLimits`, mild opposition by a site that has always differed (`Directions.differing`) is no evidence.
     It neither lowers a standing nor repairs it.
