@@ -1,4 +1,4 @@
-"""The stages of the defence, each of which can be tuned, replaced or removed alone.
+"""The stages of the defence, which the option ``stages`` tunes, replaces or removes one at a time.
 
 A round asks four questions, and each stage answers one. In the formulas, t is the number of attackers that ``trim`` expects.
 
@@ -8,7 +8,7 @@ A round asks four questions, and each stage answers one. In the formulas, t is t
 - What is their sum? `CoordinateLimit` and `Overreach`.
 - How far does the model move? `CatchUp`.
 
-No stage calls another. Each takes and returns the `Survivors`, on which it may leave a note such as `RelaxedLimits`.
+No stage names another. Each takes and returns the `Survivors`, on which it may leave a note such as `RelaxedLimits`.
 
 Examples
 --------

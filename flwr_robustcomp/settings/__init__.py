@@ -102,7 +102,7 @@ class Settings(ClientSettings):
         names = [name.strip() for name in str(self.strategy.params.get("filters", "")).split("+")]
         stages = self.strategy.params.get("stages")
         if isinstance(stages, Mapping):
-            names += [key.replace("_", "-") for key in stages]
+            names += [key.replace("_", "-") for key, change in stages.items() if change is not False]
         return WITNESS in names or LEARNT in names or any(FILTERS[name].trusts_root for name in names if name in FILTERS)
 
     def make_strategy(self, **options: Any) -> CompressedStrategy | Decompressed:

@@ -82,7 +82,7 @@ class InputWatch(Stage):
     Parameters
     ----------
     memory : float
-        The factor by which a node's earlier profiles decay with each round in which it replies.
+        The factor by which a node's earlier profiles decay with each round. They wait while the node is not sampled.
     notable : float
         The `novelty` above which a look adds to the evidence, and below which it takes some away, as in a CUSUM test. It is
         higher for a node with fewer examples than most, because a few examples always have something of their own.

@@ -84,7 +84,7 @@ class NormLimit(Stage):
         return min(radius, survivors.limit)
 
     def norm_bound(self, bound: float, context: RunContext) -> float:
-        """Return at most 1, since the radius is at most an honest norm."""
+        """Return at most 1, since the radius is at most an honest norm. That does not cover sizes that the operator sets."""
         return min(bound, 1.0)
 
     def load(self, records: RecordDict) -> Any:

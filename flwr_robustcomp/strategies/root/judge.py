@@ -47,8 +47,8 @@ class Judge:
     Parameters
     ----------
     smoothing : float
-        The weight of a round in the moving averages, and the most doubt that a reply takes back. The alert fades, and a node
-        that has helped for a while gains doubt, by half as much a round.
+        The weight of a round in the moving averages, and the most doubt that a reply takes back. A node that has helped for a
+        while loses doubt without that limit, and gains at most half as much a round. The alert fades by that half too.
     most_noise : float
         The deviation is measured, but only up to this, because attackers can inflate it.
     clear, strongest : float

@@ -75,11 +75,13 @@ class RootWitness(Stage):
 
     1. The root trains from the model w, which gives its update x_0, and each node the cosine a = cos(x, x_0). The *usual norm*
        u is ||x_0||, clipped to the middle third of the nodes' norms. If the training fails, only earlier exclusions apply.
-    2. The nodes check the root. If the best third's a is negative on average over the run, the stage changes nothing.
-    3. The root bounds single arrays. An array that it leaves frozen stays so, and no update may concentrate on one array. A
-       buffer takes the root's value, clipped to the middle third of the nodes' values.
+    2. The nodes check the root. If the best third's a is negative on average over the run, the stage changes no
+       update, and forgets its records of the nodes.
+    3. The root bounds single arrays. An array that it and a third of the nodes leave frozen stays so. Unless the model is
+       small, no update may concentrate on one array. A buffer takes the root's value, clipped to the nodes' middle third.
     4. The root checks the step. With g the mean under last round's weights and the chain's limits, it trains again from the
-       *candidate* w - probe g, times the server's learning rate. The cosine b with that update shows what x breaks.
+       *candidate* w - probe r g. Here r is the server's learning rate as the last round showed it, and at most 1 or the
+       ``step_size``. The cosine b with that update shows what x breaks.
     5. The `Judge` compares each node's c = (a + b) / 2 with the median's, or after a sign that most nodes attack, with the best
        third's. A shortfall adds to the node's *doubt*, and a lasting lead earns it *favour*. Then
 
@@ -87,8 +89,8 @@ class RootWitness(Stage):
 
        The least doubted third keep the weight 1. An update *helps* if a > 0 and b is above both 0 and half of the upper
        tercile. With the weight 1, its limit is then u most. Reported sizes have the same limits, with the lower tercile as u.
-    6. The later stages spare a few favoured nodes, and let a large site that helps count with its long update and its size. If
-       most updates overshoot (a > 0 > b), the worst are shortened.
+    6. The later stages spare up to t favoured nodes, and `Reputation` all of them. A large site that helps counts with its long
+       update and its size. If most updates overshoot (a > 0 > b), the worst are shortened.
 
     Once the strategy has taken its step, the root measures running statistics such as BatchNorm's on the new model, and moves
     them along with the weights.
@@ -309,7 +311,7 @@ class RootWitness(Stage):
 
     def norm_bound(self, bound: float, context: RunContext) -> float:
         """Return the largest multiple of the usual norm that the root allows."""
-        return self.most
+        return max(self.most, self.ordinary)
 
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
         """Report the nodes' weights and any fault of the root, and set the buffers."""

@@ -89,6 +89,7 @@ def test_a_table_reaches_the_roots_judge():
         ({"mine": "no_such_module:Stage"}, "stages.mine must be importable"),
         ({"reputaton": "reputation"}, "stages.reputaton must be a stage that the chain lacks, or under stages.reputation"),
         ({"catch-up": "False"}, "stages.catch-up must be true, false, a table"),
+        ({"root-witness": False}, "stages.root-witness is no stage of this chain"),
         ({"root-witness.most": 5}, "stages.root-witness is no stage of this chain"),
     ],
 )
