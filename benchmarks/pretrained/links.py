@@ -170,9 +170,10 @@ def compare(file: Path, mbit: float, seeds: list[int]) -> None:
         if name == STOCK:
             stock_seconds = seconds
         later = [record["seconds"] for run in runs for record in run["rounds"][1:]]
+        idle_bytes = fmean(run.get("idle_bytes", math.nan) for run in runs)
         print(
             f"{mbit:g} Mbit/s, {name}: {seconds:.0f} s to the target, {stock_seconds / seconds:.1f} times sooner than stock; "
-            f"a later round {fmean(later):.1f} s; an idle node {fmean(run['idle_bytes'] for run in runs) / 1e6:.0f} MB"
+            f"a later round {fmean(later):.1f} s; an idle node {idle_bytes / 1e6:.0f} MB"
         )
 
 
