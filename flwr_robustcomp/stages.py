@@ -30,7 +30,7 @@ from flwr_robustcomp.strategies.defence.inputs import InputScreen, InputWatch
 from flwr_robustcomp.strategies.defence.leniency import Leniency
 from flwr_robustcomp.strategies.defence.limits import ArrayLimit, CoordinateLimit, NormLimit
 from flwr_robustcomp.strategies.defence.lookalikes import Lookalikes, LookalikeScreen
-from flwr_robustcomp.strategies.defence.notes import ClearedNodes, Directions, RelaxedLimits
+from flwr_robustcomp.strategies.defence.notes import Directions, OutsideScores, RelaxedLimits
 from flwr_robustcomp.strategies.defence.overreach import Overreach
 from flwr_robustcomp.strategies.defence.reputation import Reputation
 from flwr_robustcomp.strategies.defence.size_fading import SizeFading
@@ -42,7 +42,6 @@ from flwr_robustcomp.strategies.root.witness import RootWitness
 __all__ = [
     "ArrayLimit",
     "CatchUp",
-    "ClearedNodes",
     "Comparison",
     "CoordinateLimit",
     "Directions",
@@ -53,6 +52,7 @@ __all__ = [
     "LookalikeScreen",
     "Lookalikes",
     "NormLimit",
+    "OutsideScores",
     "Overreach",
     "RelaxedLimits",
     "Reputation",

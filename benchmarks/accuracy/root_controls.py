@@ -25,7 +25,7 @@ from flwr_robustcomp.strategies.root.majority import MajoritySigns
 from flwr_robustcomp.strategies.root.testimony import Testimony
 from flwr_robustcomp.strategies.root.witness import RootWitness
 
-COLUMNS = ("cell", "without", "seed", "early", "end")
+COLUMNS = ("cell", "without", "seed", "early", "end", "backdoor")
 
 ATTACKED_ROUNDS = 30
 SLOW_ROUNDS = 20
@@ -91,6 +91,7 @@ PARTS = {
     "large-sites": Part(RootWitness, "_large_sites", "one-large/root/none", column="early"),
     "statistics": Part(witness, "moved_statistics", _SHORT_ROUNDS, lambda _, rate, old, new: new[0]),
     "scatter": Part(Judge, "_scatter", _REVERSED, lambda *_: 0.0),
+    "scores": Part(Testimony, "scores", "equal/root/backdoor", column="backdoor"),
     "kept-trim": Part(RootWitness, "_counted_as_attackers", _REVERSED, lambda _, stage, survivors, excluded: excluded),
 }
 
@@ -111,15 +112,15 @@ def short_scenario(cell: str, seed: int, data: Path) -> Scenario:
     return Scenario.parse(fields)
 
 
-def _accuracies(cell: str, seed: int, data: Path) -> tuple[Any, Any]:
-    """Run a cell; return its accuracy in the first rounds, if that is measured, and at the end."""
+def _accuracies(cell: str, seed: int, data: Path) -> tuple[Any, Any, Any]:
+    """Run a cell; return its accuracy in the first rounds and at the end, and a backdoor's success, as far as measured."""
     if cell == _SHORT_ROUNDS:
         training.prepare_process()
         app, server, attack = cell.split("/")
-        return "", training.measure(data, app, server, attack, seed)["accuracy"][-1]
+        return "", training.measure(data, app, server, attack, seed)["accuracy"][-1], ""
     setup._setup.cache_clear()  # a repeated scenario would get the problem and attackers of its last run
-    early, end, *_ = measure(short_scenario(cell, seed, data))
-    return early, end
+    early, end, backdoor, *_ = measure(short_scenario(cell, seed, data))
+    return early, end, backdoor
 
 
 def _read(path: Path) -> dict[tuple[str, str, int], dict[str, str]]:
@@ -149,11 +150,11 @@ def main() -> None:
             if (cell, without, seed) in _read(args.out):
                 continue
             with part.left_out() if without else contextlib.nullcontext():
-                early, end = _accuracies(cell, seed, args.data)
+                results = _accuracies(cell, seed, args.data)
             with args.out.open("a", encoding="utf-8") as file:
-                print(cell, without, seed, early, end, sep=",", file=file)
+                print(cell, without, seed, *results, sep=",", file=file)
         runs = _read(args.out)
-        column = part.column if cell.endswith("/none") else "end"  # an attacked run has no other
+        column = part.column if runs[cell, "", args.seeds[0]][part.column] else "end"  # another cell may lack it
         accuracies = np.array([[float(runs[cell, without, seed][column]) for seed in args.seeds] for without in ("", name)])
         gains = accuracies[0] - accuracies[1]
         print(name, cell, column, *accuracies.mean(axis=1).round(1), gains.round(1).tolist(), sep=" | ", flush=True)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from flwr_robustcomp.filters.cosines import Cosines
 
-__all__ = ["ClearedNodes", "Directions", "ExcusedDrops", "LoneArrays", "RelaxedLimits"]
+__all__ = ["Directions", "ExcusedDrops", "LoneArrays", "OutsideScores", "RelaxedLimits"]
 
 
 @dataclass(frozen=True)
@@ -23,10 +23,11 @@ class Directions:
 
 
 @dataclass(frozen=True)
-class ClearedNodes:
-    """The nodes that should keep their weight however the others receive their updates, because better evidence backs them."""
+class OutsideScores:
+    """A judgement of the updates that does not come from the other nodes."""
 
-    nodes: Collection[int] = ()
+    scores: Mapping[int, float] = field(default_factory=dict)  # by node id, in standard deviations; negative is harmful
+    cleared: Collection[int] = ()  # the nodes that should keep their weight, whatever the others say
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
@@ -12,7 +12,7 @@ from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.filters.cosines import Cosines
-from flwr_robustcomp.strategies.defence.notes import ClearedNodes, RelaxedLimits
+from flwr_robustcomp.strategies.defence.notes import OutsideScores, RelaxedLimits
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
@@ -37,13 +37,14 @@ class Reputation(Stage):
     """Lower the weight of the nodes whose updates the others push back against in the next round.
 
     An attacker can match its cosines with this round's updates, but it cannot see the next round's in advance. Each update gets
-    a score s from those (`Cosines.scores`), in standard deviations. Over a node's replies, with k = 0 for the latest,
+    a score s from those (`Cosines.scores`), in standard deviations. The blame beyond chance of any `OutsideScores` is added.
+    Over a node's replies, with k = 0 for the latest,
 
         standing = sum_k memory^k clip(s_k, -worst, chance) / sqrt(sum_k memory^2k),
         doubt = (the (t + 1)-th lowest standing) - tolerance - standing.
 
     A node with a positive doubt keeps exp(-doubt) of its weight, and none from a doubt of ``exclusion`` on. That affects at
-    most t nodes, whose updates are still scored, so they can return. `ClearedNodes` keep their weight.
+    most t nodes. Their updates are still scored, so they can return.
 
     Under `RelaxedLimits`, mild opposition by a site that has always differed (`Directions.differing`) is no evidence.
     It neither lowers a standing nor repairs it.
@@ -90,9 +91,10 @@ class Reputation(Stage):
         if directions is None:
             return survivors, state
         is_relaxed = RelaxedLimits in survivors.notes
+        outside = survivors.note(OutsideScores) or OutsideScores()
         excused = directions.differing if is_relaxed else ()
         hindsight = {node: score for node, score in directions.hindsight.items() if node not in excused}
-        state = self._add_scores(state, hindsight)
+        state = self._add_scores(state, self._with_blame(hindsight, outside.scores, excused))
         standings = np.array([state.get(node, _Scores()).standing for node in directions.nodes])
         judged = np.array([node not in excused for node in directions.nodes])
         standings[judged] += np.minimum(0, directions.cosines.scores(conformity=0) + self.chance)[judged]
@@ -104,11 +106,18 @@ class Reputation(Stage):
         if is_relaxed:  # the others' gains would leave an excused node behind
             reference = min(reference, 0.0)
         doubts = reference - self.tolerance - standings
-        cleared = survivors.note(ClearedNodes) or ClearedNodes()
-        doubts[[node in cleared.nodes for node in directions.nodes]] = 0
+        doubts[[node in outside.cleared for node in directions.nodes]] = 0
         suspects = survivors.suspects(dict(zip(directions.nodes, doubts.tolist(), strict=True)), self.trim)
         factors = {node: math.exp(-doubt) if doubt < self.exclusion else 0.0 for node, doubt in suspects.items()}
         return survivors.weighted(factors, self.name), state
+
+    def _with_blame(
+        self, hindsight: Mapping[int, float], outside: Mapping[int, float], excused: Collection[int]
+    ) -> Mapping[int, float]:
+        """Add the ``outside`` blame beyond chance to the scores. An ``excused`` node has no other score, so its blame fades."""
+        hindsight = {**hindsight, **{node: 0.0 for node in outside if node in excused}}
+        blame = {node: score + self.chance for node, score in outside.items() if score < -self.chance}
+        return {**hindsight, **{node: hindsight.get(node, 0.0) + score for node, score in blame.items()}}
 
     def _outvoted(self, cosines: Cosines) -> Mask:
         """Mark the updates that oppose others which all agree. Among few nodes, the pairs' spread hides them from the scores.

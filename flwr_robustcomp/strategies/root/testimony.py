@@ -12,6 +12,7 @@ import numpy as np
 
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.filters.cosines import robust_deviation
 from flwr_robustcomp.filters.early_mean import EarlyMean
 
 __all__ = ["BARRED", "FAVOURED", "MIDWAY", "Records", "Testimony", "Trust", "middle_third", "upper_tercile"]
@@ -58,6 +59,19 @@ class Testimony(NamedTuple):
     def cosines(self) -> Matrix:
         """The mean of both. By the trapezoid rule, it says how much each update lowers the root's loss."""
         return (self.at_model + self.at_candidate) / 2
+
+    def scores(self, earlier: Matrix) -> Matrix:
+        """Return how many standard deviations each cosine is above the median, or the node's ``earlier`` average if more.
+
+        Hindsight sees a single noisy update too, and it must not count twice. The scores fade as the median node stops helping.
+        """
+        median = np.median(self.cosines)
+        deviation = max(robust_deviation(self.cosines), self.chance)
+        now = (self.cosines - median) / deviation
+        earlier_deviation = max(robust_deviation(earlier), self.chance)
+        before = (earlier - np.median(earlier)) / earlier_deviation
+        borne_out = np.clip(median / deviation, 0, 1)
+        return np.asarray(self.fresh * borne_out * np.maximum(now, before))
 
     def damping(self, noise: float, sharp: float) -> Matrix:
         """Return factors that shorten the updates that overshoot: they help at the model, and harm at the candidate.

@@ -27,7 +27,7 @@ from flwr_robustcomp.strategies.core.next_model import stepped
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.length_screen import without_overflows
-from flwr_robustcomp.strategies.defence.notes import ClearedNodes
+from flwr_robustcomp.strategies.defence.notes import OutsideScores
 from flwr_robustcomp.strategies.defence.sizes import counted_sizes
 from flwr_robustcomp.strategies.defence.stage import Stage, StepCorrection, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
@@ -89,8 +89,9 @@ class RootWitness(Stage):
 
        The least doubted third keep the weight 1. An update *helps* if a > 0 and b is above both 0 and half of the upper
        tercile. With the weight 1, its limit is then u most. Reported sizes have the same limits, with the lower tercile as u.
-    6. The later stages spare up to t favoured nodes, and `Reputation` all of them. A large site that helps counts with its long
-       update and its size. If most updates overshoot (a > 0 > b), the worst are shortened.
+    6. The later stages spare up to t favoured nodes, and `Reputation` all of them. It also hears of a c far below the others',
+       which can reveal a backdoor among IID nodes. A large site that helps counts with its long update and its size. If most
+       updates overshoot (a > 0 > b), the worst are shortened.
 
     Once the strategy has taken its step, the root measures running statistics such as BatchNorm's on the new model, and moves
     them along with the weights.
@@ -199,12 +200,13 @@ class RootWitness(Stage):
         doubt = np.maximum(before.doubt, trust.of(round_.nodes).doubt)
         kept = self._limit_and_weight(survivors, before._replace(doubt=doubt), usual_norm, helping)
 
-        # 6. Overshooting updates are shortened, and the later stages learn of the favoured nodes.
+        # 6. Overshooting updates are shortened, and the later stages get their hints.
         noise = self.judge.most_noise
         damping = _unless_trusted(survivors, testimony.damping(noise, sharp=self.judge.strongest * noise))
         kept = kept.shortened(np.array([damping[node] for node in kept.round_.nodes]), self.name)
         favoured = [node for node, favour in survivors.by_node(before.favour).items() if favour == FAVOURED]
-        return kept.with_note(verdict).with_note(ClearedNodes(favoured)), state._replace(trust=trust)
+        scores = OutsideScores(survivors.by_node(testimony.scores(before.cosine)), cleared=favoured)
+        return kept.with_note(verdict).with_note(scores), state._replace(trust=trust)
 
     def _testimony(self, survivors: Survivors, at_model: Matrix, at_candidate: Matrix, usual_norm: float) -> Testimony:
         norms = survivors.full_lengths

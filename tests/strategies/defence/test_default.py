@@ -11,7 +11,7 @@ from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed, configured_strategy, from_arrays, to_arrays
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.stages import ClearedNodes, Reputation
+from flwr_robustcomp.stages import Reputation
 from flwr_robustcomp.strategies import Stage, default_defence
 from flwr_robustcomp.strategies.defence import filter_chain
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
@@ -427,11 +427,3 @@ def test_help_between_strikes_buys_little():
         scored = replace(survivors, directions=replace(survivors.directions, hindsight={attacker: score}))
         weighted, state = Reputation(trim=2)(scored, state)
     assert weighted.weights[0] == 0
-
-
-def test_a_cleared_node_keeps_its_weight_whatever_its_scores():
-    survivors = survivors_of(np.tile(iid(0), 9))
-    node = survivors.round_.nodes[0]
-    blamed = replace(survivors, directions=replace(survivors.directions, hindsight={node: -10.0}))
-    assert Reputation(trim=2)(blamed, {})[0].weights[0] == 0
-    assert Reputation(trim=2)(blamed.with_note(ClearedNodes([node])), {})[0].weights[0] > 0

@@ -1,12 +1,14 @@
 """The default relaxes its limits where most nodes agree at first, and `strict` does not."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
 
 from flwr_robustcomp import Aggregator, ConfigurationError, Identity, RobustCompressed, TopK, configured_strategy
 from flwr_robustcomp.filters.weights import MOST_SHARE
-from flwr_robustcomp.stages import RelaxedLimits
+from flwr_robustcomp.stages import OutsideScores, RelaxedLimits, Reputation
 from flwr_robustcomp.strategies import Stage, default_defence
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE, default_filters
 from tests.strategies.defence.test_default import D, Run, iid, survivors_of
@@ -254,6 +256,17 @@ def test_mild_opposition_does_not_repair_a_standing():
             rows[0] -= 4
         run.play(rows)
     assert run.shares[0] == 0
+
+
+@pytest.mark.parametrize(("score", "kept"), [(0.0, True), (-4.0, False)])
+def test_a_root_alone_decides_the_standing_of_an_excused_site(score, kept):
+    survivors = survivors_of(np.tile(with_agreement(0.9, m=5), 9))
+    directions = replace(survivors.directions, hindsight={1000: -10.0}, differing={1000})
+    state = {}
+    for root_score in [-8.0, *[score] * 20]:
+        judged = replace(survivors, directions=directions).with_note(OutsideScores({1000: root_score}))
+        weighted, state = Reputation(1)(judged, state)
+    assert (weighted.by_node(weighted.stage_shares)[1000] > 0.5) == kept
 
 
 @pytest.mark.parametrize(("compressor", "root"), [(Identity(), None), (TopK(ratio=0.01), None), (Identity(), print)])

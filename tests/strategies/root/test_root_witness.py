@@ -216,6 +216,18 @@ def test_an_excluded_node_leaves_the_trim_to_the_stages_that_stop_a_backdoor():
     assert [report.filtered[node].filter for node in sorted(report.trimmed)] == ["overreach", "root-witness"]
 
 
+@pytest.mark.parametrize("seen_by_root", [False, True])
+def test_the_roots_blame_adds_to_the_reputation(seen_by_root):
+    rng = np.random.default_rng(0)
+    aside = rng.choice([-1, 1], 20_000)  # no other node moves along it, so hindsight sees nothing
+    strategy = steady(1.0 + seen_by_root * aside)
+    for round_ in range(1, 5):
+        rows = 1 + 3 * rng.normal(size=(7, 20_000))
+        rows[0] -= 0.25 * aside
+        report = play(strategy, rows, [1] * 7, round_)
+    assert [report.filtered[node].filter for node in report.trimmed] == ["reputation"] * seen_by_root
+
+
 def test_the_root_does_not_swing_between_two_honest_groups():
     sides = np.where(np.arange(10) < 6, 1, -1)
     history = judged(lambda number, weights: np.full(10, 0.4) if number < 5 else -0.3 * sides * (weights @ sides), 10, 60)
