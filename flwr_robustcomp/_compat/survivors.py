@@ -6,6 +6,7 @@ import dataclasses
 import functools
 import inspect
 import pkgutil
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -54,7 +55,12 @@ def _read(name: str, survivors: Any) -> Any:
     note = survivors.note(_class(path))
     if note is None:
         return default
-    return getattr(note, attribute) if attribute else note
+    if attribute:
+        return getattr(note, attribute)
+    outside = survivors.note(_class("defence.notes:OutsideScores"))  # the verdict had these values too
+    if outside is None:
+        return SimpleNamespace(**{"scores": {}, "favoured": (), **vars(note)})
+    return SimpleNamespace(**{"scores": outside.scores, "favoured": outside.cleared, **vars(note)})
 
 
 def _write(name: str, survivors: Any, value: Any) -> None:

@@ -30,6 +30,7 @@ from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.strategies import CompressedStrategy, RoundReport, Stage
 from flwr_robustcomp.theory import Coverage
 from tests.releases import stored
+from tests.support.federation import Federation, descend, values
 
 
 @pytest.mark.slow
@@ -138,3 +139,17 @@ def test_a_stage_reads_and_replaces_the_former_fields_of_the_survivors():
     with pytest.deprecated_call():
         assert aggregate(np.array([[2.0], [1.0], [3.0]])).tolist() == [1]
     assert aggregate._warning == "a little"
+
+
+def test_a_stage_reads_the_roots_scores_from_the_former_verdict():
+    class Look(Stage):
+        name = "look"
+
+        def __call__(self, survivors, state):
+            seen.append(survivors.verdict)
+            return survivors, state
+
+    seen = []
+    with pytest.deprecated_call():
+        Federation().run(rounds=1, root=lambda round_, arrays: descend(values(arrays), 9, round_), stages={"look": Look()})
+    assert (len(seen[0].scores), len(seen[0].cosines), seen[0].favoured, seen[0].failure) == (5, 5, [], None)

@@ -66,7 +66,7 @@ def _culprits(nodes: Sequence[int], attackers: int, passes: _Test) -> list[int]:
         return []
     # One of t + 1 groups has no attacker. A stage that needs larger groups can still pass without one of them.
     groups = [nodes[start :: attackers + 1] for start in range(attackers + 1)]
-    complements = (sorted(set(nodes).difference(group), key=nodes.index) for group in groups)
+    complements = ([node for node in nodes if node not in group] for group in groups)
     sound = next(filter(passes, groups), None) or next(filter(passes, complements), None)
     if sound is None:
         return []
