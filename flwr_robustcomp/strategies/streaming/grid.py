@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
+import uuid
 import weakref
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -14,7 +15,7 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.flower import LOG, Metadata
+from flwr_robustcomp.flower import LOG, Metadata, envelope
 from flwr_robustcomp.flower.announced import Announced, Most, announced
 from flwr_robustcomp.flower.grids import grids_in, is_simulated, online_since
 from flwr_robustcomp.protocol.bundling import has_bundles, unbundled
@@ -23,7 +24,10 @@ from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.streaming.pace import Pace
 from flwr_robustcomp.strategies.streaming.stream import Stream
 
-__all__ = ["Downloads", "GridStream", "Link", "Overdue", "kind_of"]
+__all__ = ["TICKET", "Downloads", "GridStream", "Link", "Overdue", "ensure_id", "kind_of"]
+
+TICKET = "robustcomp-"
+"""Prefix of the id of a message that the Grid has not taken, such as one that is held for a busy node."""
 
 _LOST = 3
 """Rounds stop waiting for a node once it has missed this many requests in a row, training and evaluation together."""
@@ -160,6 +164,11 @@ class Overdue:
 def kind_of(request: Metadata) -> str:
     """Return a message's type without its action, such as ``"train"``."""
     return request.message_type.partition(".")[0]
+
+
+def ensure_id(message: Message) -> str:
+    """Return a message's id. One that the Grid has not taken gets a ticket, in place."""
+    return message.metadata.message_id or envelope(message, TICKET + uuid.uuid4().hex).message_id
 
 
 def _is_of_the_node(reply: Message) -> bool:
@@ -416,6 +425,8 @@ class GridStream(Stream):
         if self.closed:
             return
         self.closed = True
+        for message in self.held:  # from Flower 1.43 on, the loop answers for an offline node, by the message's id
+            ensure_id(message)
         if self._awaits_replies() and self._patience_ends == self._end < math.inf:
             waited = f"{self._end - self._begun:.0f} s, {self._factor:g} times what most nodes took and {_LEAST:g} s at least"
             LOG.warning("\t> the round went on after %s (arrivals.straggler_factor)", waited)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Protocol
 
@@ -10,12 +9,9 @@ from flwr.app import Error, Message
 
 from flwr_robustcomp.flower import answering, envelope, error_reply, sent_again, wanted_ids
 from flwr_robustcomp.flower.grids import PassingGrid, is_simulated
-from flwr_robustcomp.strategies.streaming.grid import GridStream, Link
+from flwr_robustcomp.strategies.streaming.grid import TICKET, GridStream, Link, ensure_id
 
 __all__ = ["Rounds", "RunGrid"]
-
-_TICKET = "robustcomp-"
-"""Prefix of the id of a message that the Grid has not taken, such as one that is held for a busy node."""
 
 _LATE = 4, "the round went on without this reply (robustcomp.arrivals)"
 """Flower's error code for an unavailable reply, and the reason that goes with it."""
@@ -101,7 +97,7 @@ class RunGrid(PassingGrid):
             stream = GridStream(self._link, self._timeout, polled=True)
             self._batches.append(_Batch(stream, self._rounds.read(stream)))
         self._rounds.send(self._batches[-1].stream, messages)
-        ids = [message.metadata.message_id or envelope(message, _TICKET + uuid.uuid4().hex).message_id for message in messages]
+        ids = [ensure_id(message) for message in messages]
         self._batches[-1].pending.update(zip(ids, messages, strict=True))
         self._round_ids.update(ids)
         return ids
@@ -115,7 +111,7 @@ class RunGrid(PassingGrid):
             self._poll(batch)
         wanted = [*self._ready, *self._app_ids] if wanted is None else wanted
         ours = self._round_ids.union(self._link.overdue.requests())
-        others = [key for key in wanted if key and key not in ours and not key.startswith(_TICKET)]
+        others = [key for key in wanted if key and key not in ours and not key.startswith(TICKET)]
         replies = list(self._grid.pull_messages(others)) if others else []
         self._app_ids.difference_update(reply.metadata.reply_to_message_id for reply in replies)
         return [*(self._ready.pop(key) for key in wanted if key in self._ready), *replies]
