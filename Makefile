@@ -8,7 +8,7 @@ DOCS_READY := $(VENV)/.docs-ready
 OUT ?= out
 # Installing the package also compiles its kernels.
 INPUTS := pyproject.toml constraints.txt $(wildcard flwr_robustcomp/kernels/*.[ch])
-INSTALL := $(BIN)/python -u -m pip install --disable-pip-version-check --no-compile --constraint constraints.txt --editable
+INSTALL := @$(BIN)/python scripts/install.py --disable-pip-version-check --no-compile --constraint constraints.txt --editable
 # Packages are installed without bytecode, since few of their modules are ever imported. Python must cache those.
 unexport PYTHONDONTWRITEBYTECODE
 # Tests run on all cores, but those that start processes one after the other (tests/conftest.py).
@@ -46,7 +46,7 @@ $(DOCS_READY): $(INPUTS) | $(BIN)/pip
 	$(INSTALL) '.[dev,docs,looks]'
 	@touch $(DEMO_READY) $(READY) $@
 
-demo: $(DEMO_READY) ## Attack a ResNet under the default, FedAvg and two other defences; installs only what that needs
+demo: $(DEMO_READY) ## Run two attacks on a ResNet under the default, FedAvg and two other defences; installs only what that needs
 	@OMP_NUM_THREADS=1 $(BIN)/robustcomp demo --out $(OUT)/demo
 
 test: $(READY) ## Run the quick tests
