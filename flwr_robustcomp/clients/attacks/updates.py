@@ -166,8 +166,9 @@ class SignFlip(Scaling):
 
     name: ClassVar[str] = "sign-flip"
 
-    def __init__(self, **options: Any) -> None:
-        super().__init__(factor=-1.0, **options)
+    def __init__(self, *, factor: float = -1.0, **options: Any) -> None:
+        require(factor == -1, "factor", factor, '-1 for "sign-flip", while "scaling" takes any')
+        super().__init__(factor=factor, **options)
 
 
 class Zero(UpdateAttack):

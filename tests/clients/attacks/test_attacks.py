@@ -173,3 +173,8 @@ def test_attacks_are_on_in_the_rounds_of_their_schedule() -> None:
 def test_bad_options_raise_at_construction(make: Callable[[], object], named: str) -> None:
     with pytest.raises(ConfigurationError, match=named):
         make()
+
+
+def test_a_sign_flip_refuses_another_factor_in_one_line():
+    with pytest.raises(ConfigurationError, match=r"factor must be -1 .*scaling.*got 3"):
+        SignFlip(factor=3)
