@@ -26,8 +26,8 @@ class Row:
     final, spread : float
         The final metric's mean over seeds, and its maximum minus minimum; infinite if a run diverged.
     found : float or None
-        Recall: the fraction of the Byzantine nodes that were filtered out. It is averaged over the rounds in the run's second
-        half that filtered out any node. None if there are no such rounds or no attackers, or clients are sampled.
+        Recall: the fraction of the Byzantine updates that were filtered out in the runs' second halves. None if the strategy
+        never filtered out any update, if there are no attackers, or if clients are sampled.
     bytes_per_update : float
         The mean size of the array data in a client's reply.
     megabytes : float or None
@@ -69,7 +69,9 @@ def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
         members = [cell for cell in cells if cell.group == group]
         finals = [run[-1] for run in runs]
         replies = [(cell, record) for cell in members for record in curves[cell.scenario.key][1:]]
-        recalls = [share for cell, record in replies if (share := _found(cell, record)) is not None]
+        recalls = []
+        if any(record.get("trimmed") for _, record in replies):
+            recalls = [share for cell, record in replies if (share := _found(cell, record)) is not None]
         sizes = [r.get("bytes", 0) / (r.get("asked") or cell.scenario.asked) for cell, r in replies]
         volumes = [volume(curves[cell.scenario.key]) for cell in members]
         successes = [rate for cell in members if (rate := curves[cell.scenario.key][-1].get("backdoor")) is not None]
@@ -150,10 +152,10 @@ def or_infinite(value: float | None) -> float:
 def _found(cell: SuiteCell, record: RoundRecord) -> float | None:
     """Return the fraction of the Byzantine nodes whose updates were filtered out in one round of the run ``cell``.
 
-    None in the run's first half, under client sampling, without attackers, and if no update was filtered out.
+    None in the run's first half, under client sampling, and without attackers.
     """
     scenario = cell.scenario
     sampled = scenario.sampled or record.get("asked", scenario.nodes) != scenario.nodes
-    if scenario.byzantine == 0 or sampled or not record.get("trimmed") or 2 * record["round"] <= scenario.rounds:
+    if scenario.byzantine == 0 or sampled or 2 * record["round"] <= scenario.rounds:
         return None
-    return len(byzantine_partitions(scenario) & set(record["trimmed"])) / scenario.byzantine
+    return len(byzantine_partitions(scenario) & set(record.get("trimmed") or ())) / scenario.byzantine

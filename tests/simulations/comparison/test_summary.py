@@ -45,6 +45,13 @@ def test_a_row_is_the_mean_over_the_seeds() -> None:
     assert curves_of(cells, curves) == {row.group: [[9, 8, 7, 6, 2.0], [9, 8, 7, 6, 4.0]]}
 
 
+def test_rounds_that_trim_nobody_count_against_the_recall():
+    (cell,) = _cells()
+    attackers = sorted(byzantine_partitions(cell.scenario))
+    (row,) = summarize([cell], {cell.scenario.key: _records([9, 8, 7, 6, 2.0], [[], [], attackers, []])})
+    assert row.found == 0.5
+
+
 def test_a_run_that_diverged_makes_the_row_infinite() -> None:
     cells = _cells(seeds=[0, 1])
     curves = {
