@@ -305,6 +305,52 @@ def skipping(phase, *, raises=True):
     return [*_values(result.arrays), *result.evaluate_metrics_clientapp]
 
 
+def stopping(*, own_class=False):
+    class Converged(Exception):
+        pass
+
+    class Stopping(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            raise Converged if own_class else RuntimeError
+
+    table = 'compressor = "identity"'
+    try:
+        ours.configured_strategy(Stopping(), run_config(table)).start(_grid(table), _record(SMALL), 2)
+    except (Converged, RuntimeError):
+        return "stopped"
+    return "went on"
+
+
+def best_round(metric="loss_seg"):
+    strategy = _strategy(f'policy.keep_best = "{metric}"')
+    result = strategy.start(_grid(""), _record(SMALL), 3, evaluate_fn=lambda i, _: MetricRecord({"loss_seg": abs(i - 2)}))
+    return result.best_round
+
+
+def recorded_direction(**options):
+    recorder = importlib.import_module("flwr_robustcomp.observers").Recorder("records", metric="loss", **options)
+    _train("", on_round=recorder)
+    recorder.close()
+    return '"higher"' in Path("records/cells.jsonl").read_text()
+
+
+def skipping_stage(error="ConfigurationError"):
+    strategies = importlib.import_module("flwr_robustcomp.strategies")
+
+    class Skipping(strategies.Stage):
+        name = "skipping"
+
+        def __call__(self, survivors, state):
+            raise (getattr(ours, error, None) or getattr(strategies, error))("not this round")
+
+    strategy = ours.RobustCompressed(compressor=ours.Identity(), filters=[Skipping()], fraction_evaluate=0.0)
+    try:
+        strategy.start(_grid('compressor = "identity"'), _record(SMALL), 1)
+    except RuntimeError:
+        return "stopped"
+    return bool(strategy.reports[0].skipped)
+
+
 def repeatable(table=""):
     first, second = (_strategy(table).start(_grid(table, nodes=40), _record(SMALL), 3) for _ in range(2))
     return _values(first.arrays) == _values(second.arrays)

@@ -4,8 +4,9 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp import QuorumError
+from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_6
 from tests.releases import stored, uneven
-from tests.releases.conftest import BESIDE, FILTERS_OF_V3, HERE, V1, V2, V2_TRIAL, V3, V4, V5
+from tests.releases.conftest import BESIDE, FILTERS_OF_V3, HERE, V1, V2, V2_TRIAL, V3, V4, V5, V6
 
 pytestmark = [*BESIDE, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -16,6 +17,7 @@ STAGES = f'strategy.filters = "{FILTERS_OF_V3}"'
 STAGES_OF_V4 = 'strategy.filters = "opposition+length-clipping+array-clipping+coordinate-clipping+excess"'
 STAGES_OF_V5 = STAGES_OF_V4.replace("excess", "excess+extrapolation")
 ROOTED_STAGES_OF_V5 = STAGES_OF_V5.replace("opposition", "learnt-weights")
+STAGES_OF_V6 = f'strategy.filters = "{CHAIN_OF_0_6}"'
 FL_TRUST = 'strategy.filters = "fl-trust"'
 NAMED_STAGES = STAGES.replace("strict-", "")
 RECIPE = 'strategy.filters = "loose-clipping+directions+spectral"'
@@ -53,6 +55,8 @@ def distance(ours, theirs):
 @pytest.mark.parametrize(
     ("name", "lines", "steps", "options"),
     [
+        case("stages", V6, [], [STAGES_OF_V6], faults=FAILING | LONG),
+        case("sampling", V6, [DENSE], [STAGES_OF_V6], strategy="Sampling"),
         case("stages", V5, [], [STAGES_OF_V5], faults=FAILING | LONG),
         case("sampling", V5, [DENSE], [STAGES_OF_V5], strategy="Sampling"),
         case("root", V5, [], [ROOTED_STAGES_OF_V5], root=0.4, faults=FAILING | LONG),
@@ -172,6 +176,8 @@ def test_a_private_run_outlasts_a_failing_node_unless_the_quorum_needs_it(runnin
 @pytest.mark.parametrize(
     ("name", "lines", "options"),
     [
+        case("default", V6, [], faults=FAILING),
+        case("root", V6, [], root=0.4),
         case("default", V5, [], faults=FAILING),
         case("sampling", V5, [DENSE], strategy="Sampling"),
         case("sparse", V5, [DENSE, TOP_K]),
@@ -201,7 +207,7 @@ def test_a_checkpoint_ends_where_the_release_ends_even_if_it_stops_again(running
     assert distance(resumed, then(running(name), lines, rounds=3, **options)) < SAME
 
 
-@pytest.mark.parametrize("name", [V3, V4, V5])
+@pytest.mark.parametrize("name", [V3, V4, V5, V6])
 def test_a_pickled_strategy_keeps_its_stages(running, name, tmp_path):
     options = {"strategy": "FedAvg", "pickled": str(tmp_path / "strategy")}
     former = then(running(name), [DENSE], **options)

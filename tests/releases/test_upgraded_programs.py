@@ -6,7 +6,7 @@ import pickle
 import pytest
 
 from tests.releases import programs
-from tests.releases.conftest import BESIDE, V1, V2, V2_TRIAL, V3, V4, V5, since
+from tests.releases.conftest import BESIDE, V1, V2, V2_TRIAL, V3, V4, V5, V6, since
 from tests.releases.test_beside_releases import STAGES_OF_V4
 
 pytestmark = [*BESIDE, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -21,6 +21,10 @@ def case(release, program, step, **options):
 @pytest.mark.parametrize(
     ("name", "program", "options", "step"),
     [
+        case(V6, "stopping", {"own_class": True}),
+        case(V6, "best_round", {"metric": "loss_seg:min"}),
+        case(V6, "recorded_direction", {"better": "higher"}),
+        case(V6, "skipping_stage", {"error": "SkippedRound"}),
         case(V5, "skipping", {"raises": False}, phase="train"),
         case(V5, "skipping", {"raises": False}, phase="evaluate"),
         case(V5, "repeatable", {"table": "strategy.seed = 0"}),

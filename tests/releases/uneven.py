@@ -88,7 +88,7 @@ def _record(model):
 
 
 def _root(share):
-    """Return a trusted root whose loss is least after part of a step, so that steps are halved."""
+    """Return a root whose loss is least after part of a step, so that steps are halved."""
 
     def train(server_round, arrays):
         return {name: arrays[name].numpy() - x for name, x in update(len(SIZES) - 1, server_round + 100).items()}
@@ -131,7 +131,7 @@ def run(config, strategy=None, rounds=2, nodes=None, faults=None, roster=None, c
     """Return how far the model has moved, as text for `moved`.
 
     ``faults`` gives each fault's partitions and rounds, and ``roster`` lists entries by partition. The strategy is loaded from
-    the file ``pickled``, or saved there if there is none. ``root`` is the share of a trusted root.
+    the file ``pickled``, or saved there if there is none. ``root`` is the share of a root.
     """
     with InProcessGrid(_app(faults or {}), nodes or len(SIZES), run_config=config) as grid:
         options = {"roster": {node: roster[partition] for node, partition in grid.partition_of.items()}} if roster else {}
