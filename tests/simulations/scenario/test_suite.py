@@ -116,7 +116,7 @@ def test_a_combination_named_twice_is_refused(fields: dict[str, Any]) -> None:
         _suite(**fields).cells()
 
 
-@pytest.mark.parametrize(("name", "cells"), [("demo.toml", 8), ("regression.toml", 8), ("digits.toml", 8)])
+@pytest.mark.parametrize(("name", "cells"), [("demo.toml", 12), ("regression.toml", 8), ("digits.toml", 8)])
 def test_the_examples_are_suites(name: str, cells: int) -> None:
     suite = Suite.from_toml(ROOT / "examples" / name)
     assert len(suite.cells()) == cells
