@@ -1,7 +1,7 @@
 """Time ResNet-18 on a SuperLink and SuperNodes, each behind a rate-limited link. Runs that --out already has are skipped.
 
-A combination is FedAvg or the default, on flower-supernode or robustcomp supernode. Stock Flower, fedavg/flower, sets each
-seed's target accuracy and needs all rounds. The others can be cut short with --rounds.
+A combination is FedAvg or the default, on flower-supernode or robustcomp supernode. FedAvg's runs set the level of
+accuracy and need all rounds. The default's can be cut short with --rounds.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from flwr_robustcomp.simulations.trial.plan import plan
 APP, NODES = APPS["resnet18"], 3
 _SCHEDULE = {"num-server-rounds": 8, "local-steps": 12, "min-nodes": NODES, "root-examples": 0}
 _LAST, _SHORTFALL = 3, 0.01
-"""A seed's target is FedAvg's mean accuracy in so many last rounds, less so much."""
+"""The level is FedAvg's mean accuracy in so many last rounds, less so much."""
 
 LATENCY = 0.05
 """Seconds, each way."""
@@ -142,38 +142,43 @@ def _overhead(record: dict[str, float]) -> float:
     return record["seconds"] - record["training"] - record["testing"]
 
 
-def target_of(file: Path, mbit: float, seed: int) -> float:
-    """Return the accuracy at which FedAvg levels off, less a point; NaN without a whole run of stock Flower."""
-    rounds = next((run["rounds"] for run in read_runs(file, **COMBINATIONS[STOCK], mbit=mbit, seed=seed)), [])
-    whole = len(rounds) == _SCHEDULE["num-server-rounds"]
-    return fmean(record["accuracy"] for record in rounds[-_LAST:]) - _SHORTFALL if whole else math.nan
+def level_of(file: Path, mbit: float) -> float:
+    """Return the accuracy at which FedAvg levels off, less a point; NaN without a whole run of it.
+
+    All of its runs count. Flower sums in the order of arrival, so even two runs on one seed can end two points apart.
+    """
+    runs = [run["rounds"] for run in read_runs(file, recipe="fedavg", mbit=mbit)]
+    last = [
+        record["accuracy"] for rounds in runs if len(rounds) == _SCHEDULE["num-server-rounds"] for record in rounds[-_LAST:]
+    ]
+    return fmean(last) - _SHORTFALL if last else math.nan
 
 
-def _reached(run: dict[str, Any], target: float) -> int | None:
-    return next((number for number, record in enumerate(run["rounds"], 1) if record["accuracy"] >= target), None)
+def mean_curve(runs: list[dict[str, Any]]) -> list[tuple[float, float]]:
+    """Return the mean seconds so far and the mean accuracy, after each round that all runs have."""
+    by_round = list(zip(*(run["rounds"] for run in runs), strict=False))
+    seconds = itertools.accumulate(fmean(record["seconds"] for record in records) for records in by_round)
+    accuracies = [fmean(record["accuracy"] for record in records) for records in by_round]
+    return list(zip(seconds, accuracies, strict=True))
 
 
-def _seconds_to_target(file: Path, run: dict[str, Any]) -> float:
-    """Return a run's time to its seed's target; NaN if it does not reach it."""
-    count = _reached(run, target_of(file, run["mbit"], run["seed"]))
-    return sum(record["seconds"] for record in run["rounds"][:count]) if count else math.nan
-
-
-def compare(file: Path, mbit: float, seeds: list[int]) -> None:
-    """Print a line for each combination that has all these seeds, with means over them."""
-    stock_seconds = math.nan
+def compare(file: Path, mbit: float) -> None:
+    """Print when each combination's mean curve reaches the level, and when it ends."""
+    level, stock_seconds = level_of(file, mbit), math.nan
+    print(f"{mbit:g} Mbit/s: the level is {level:.1%}")
     for name, fields in COMBINATIONS.items():
-        runs = [run for run in read_runs(file, **fields, mbit=mbit) if run["seed"] in seeds]
-        if len(runs) < len(seeds):
+        if not (runs := read_runs(file, **fields, mbit=mbit)):
             continue
-        seconds = fmean(_seconds_to_target(file, run) for run in runs)
+        curve = mean_curve(runs)
+        seconds = next((seconds for seconds, accuracy in curve if accuracy >= level), math.nan)
         if name == STOCK:
             stock_seconds = seconds
-        later = [record["seconds"] for run in runs for record in run["rounds"][1:]]
-        idle_bytes = fmean(run.get("idle_bytes", math.nan) for run in runs)
+        end_seconds, end_accuracy = curve[-1]
+        later = fmean(_overhead(record) for run in runs for record in run["rounds"][1:])
         print(
-            f"{mbit:g} Mbit/s, {name}: {seconds:.0f} s to the target, {stock_seconds / seconds:.1f} times sooner than stock; "
-            f"a later round {fmean(later):.1f} s; an idle node {idle_bytes / 1e6:.0f} MB"
+            f"  {name}, {len(runs)} seeds: there after {seconds:.0f} s, {stock_seconds / seconds:.1f} times sooner than stock; "
+            f"{end_accuracy:.1%} after {end_seconds:.0f} s; a later round {later:.1f} s outside training and testing; "
+            f"an idle node {fmean(run['idle_bytes'] for run in runs) / 1e6:.0f} MB"
         )
 
 
@@ -190,18 +195,16 @@ def check_trial(options: argparse.Namespace) -> None:
         print(f"{mbit:g} Mbit/s, equal rounds: {saved:.0f} s saved; the trial estimates {predicted.seconds(mbit):.0f} s")
 
 
-def show(run: dict[str, Any], target: float) -> None:
-    """Print where the time went, until the target accuracy and in the whole run."""
-    rounds, reached = run["rounds"], _reached(run, target)
-    name = f"{run['recipe']}/{run['supernode']}"
-    print(f"{name} at {run['mbit']:g} Mbit/s, seed {run['seed']}, reaches {target:.1%} in round {reached}")
-    for count in sorted({reached or len(rounds), len(rounds)}):
-        total = {field: sum(record[field] for record in rounds[:count]) for field in rounds[0].keys() - {"empty"}}
-        transfer = 8 * (total["down"] + total["up"]) / (run["mbit"] * 1e6)
-        print(
-            f"  {count} rounds, {rounds[count - 1]['accuracy']:.1%}: {total['seconds']:.0f} s, "
-            f"{_overhead(total):.0f} s outside training and testing, {transfer:.0f} s of these on the link"
-        )
+def show(run: dict[str, Any]) -> None:
+    """Print where a run's time went."""
+    rounds = run["rounds"]
+    total = {field: sum(record[field] for record in rounds) for field in rounds[0].keys() - {"empty"}}
+    transfer = 8 * (total["down"] + total["up"]) / (run["mbit"] * 1e6)
+    print(f"{run['recipe']}/{run['supernode']} at {run['mbit']:g} Mbit/s, seed {run['seed']}")
+    print(
+        f"  {len(rounds)} rounds, {rounds[-1]['accuracy']:.1%}: {total['seconds']:.0f} s, "
+        f"{_overhead(total):.0f} s outside training and testing, {transfer:.0f} s of these on the link"
+    )
     later = {field: fmean(record[field] for record in rounds[1:] if field in record) for field in rounds[0]}
     reported = f", {later['reported'] / 1e6:.2f} MB reported" if "reported" in later else ""
     megabytes = (later["down"] + later["up"]) / 1e6
@@ -233,9 +236,9 @@ def main() -> None:
             config = APP.run_config(options.data) | _SCHEDULE | {"seed": seed, "timed-rounds": options.rounds}
             machine = {"machine": describe(), "load": round(os.getloadavg()[0], 1)}
             append_run(options.out, case | machine | measure(config, **fields, mbit=mbit))
-        show(read_runs(options.out, **case)[0], target_of(options.out, mbit, seed))
+        show(read_runs(options.out, **case)[0])
     for mbit in options.mbit:
-        compare(options.out, mbit, options.seeds)
+        compare(options.out, mbit)
     if options.trial:
         check_trial(options)
 

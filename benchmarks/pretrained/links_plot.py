@@ -1,16 +1,15 @@
-"""Plot the runs of `links`: accuracy against minutes, and the accuracy at which FedAvg levels off."""
+"""Plot the runs of `links`: the mean accuracy against minutes, and the accuracy at which FedAvg levels off."""
 
 from __future__ import annotations
 
 import argparse
-from itertools import accumulate
 from pathlib import Path
 
 from matplotlib.figure import Figure
 
 from benchmarks.harness.deployment.superlink import SUPERNODES
 from benchmarks.pretrained.apps import RESULTS, read_runs
-from benchmarks.pretrained.links import COMBINATIONS, STOCK, target_of
+from benchmarks.pretrained.links import COMBINATIONS, level_of, mean_curve
 
 _RECIPES = {"fedavg": ("FedAvg", "#D55E00", "s"), "default": ("default", "#0072B2", "o")}
 _NODES = {"flower": {"linestyle": "--", "markerfacecolor": "white"}, "robustcomp": {"linestyle": "-"}}
@@ -29,13 +28,10 @@ def main() -> None:
         recipe, colour, marker = _RECIPES[fields["recipe"]]
         label = f"{recipe}, {' '.join(SUPERNODES[fields['supernode']])}"
         style = {"color": colour, "marker": marker, "markersize": 4, **_NODES[fields["supernode"]]}
-        for index, run in enumerate(read_runs(options.runs, **fields, mbit=options.mbit)):
-            minutes = [*accumulate(record["seconds"] / 60 for record in run["rounds"])]
-            accuracies = [100 * record["accuracy"] for record in run["rounds"]]
-            axes.plot(minutes, accuracies, label=None if index else label, **style)
-    for index, run in enumerate(read_runs(options.runs, **COMBINATIONS[STOCK], mbit=options.mbit)):
-        label = "" if index else "FedAvg's last three rounds, less a point"
-        axes.axhline(100 * target_of(options.runs, options.mbit, run["seed"]), color="0.4", linestyle=":", label=label)
+        curve = mean_curve(read_runs(options.runs, **fields, mbit=options.mbit))
+        axes.plot([seconds / 60 for seconds, _ in curve], [100 * accuracy for _, accuracy in curve], label=label, **style)
+    level = 100 * level_of(options.runs, options.mbit)
+    axes.axhline(level, color="0.4", linestyle=":", label="FedAvg's last three rounds, less a point")
     axes.set(xlabel=f"minutes at {options.mbit:g} Mbit/s", ylabel="test accuracy, %", xlim=(0, None))
     axes.spines[["top", "right"]].set_visible(False)
     axes.grid(alpha=0.25)
