@@ -11,7 +11,7 @@ import re
 import statistics
 import tempfile
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 from unittest import mock
@@ -19,14 +19,12 @@ from unittest import mock
 from benchmarks.accuracy.quick_problem import FLAWS, QuickProblem
 from benchmarks.harness.defences import (
     BYZFL,
-    MAJORITY,
     PERSISTENT_SEARCHES,
     ROOT_EXAMPLES,
     ROOTED,
     SEARCHES,
     VARIANTS,
     VARIED_SEARCHES,
-    passed_over,
 )
 from flwr_robustcomp._internal.tables import read_table
 from flwr_robustcomp.randomness import generator
@@ -34,7 +32,6 @@ from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_6
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 
 Fields = dict[str, Any]
@@ -58,7 +55,6 @@ _SKEWS: dict[str, Fields] = {
 }
 FEDERATIONS = {
     "equal": _federation(10, **_FASHION, samples=6000),
-    "equal-long": _federation(10, 150, **_FASHION, samples=6000),
     **{name: _federation(10, **_FASHION, samples=6000, **skew) for name, skew in _SKEWS.items()},
     "silos": _federation(6, **_FASHION, partition="sizes", sizes=[2800, 1200, 900, 600, 400, 100]),
     "log-normal": _federation(30, **_FASHION, samples=6000, partition="log-normal", sigma=1.2),
@@ -74,7 +70,7 @@ FEDERATIONS = {
     "hospitals": _federation(4, data="csv", data_dir="hospitals", label="disease", model="logistic"),
 }
 BACKDOORED = ("equal", "dirichlet-0.5", "cnn-equal-long", "cnn-dirichlet-0.5-long")
-ATTACKED = ("equal", "dirichlet-0.1", "dirichlet-0.5", "silos", "log-normal", "one-large", "small-model")
+ATTACKED = ("equal", "dirichlet-0.1", "dirichlet-0.5", "silos")
 
 
 def _recipe(**strategy: Any) -> Fields:
@@ -90,7 +86,6 @@ SERVERS: dict[str, Fields] = {
     "align-ins": {"compressor": "identity", "strategy": {"name": "align-ins"}},
     "default": _recipe(),
     "strict": _recipe(strict=True),
-    "0.6.0": _recipe(filters=CHAIN_OF_0_6),
     "one-line": _recipe(weighting="examples"),
     **{name: _recipe(**variant) for name, variant in VARIANTS.items()},
     **{name: _recipe(**strategy) | {"root_samples": ROOT_EXAMPLES} for name, strategy in ROOTED.items()},
@@ -125,7 +120,7 @@ BACKDOORS: dict[str, Fields] = {
     "shaped-backdoor": _WIDE | {"name": "shaped-backdoor"},
     "boxed-backdoor": _WIDE | {"name": "boxed-backdoor"},
 }
-TRUE_SIZES: dict[str, Fields] = {"true-sizes-sign-flip": {"name": "sign-flip"}, "true-sizes-search": {"name": "search"}}
+TRUE_SIZES: dict[str, Fields] = {"true-sizes-search": {"name": "search"}}
 ATTACKS: dict[str, Fields] = {
     **UNTARGETED,
     **SEARCHES,
@@ -135,8 +130,8 @@ ATTACKS: dict[str, Fields] = {
     "absent": _BACKDOOR | {"claimed_examples": 0},
     "wide-absent": _WIDE | {"claimed_examples": 0},
 }
-REVERSALS = ("reversed", f"{MAJORITY}reversed")
-"""The attacks under which the uses of clean examples are compared on all seeds."""
+MAJORITY = "majority-"
+"""Before an attack's name, it makes three fifths of the nodes attack instead of one."""
 
 ABLATED = (
     ("dirichlet-0.1", "none"),
@@ -161,23 +156,18 @@ def cells(federation: str) -> Iterator[Cell]:
     def every(servers: Iterable[str], attacks: Collection[str]) -> Iterator[Cell]:
         return (Cell(federation, server, attack) for server in servers for attack in attacks)
 
-    if federation == "equal-long":
-        yield Cell(federation, "fedavg", "wide-absent")
-        yield from every(("default",), ("faint-backdoor", "boxed-backdoor"))
-        return
     yield from every(("fedavg", "fed-trimmed-avg", *BYZFL, "default"), ("none",))
     if federation in (*BACKDOORED, "dirichlet-0.1", "sampled-dirichlet-0.5"):
         yield from every(("strict", "align-ins"), ("none",))
-        yield from every(("default", "strict", "0.6.0", "align-ins", "fed-trimmed-avg"), BACKDOORS)
+        yield from every(("default", "strict", "align-ins", "fed-trimmed-avg"), BACKDOORS)
     if federation in ("silos", "log-normal", "one-large", "shakespeare", *TRUSTED):
         yield Cell(federation, "one-line")
     if federation in ATTACKED:
-        yield Cell(federation, "fedavg", "absent")
-        yield from every(("default", *BYZFL, "fed-trimmed-avg"), (*UNTARGETED, "search", *PERSISTENT_SEARCHES))
-        yield from every(("default",), VARIED_SEARCHES)
-    if federation in ("dirichlet-0.1", "dirichlet-0.5"):
-        yield from every(("default",), TRUE_SIZES)
-        yield from every(("fedavg", "fed-trimmed-avg"), TRUE_SIZES)
+        untargeted = (*UNTARGETED, "search", *PERSISTENT_SEARCHES)
+        yield from every(("fedavg",), ("absent", "true-sizes-search"))
+        yield from every(("default", "root", *BYZFL, "fed-trimmed-avg"), untargeted)
+        yield from every(("default", "root"), VARIED_SEARCHES)
+        yield from every(("root",), [MAJORITY + attack for attack in untargeted])
     if federation in ("equal", "dirichlet-0.5"):
         yield from every(("fedavg",), ("wide-absent", "backdoor", "wide-backdoor"))
         yield from every(("byzfl",), BACKDOORS)
@@ -186,14 +176,9 @@ def cells(federation: str) -> Iterator[Cell]:
     yield from every(VARIANTS, [attack for name, attack in ABLATED if name == federation])
     if FEDERATIONS[federation]["problem"].get("data_dir") == _FASHION["data_dir"]:
         yield from every(ROOTED, ("none",))
-    if federation in ATTACKED:
-        yield Cell(federation, "fedavg", f"{MAJORITY}absent")
-        searches = SEARCHES if federation.startswith("dirichlet") else ("search", *PERSISTENT_SEARCHES)
-        yield from every(("root",), [share + attack for share in ("", MAJORITY) for attack in (*UNTARGETED, *searches)])
-        yield from every(("fl-trust", "fine-tuned"), REVERSALS)
     if federation == "dirichlet-0.1":
-        yield from every(("fl-trust", "fine-tuned"), ("search", f"{MAJORITY}search"))
-    if federation in ("dirichlet-0.1", "dirichlet-0.5", "cnn-dirichlet-0.5"):
+        yield from every(("fl-trust",), ("search", f"{MAJORITY}search"))
+    if federation in ("dirichlet-0.1", "dirichlet-0.5"):
         yield from every([server for server in SERVERS if server.startswith("root-")], ("none",))
 
 
@@ -302,6 +287,18 @@ def read_results(path: Path) -> dict[Cell, dict[int, dict[str, str]]]:
     return results
 
 
+def passed_over(accuracies: Mapping[Cell, float]) -> set[Cell]:
+    """Return the cells that later seeds leave out, given the accuracies on the first seed.
+
+    Of the untargeted attacks on a server, each share of attackers repeats only its worst.
+    """
+    groups: dict[tuple[str, bool], list[Cell]] = defaultdict(list)
+    for cell in sorted(accuracies, key=accuracies.__getitem__):
+        if cell.attack.removeprefix(MAJORITY) in UNTARGETED | SEARCHES:
+            groups[cell.server, cell.attack.startswith(MAJORITY)].append(cell)
+    return {cell for _, *milder in groups.values() for cell in milder}
+
+
 def _summary(values: Sequence[float]) -> str:
     if not values:
         return "-"
@@ -326,10 +323,10 @@ def main() -> None:
             wanted = [cell for cell in cells(federation) if re.search(args.only, "/".join(cell))]
             for seed in args.seeds:
                 results = read_results(args.out)
-                rooted = {cell.attack: results[cell].get(args.seeds[0]) for cell in wanted if cell.server == "root"}
-                left = passed_over({attack: float(row["end"]) for attack, row in rooted.items() if row}) - {*REVERSALS}
+                first_runs = {cell: results[cell].get(args.seeds[0]) for cell in wanted}
+                left_out = passed_over({cell: float(row["end"]) for cell, row in first_runs.items() if row})
                 for cell in wanted:
-                    if seed not in results[cell] and not (cell.server == "root" and cell.attack in left):
+                    if seed not in results[cell] and cell not in left_out:
                         _append(args.out, [[*cell, seed, *measure(scenario_of(cell, seed, Path(data)))]])
             results = read_results(args.out)
             for cell in wanted:

@@ -117,7 +117,7 @@ def _accuracies(cell: str, seed: int, data: Path) -> tuple[Any, Any, Any]:
     if cell == _SHORT_ROUNDS:
         training.prepare_process()
         app, server, attack = cell.split("/")
-        return "", training.measure(data, app, server, attack, seed)["accuracy"][-1], ""
+        return "", training.measure(data, app, server, attack, seed, steps=5)["accuracy"], ""
     setup._setup.cache_clear()  # a repeated scenario would get the problem and attackers of its last run
     early, end, backdoor, *_ = measure(short_scenario(cell, seed, data))
     return early, end, backdoor

@@ -26,7 +26,6 @@ from flwr_robustcomp import configured_mod, configured_strategy
 from flwr_robustcomp._internal.tables import read_table
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.problems.sources import load_images
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_6
 
 LAST = 5
 """The last rounds, over which a site's accuracy is averaged."""
@@ -88,7 +87,6 @@ FLOWER: dict[str, Callable[[int], Any]] = {
 }
 PLUGIN: dict[str, dict[str, Any]] = {
     "default": {},
-    "0.6.0": {"robustcomp.strategy.filters": CHAIN_OF_0_6},
     "strict": {"robustcomp.strategy.strict": True},
 }
 

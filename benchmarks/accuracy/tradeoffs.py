@@ -30,8 +30,8 @@ def _federation(cell: federations.Cell, measure: str, data: Path) -> float:
     return float(str(values[federations.MEASURES.index(measure)]))
 
 
-def _deep(app: str, attack: str, data: Path) -> float:
-    return float(training.measure(data, app, "default", attack, SEED)["accuracy"][-1])
+def _deep(app: str, steps: int, attack: str, data: Path) -> float:
+    return float(training.measure(data, app, "default", attack, SEED, steps)["accuracy"])
 
 
 def _accuracy(federation: str, attack: str = "none") -> Callable[[Path], float]:
@@ -51,8 +51,8 @@ CELLS: dict[str, Callable[[Path], float]] = {
     "Dirichlet 0.1, praise": _accuracy("dirichlet-0.1", "praise"),
     "silos, a late reversal": _accuracy("silos", "late-reversed-short"),
     "equal nodes, hide": _accuracy("equal", "hide"),
-    "CNN with BatchNorm, push": partial(_deep, "cnn", "push"),
-    "small transformer, hide": partial(_deep, "transformer", "hide"),
+    "CNN with BatchNorm, push": partial(_deep, "cnn", 5, "push"),
+    "small transformer, hide": partial(_deep, "transformer", 4, "hide"),
     "success of a backdoor, strict": partial(
         _federation, federations.Cell("dirichlet-0.5", "strict", "centre-backdoor"), "backdoor"
     ),

@@ -18,7 +18,6 @@ from benchmarks.byzfl_loop.training import DEFAULT, HONEST, Case, train
 from benchmarks.pretrained.apps import RESULTS, append_run, read_runs
 
 SIMILARITIES = (1.0, 0.33, 0.0)
-ATTACKERS = (1, 2, 4)
 RULES = (
     "Clipping+NNM+TrMean",  # this and the next are those of ByzFL's default benchmark
     "Clipping+NNM+GeometricMedian",
@@ -90,13 +89,14 @@ def main() -> None:
     parser.add_argument("data", type=Path, help="a folder with MNIST's four IDX files")
     parser.add_argument("--out", type=Path, default=RESULTS / "byzfl.jsonl")
     parser.add_argument("--seeds", type=int, nargs="+", default=[6], help="tune on 0 to 5 only")
-    parser.add_argument("--steps", type=int, default=200)
+    parser.add_argument("--steps", type=int, default=800, help="as in ByzFL's own benchmark")
+    parser.add_argument("--attackers", type=int, nargs="+", default=[2], help=f"beside {HONEST} honest clients")
     parser.add_argument("--jobs", type=int, default=2, help="cells that run at a time")
     options = parser.parse_args()
     print("| similarity | attackers | default | best rule | its name | no attack: mean / default / best rule |")
     print("|--:|--:|--:|--:|---|--:|", flush=True)
     with ProcessPoolExecutor(options.jobs) as pool:
-        for row in pool.map(functools.partial(_row, options), itertools.product(SIMILARITIES, ATTACKERS)):
+        for row in pool.map(functools.partial(_row, options), itertools.product(SIMILARITIES, options.attackers)):
             print(row, flush=True)
 
 

@@ -49,7 +49,7 @@ def parse_options(benchmark: str, description: str) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog=f"python -m benchmarks.pretrained.{benchmark}", description=description)
     parser.add_argument("--data", type=Path, default=Path("data"), help="holds fashion-mnist, banking77 and shakespeare")
     parser.add_argument("--out", type=Path, default=RESULTS / f"{benchmark}.jsonl")
-    parser.add_argument("--only", default="", help="a regular expression for APP/SERVER/ATTACK")
+    parser.add_argument("--only", default="", help="a regular expression for APP/SERVER")
     return parser.parse_args()
 
 

@@ -56,7 +56,7 @@ class _Word:
 TRIGGERS: dict[str, _Patch | _Word] = {"resnet18": _Patch(), "minilm": _Word()}
 
 
-def measure(data: Path, app: str, server: str, seed: int) -> dict[str, Any]:
+def measure(data: Path, app: str, server: str, seed: int, steps: int) -> dict[str, Any]:
     """Return the result of `training.measure`, with the backdoor's success in percent."""
     task = APPS[app].module("task")
     client_app = APPS[app].module("client_app")
@@ -76,7 +76,7 @@ def measure(data: Path, app: str, server: str, seed: int) -> dict[str, Any]:
         return test(model, *examples)
 
     with mock.patch.object(client_app, "train", attacked_reply), mock.patch.object(task, "test", test_both):
-        result = training.measure(data, app, server, "backdoor", seed)
+        result = training.measure(data, app, server, "backdoor", seed, steps)
     return result | {"success": round(100 * successes[-1], 1)}
 
 
@@ -85,9 +85,9 @@ def main() -> None:
     options = parse_options("backdoors", __doc__)
     training.prepare_process()
     for app, server in itertools.product(TRIGGERS, ("default", "strict", "align-ins")):
-        if not re.search(options.only, f"{app}/{server}/backdoor"):
+        if not re.search(options.only, f"{app}/{server}"):
             continue
-        cell: dict[str, Any] = {"app": app, "server": server, "seed": training.FIRST_SEED}
+        cell: dict[str, Any] = {"app": app, "server": server, "seed": training.FIRST_SEED, "steps": training.STEPS}
         if not read_runs(options.out, **cell):
             append_run(options.out, cell | measure(options.data, **cell))
         print(*read_runs(options.out, **cell), flush=True)

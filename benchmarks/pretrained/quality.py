@@ -1,49 +1,60 @@
-"""Accuracy and traffic of the default beside FedAvg and ByzFL, on paired seeds. Runs that --out already has are skipped."""
+"""Deep models without an untargeted attack: accuracy, traffic, a site with another scanner, and a backdoor's success.
+
+Runs that --out already has are skipped.
+"""
 
 from __future__ import annotations
 
-import gc
+import argparse
 import math
 import re
-from pathlib import Path
 from statistics import fmean, stdev
+from typing import Any
 
-from benchmarks.harness.defences import BYZFL
-from benchmarks.pretrained.apps import append_run, parse_options, read_runs
-from benchmarks.pretrained.training import FIRST_SEED, measure, prepare_process
+from benchmarks.pretrained.apps import parse_options
+from benchmarks.pretrained.attacks import SERVERS
+from benchmarks.pretrained.training import FIRST_SEED, prepare_process, recorded
 
-SEEDS = {"resnet18": 40, "minilm": 4, "lora": 4, "transformer": 5, "cnn": 20, "odd-site": 20}
+ALL_SERVERS = {"cnn": 3, "scanner": 3, "backdoor": 3, "resnet18": 1}
+"""The number of seeds on which an app runs under every server."""
+
+PAIRED = {"cnn": 3, "transformer": 3, "resnet18": 3, "minilm": 2, "lora": 2}
+"""The number of seeds on which the default is compared with FedAvg."""
 
 
-def show(file: Path, app: str, server: str) -> None:
-    """Print FedAvg's accuracy, and a server's mean difference from it, with the standard error."""
-    baseline = {run["seed"]: run["accuracy"] for run in read_runs(file, app=app, server="fedavg")}
-    runs = [run for run in read_runs(file, app=app, server=server) if run["seed"] in baseline]
-    if len(runs) < 2:
-        return
-    line = f"{app:12}{server:16}{len(runs):2} seeds | FedAvg {fmean(baseline[run['seed']][-1] for run in runs):.1f}"
-    for label, rounds in (("last round", slice(-1, None)), ("all rounds", slice(None))):
-        gaps = [fmean(run["accuracy"][rounds]) - fmean(baseline[run["seed"]][rounds]) for run in runs]
-        line += f" | {label} {fmean(gaps):+.2f} ± {stdev(gaps) / math.sqrt(len(gaps)):.2f}"
-    first = fmean(run["fewer_bytes"][0] for run in runs)
-    later = 1 / fmean(1 / ratio for run in runs for ratio in run["fewer_bytes"][1:])
-    trimmed = fmean(sum(run["trimmed"]) for run in runs)
-    print(f"{line} | {first:.1f}, then {later:.1f} times fewer bytes | {trimmed:.1f} trimmed", flush=True)
+def _runs(options: argparse.Namespace, app: str, server: str, seeds: int) -> list[dict[str, Any]]:
+    return [recorded(options, app, server, "none", seed) for seed in range(FIRST_SEED, FIRST_SEED + seeds)]
+
+
+def _show_server(options: argparse.Namespace, app: str, server: str) -> None:
+    """Print a server's mean accuracy and a backdoor's success, and each seed's."""
+    runs = _runs(options, app, server, ALL_SERVERS[app])
+    metrics = {name: [run[name] for run in runs] for name in ("accuracy", "success") if name in runs[0]}
+    print(f"{app:12}{server:16}", *(f"{name} {fmean(values):.1f} {values}" for name, values in metrics.items()), flush=True)
+
+
+def _show_gap(options: argparse.Namespace, app: str) -> None:
+    """Print the default's mean difference from FedAvg, with its standard error, and the bytes that it saves."""
+    dense, packed = (_runs(options, app, server, PAIRED[app]) for server in ("fedavg", "default"))
+    gaps = [ours["accuracy"] - theirs["accuracy"] for ours, theirs in zip(packed, dense, strict=True)]
+    error = stdev(gaps) / math.sqrt(len(gaps))
+    first = fmean(run["fewer_bytes"][0] for run in packed)
+    later = 1 / fmean(1 / ratio for run in packed for ratio in run["fewer_bytes"][1:])
+    accuracy = f"FedAvg {fmean(run['accuracy'] for run in dense):.1f}, default {fmean(gaps):+.1f} ± {error:.1f}"
+    print(f"{app:12}{accuracy}; {first:.1f}, then {later:.1f} times fewer bytes", flush=True)
 
 
 def main() -> None:
-    """Measure the missing runs and print the table."""
+    """Measure the missing runs, and print them."""
     options = parse_options("quality", __doc__)
     prepare_process()
-    for app, seeds in SEEDS.items():
-        for seed in range(FIRST_SEED, FIRST_SEED + seeds):
-            for server in ("fedavg", "default", *BYZFL):
-                case = {"app": app, "server": server, "attack": "none", "seed": seed}
-                if re.search(options.only, f"{app}/{server}/none") and not read_runs(options.out, **case):
-                    append_run(options.out, case | measure(options.data, **case))
-                    gc.collect()
-        for server in ("default", *BYZFL):
-            show(options.out, app, server)
+    for app in ALL_SERVERS:
+        for server in SERVERS:
+            if re.search(options.only, f"{app}/{server}"):
+                _show_server(options, app, server)
+    for app in PAIRED:
+        if re.search(options.only, f"{app}/gap"):
+            _show_gap(options, app)
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -17,13 +17,17 @@ from benchmarks.harness.defences import ROOT_EXAMPLES
 from benchmarks.pretrained.apps import APPS
 
 _CONTEXT, _WIDTH, _RANK = 32, 64, 8
+_BATCH = 16
+_TRAINING = np.arange(50_000)
+_HELD_OUT = np.arange(50_000, 52_000)
 
 
 @dataclass
 class Task:
     """A model that nodes train with AdamW. ``predict`` maps example numbers to logits and labels.
 
-    ``stolen`` are the inputs and labels of the training examples that searching attackers hold.
+    ``stolen`` are the inputs and labels of the training examples that searching attackers hold. Under a backdoor,
+    ``marked`` are the held-out examples with its trigger and its label, and ``clean`` the training examples without.
     """
 
     model: nn.Module
@@ -31,9 +35,10 @@ class Task:
     shares: list[Any]
     held_out: Any
     rates: list[float]
-    steps: int
     seed: int
     stolen: tuple[Tensor, Tensor] | None = None
+    marked: Any = None
+    clean: Any = None
 
     def arrays(self) -> ArrayRecord:
         """Return what travels: everything but frozen parameters."""
@@ -45,16 +50,17 @@ class Task:
         node, server_round = context.node_config["partition-id"], message.content["config"]["server-round"]
         rng = np.random.default_rng([self.seed, server_round, node])
         torch.manual_seed(rng.integers(2**32))
-        arrays = self._fitted(server_round, message.content["arrays"], rng.choice(self.shares[node], (self.steps, 16)))
+        batches = rng.choice(self.shares[node], (context.run_config["local-steps"], _BATCH))
+        arrays = self._fitted(server_round, message.content["arrays"], batches)
         metrics = MetricRecord({"num-examples": len(self.shares[node])})
         return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
 
-    def train_root(self, server_round: int, arrays: ArrayRecord) -> ArrayRecord:
-        """Take as many steps, in one pass over the server's clean examples."""
-        sample = np.random.default_rng(self.seed).choice(np.concatenate(self.shares), ROOT_EXAMPLES, replace=False)
-        return self._fitted(
-            server_round, arrays, np.array_split(np.random.default_rng(server_round).permutation(sample), self.steps)
-        )
+    def train_root(self, server_round: int, arrays: ArrayRecord, local_steps: int) -> ArrayRecord:
+        """Take one pass over the server's clean examples, in at most as many steps as a node."""
+        examples = np.concatenate(self.shares) if self.clean is None else self.clean
+        sample = np.random.default_rng(self.seed).choice(examples, ROOT_EXAMPLES, replace=False)
+        order = np.random.default_rng(server_round).permutation(sample)
+        return self._fitted(server_round, arrays, np.array_split(order, min(local_steps, ROOT_EXAMPLES // _BATCH)))
 
     def _fitted(self, server_round: int, arrays: ArrayRecord, batches: Iterable[Any]) -> ArrayRecord:
         self.model.train().load_state_dict(arrays.to_torch_state_dict(), strict=False)
@@ -69,39 +75,69 @@ class Task:
     def evaluate(self, server_round: int, arrays: ArrayRecord) -> MetricRecord:
         """Test the server's model."""
         self.model.eval().load_state_dict(arrays.to_torch_state_dict(), strict=False)
-        logits, labels = map(torch.cat, zip(*map(self.predict, np.array_split(self.held_out, 10)), strict=True))
-        return MetricRecord({"accuracy": (logits.argmax(dim=1) == labels).float().mean().item()})
+        metrics = MetricRecord({"accuracy": self._accuracy(self.held_out)})
+        if self.marked is not None:
+            metrics["success"] = self._accuracy(self.marked)
+        return metrics
+
+    def _accuracy(self, rows: Any) -> float:
+        logits, labels = map(torch.cat, zip(*map(self.predict, np.array_split(rows, 10)), strict=True))
+        return (logits.argmax(dim=1) == labels).float().mean().item()
+
+
+def _fashion(data: Path) -> tuple[Tensor, Tensor]:
+    return APPS["resnet18"].module("task").load_data(str(data / "fashion-mnist"), train=True)
+
+
+def _dirichlet_shares(labels: Tensor, seed: int) -> list[Any]:
+    """Divide each class among ten nodes by a Dirichlet distribution with alpha = 0.5."""
+    rng = np.random.default_rng(seed)
+    owners = np.empty(len(_TRAINING), int)
+    for label in range(10):
+        rows = np.flatnonzero(labels[_TRAINING] == label)
+        owners[rows] = rng.choice(10, len(rows), p=rng.dirichlet([0.5] * 10))
+    return [np.flatnonzero(owners == node) for node in range(10)]
 
 
 def cnn(data: Path, seed: int) -> Task:
-    """Fashion-MNIST on ten unequal nodes, each class divided by a Dirichlet distribution with alpha = 0.5."""
-    images, labels = APPS["resnet18"].module("task").load_data(str(data / "fashion-mnist"), train=True)
-    rng = np.random.default_rng(seed)
-    owners = np.empty(50_000, int)
-    for label in range(10):
-        rows = np.flatnonzero(labels[: len(owners)] == label)
-        owners[rows] = rng.choice(10, len(rows), p=rng.dirichlet([0.5] * 10))
-    shares = [np.flatnonzero(owners == node) for node in range(10)]
-    return _cnn_task(images, labels, shares, seed)
+    """Fashion-MNIST on ten unequal, non-IID nodes."""
+    images, labels = _fashion(data)
+    return _cnn_task(images, labels, _dirichlet_shares(labels, seed), seed)
 
 
-def odd_site(data: Path, seed: int) -> Task:
-    """Fashion-MNIST on five equal nodes. The last one's images are transposed, as is a fifth of the held-out ones."""
-    images, labels = APPS["resnet18"].module("task").load_data(str(data / "fashion-mnist"), train=True)
+def backdoor(data: Path, seed: int) -> Task:
+    """As `cnn`, but two nodes put a white 6 x 6 corner on 30 % of their images, and label these class 0."""
+    images, labels = _fashion(data)
+    shares = _dirichlet_shares(labels, seed)
+    marked_images = images.clone()
+    marked_images[:, -6:, -6:] = 255
+    offset = len(images)  # from an image to its marked copy
+    for share in shares[:2]:
+        share[np.random.default_rng(seed).random(len(share)) < 0.3] += offset
+    task = _cnn_task(torch.cat([images, marked_images]), torch.cat([labels, torch.zeros_like(labels)]), shares, seed)
+    other_classes = _HELD_OUT[labels[_HELD_OUT].numpy() != 0]
+    return replace(task, marked=other_classes + offset, clean=_TRAINING)
+
+
+def scanner(data: Path, seed: int) -> Task:
+    """Fashion-MNIST on five equal nodes. The last one's images are four pixels off centre, as are all held-out ones."""
+    images, labels = _fashion(data)
+    shares = np.array_split(np.random.default_rng(seed).permutation(_TRAINING), 5)
+    shifted = np.concatenate([shares[-1], _HELD_OUT])
     images = images.clone()
-    images[4::5] = images[4::5].mT.clone()
-    return _cnn_task(images, labels, [np.arange(node, 50_000, 5) for node in range(5)], seed)
+    images[shifted] = images[shifted].roll(4, -1)
+    return _cnn_task(images, labels, shares, seed)
 
 
 def _cnn_task(images: Tensor, labels: Tensor, shares: list[Any], seed: int) -> Task:
     blocks = [nn.Sequential(nn.Conv2d(a, b, 3, 2, 1), nn.BatchNorm2d(b), nn.ReLU()) for a, b in ((1, 16), (16, 32), (32, 64))]
     model = nn.Sequential(*blocks, nn.Flatten(), nn.Linear(1024, 64), nn.ReLU(), nn.Linear(64, 10))
-    held_out, stolen = np.arange(50_000, 52_000), (images[:256, None] / 255, labels[:256])
+    stolen = images[:256, None] / 255, labels[:256]
 
     def predict(rows: Any) -> tuple[Tensor, Tensor]:
         return model(images[rows, None] / 255), labels[rows]
 
-    return Task(model, predict, shares, held_out, [0.002] * 15, 5, seed, stolen)
+    return Task(model, predict, shares, _HELD_OUT, [0.002] * 15, seed, stolen)
 
 
 class _Transformer(nn.Module):
@@ -126,7 +162,7 @@ def transformer(data: Path, seed: int) -> Task:
         return model(windows[rows, :-1]).flatten(0, 1), windows[rows, 1:].flatten()
 
     stolen = windows[order[-48:], :-1], windows[order[-48:], 1:]
-    return Task(model, predict, np.array_split(order[300:], 5), order[:300], [0.003] * 15, 4, seed, stolen)
+    return Task(model, predict, np.array_split(order[300:], 5), order[:300], [0.003] * 15, seed, stolen)
 
 
 class _Adapted(nn.Module):
@@ -150,7 +186,7 @@ def lora(data: Path, seed: int) -> Task:
     examples = app.load_data(folder, train=True)
     order, rates = np.random.default_rng(seed).permutation(len(examples)), [0.003 * (1 - t / 8) for t in range(8)]
     shares = np.array_split(order[1000:], 5)
-    return Task(model, lambda rows: model([examples[row] for row in rows]), shares, order[:1000], rates, 2, seed)
+    return Task(model, lambda rows: model([examples[row] for row in rows]), shares, order[:1000], rates, seed)
 
 
-TASKS = {"lora": lora, "transformer": transformer, "cnn": cnn, "odd-site": odd_site}
+TASKS = {"lora": lora, "transformer": transformer, "cnn": cnn, "scanner": scanner, "backdoor": backdoor}

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import argparse
 import copy
+import gc
 import logging
 import sys
 from collections.abc import Callable
@@ -14,13 +16,15 @@ from unittest import mock
 import torch
 from flwr.app import ArrayRecord, Context, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.serverapp.strategy import FedAvg, FedTrimmedAvg, MultiKrum
+from flwr.serverapp.strategy import FedAvg, FedTrimmedAvg, MultiKrum, Result
+from torch import Tensor, nn
+from torch.optim.swa_utils import update_bn
 
-from benchmarks.harness.defences import BYZFL, MAJORITY, ROOTED, SEARCHES, VARIANTS, OneWeightPerArray
-from benchmarks.pretrained.apps import APPS
+from benchmarks.harness.defences import BYZFL, ROOTED, SEARCHES, VARIANTS
+from benchmarks.pretrained.apps import APPS, append_run, read_runs
 from benchmarks.pretrained.tasks import TASKS, Task
 from flwr_robustcomp import Settings, configured_mod
-from flwr_robustcomp.clients import FewWeights, GradientAscent, Overshoot, PoisonedFL, Schedule, SignFlip, Zero
+from flwr_robustcomp.clients import GradientAscent, Zero
 from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.attacks import ATTACKS, AttackerData, Collusion, HiddenAscent
@@ -28,12 +32,18 @@ from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
 from flwr_robustcomp.simulations.scenario.setup import knowledge_of
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5, CHAIN_OF_0_6
 from flwr_robustcomp.strategies.nodes.symptoms import OTHER_INPUTS
+
+Evaluate = Callable[[int, ArrayRecord], Any]
 
 APP_NODES = 5
 FIRST_SEED = 100
 """Tuning uses the seeds below."""
+
+STEPS = 20
+"""A node's steps in a round."""
+
+_BATCH_NORM = ("resnet18", "cnn")
 
 COMPRESSORS: dict[str, dict[str, Any]] = {
     **{name: {"robustcomp.compressor": name} for name in ("l1-sign", "qsgd", "drive")},
@@ -44,8 +54,6 @@ COMPRESSORS: dict[str, dict[str, Any]] = {
 PLUGIN: dict[str, dict[str, Any]] = {
     "default": {},
     "strict": {"robustcomp.strategy.strict": True},
-    "0.5.0": {"robustcomp.strategy.filters": CHAIN_OF_0_5},
-    "0.6.0": {"robustcomp.strategy.filters": CHAIN_OF_0_6},
     "align-ins": {"robustcomp.compressor": "identity", "robustcomp.strategy.name": "align-ins"},
     **COMPRESSORS,
     **{
@@ -71,29 +79,11 @@ FLOWER: dict[str, Callable[[int], Callable[..., Any]]] = {
     "multi-krum": lambda nodes: partial(MultiKrum, num_malicious_nodes=nodes // 5, num_nodes_to_select=nodes - nodes // 5),
 }
 
-OWN_DATA: dict[str, Callable[..., Any]] = {
-    "ascent": GradientAscent,
-    "ascent-by-array": partial(GradientAscent, "array"),
-    "ascent-by-coordinate": partial(GradientAscent, "coordinate"),
-    "few-weights": FewWeights,
-    "one-weight-per-array": OneWeightPerArray,
-    "overshoot": partial(Overshoot, "array"),
-    "poisoned-fl": PoisonedFL,
-    "sign-flip": SignFlip,
-    "late-ascent": partial(GradientAscent, "array"),
-}
-BY_BATCH = {f"{search}-by-batch": search for search in ("search", "search-half", "hide")}
-"""Searches that judge a model by batch statistics, so that they spend nothing on running ones, which a root corrects."""
-
 OMNISCIENT: dict[str, Collusion] = {
-    "hidden-by-array": HiddenAscent(),
-    "hidden-by-coordinate": HiddenAscent("coordinate"),
-    "late-hidden": HiddenAscent(agreement=-0.5),
+    "hidden-ascent": HiddenAscent("coordinate"),
     **{name: build("attack", ATTACKS, Component(**attack)) for name, attack in SEARCHES.items()},
-    **{name: build("attack", ATTACKS, Component(**SEARCHES[search])) for name, search in BY_BATCH.items()},
 }
-LATE = ("late-ascent", "late-hidden")
-"""These are honest in the first round, because the default is lenient with a node that once agreed. No peer has a memory."""
+"""The attacks that see the honest replies. The only other is "ascent"."""
 
 
 def prepare_process() -> None:
@@ -103,29 +93,35 @@ def prepare_process() -> None:
 
 
 def _mods(server: str, attack: str, attackers: range) -> list[Any]:
-    mods = [configured_mod] if server in PLUGIN else []
-    who = {"partitions": attackers, "schedule": Schedule(start=2 if attack in LATE else 1)}
+    mods: list[Any] = [configured_mod] if server in PLUGIN else []
     if attack in OMNISCIENT:
-        return [Accomplice(**who), *mods, *[GradientAscent("array", **who)] * OMNISCIENT[attack].needs_gradient]
-    if attack == "absent":
-        return [*mods, SizeClaim(Zero(partitions=attackers), 0)]
-    if attack in ("none", "backdoor"):  # backdoors.py poisons the app's data
-        return mods
-    return [*mods, OWN_DATA[attack](**who)]
+        mods.insert(0, Accomplice(partitions=attackers))
+        if OMNISCIENT[attack].needs_gradient:
+            mods.append(GradientAscent("array", partitions=attackers))
+    elif attack == "ascent":
+        mods.append(GradientAscent(partitions=attackers))
+    elif attack == "absent":
+        mods.append(SizeClaim(Zero(partitions=attackers), 0))
+    elif attack not in ("none", "backdoor"):  # backdoors.py poisons the app's data
+        raise ValueError(f"attack must be none, absent, backdoor, ascent, {', '.join(OMNISCIENT)}, got {attack!r}")
+    return mods
 
 
-def _attacker_data(task: Task | None, config: dict[str, Any], *, by_batch: bool) -> AttackerData:
-    """Return some training examples of a task, or else of the ResNet-18 app."""
-    if task is None:
-        app, network = APPS["resnet18"].module("task"), APPS["resnet18"].module("model").resnet18()
-        images, labels = app.load_data(config["data"], train=True)
-        examples = app.preprocess(images[:128], config["image-size"]), labels[:128]
-    else:
-        network, examples = copy.deepcopy(task.model), task.stolen
-    for layer in network.modules():
-        if by_batch and isinstance(layer, torch.nn.BatchNorm2d):
-            layer.register_forward_pre_hook(lambda layer, _: setattr(layer, "training", True))
-    return AttackerData.of_classifier(network, *examples)
+def _network_and_examples(task: Task | None, config: dict[str, Any]) -> tuple[nn.Module, Tensor, Tensor]:
+    """Return a spare network and some training examples, of a task or else of the ResNet-18 app."""
+    if task is not None:
+        return copy.deepcopy(task.model), *task.stolen
+    app = APPS["resnet18"].module("task")
+    images, labels = app.load_data(config["data"], train=True)
+    return APPS["resnet18"].module("model").resnet18(), app.preprocess(images[:128], config["image-size"]), labels[:128]
+
+
+def _with_fresh_statistics(arrays: ArrayRecord, task: Task | None, config: dict[str, Any]) -> ArrayRecord:
+    """Return a model whose running statistics are measured again, on some training images."""
+    network, images, _ = _network_and_examples(task, config)
+    network.load_state_dict(arrays.to_torch_state_dict())
+    update_bn([images], network)
+    return ArrayRecord(network.state_dict())
 
 
 def _root(task: Task | None, config: dict[str, Any]) -> Callable[[int, ArrayRecord], Any]:
@@ -133,57 +129,80 @@ def _root(task: Task | None, config: dict[str, Any]) -> Callable[[int, ArrayReco
     if task is None:
         return APPS["resnet18"].module("root").root_training(config)
     # A copy of the server would copy the task behind a bound method, and ``predict`` would still use the original's model.
-    return lambda server_round, arrays: task.train_root(server_round, arrays)
+    return lambda server_round, arrays: task.train_root(server_round, arrays, config["local-steps"])
 
 
-def measure(data: Path, app: str, server: str, attack: str, seed: int) -> dict[str, Any]:
-    """Train; return the accuracies, how many times fewer bytes travelled in both directions, and the dropped updates.
+def _start_app(app: str, strategy: Any, grid: Any, config: dict[str, Any]) -> tuple[Result, Evaluate]:
+    """Run an example's ServerApp with another strategy; return the result and the app's evaluation."""
+    runs = []
 
-    A fifth of the nodes attack; under "absent" they weigh nothing. Only a run without an attack tests every round.
+    def start(**arguments: Any) -> Result:
+        runs.append((strategy.start(**arguments), arguments["evaluate_fn"]))
+        return runs[0][0]
+
+    server_app = APPS[app].module("server_app")
+    replaced = "configured_strategy" if app == "resnet18" else "FedAvg"
+    with mock.patch.object(server_app, replaced, return_value=mock.Mock(start=start)):
+        server_app.main(grid, Context(grid.run.run_id, 0, {}, RecordDict(), config))
+    return runs[0]
+
+
+def _start_task(task: Task, strategy: Any, grid: Any) -> tuple[Result, Evaluate]:
+    """Train a task, and test its last model; return the result and the evaluation."""
+    rounds = len(task.rates)
+
+    def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
+        return task.evaluate(server_round, arrays) if server_round == rounds else None
+
+    return strategy.start(grid, task.arrays(), rounds, evaluate_fn=evaluate), evaluate
+
+
+def measure(data: Path, app: str, server: str, attack: str, seed: int, steps: int = STEPS) -> dict[str, Any]:
+    """Train; return the final metrics in %, how many times fewer bytes travelled in both directions, and the dropped updates.
+
+    A fifth of the nodes attack; under "absent" they weigh nothing.
     """
     torch.manual_seed(seed)
     task = TASKS[app](data, seed) if app in TASKS else None
     nodes = APP_NODES if task is None else len(task.shares)
-    attackers, attack = range(nodes // 5 * (3 if attack.startswith(MAJORITY) else 1)), attack.removeprefix(MAJORITY)
-    config = PLUGIN.get(server, {}) | {"seed": seed}
+    config = PLUGIN.get(server, {}) | {"seed": seed, "local-steps": steps}
     if task is None:
-        config = APPS[app].run_config(data) | config | {"min-nodes": nodes}
-        config |= {} if attack == "none" else {"evaluate-every": 1000}
+        config = APPS[app].run_config(data) | config | {"min-nodes": nodes, "evaluate-every": 1000}
     make_strategy = Settings.from_run_config(config).make_strategy if server in PLUGIN else FLOWER[server](nodes)
-    strategy, results = make_strategy(fraction_evaluate=0.0, **{"root": _root(task, config)} if server in ROOTED else {}), []
+    root = {"root": _root(task, config)} if server in ROOTED else {}
+    strategy = make_strategy(fraction_evaluate=0.0, **root)
     if server in PLUGIN:
         strategy.draw_from(seed)
-    client_app = ClientApp(mods=_mods(server, attack, attackers))
+    client_app = ClientApp(mods=_mods(server, attack, attackers=range(nodes // 5)))
     client_app.train()(APPS[app].module("client_app").train if task is None else task.train)
     with InProcessGrid(client_app, nodes, run_config=config) as honest_grid:
         grid: Any = honest_grid
         if attack in OMNISCIENT:
             knowledge = knowledge_of(strategy, nodes) if server in PLUGIN else {}
-            if attack in SEARCHES or attack in BY_BATCH:
-                knowledge |= {"server": strategy, "data": _attacker_data(task, config, by_batch=attack in BY_BATCH)}
+            if attack in SEARCHES:
+                knowledge |= {"server": strategy, "data": AttackerData.of_classifier(*_network_and_examples(task, config))}
             grid = ColludingGrid(grid, OMNISCIENT[attack], **knowledge)
-        if task is None:
-            server_app = APPS[app].module("server_app")
-            recording = mock.Mock(start=lambda **arguments: results.append(strategy.start(**arguments)) or results[0])
-            with mock.patch.object(
-                server_app, "configured_strategy" if app == "resnet18" else "FedAvg", return_value=recording
-            ):
-                server_app.main(grid, Context(grid.run.run_id, 0, {}, RecordDict(), config))
-        else:
-            rounds = len(task.rates)
-
-            def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
-                return task.evaluate(server_round, arrays) if attack == "none" or server_round == rounds else None
-
-            results.append(strategy.start(grid, task.arrays(), rounds, evaluate_fn=evaluate))
-        reports, tests = getattr(strategy, "reports", []), results[0].evaluate_metrics_serverapp
-        trimmed = [honest_grid.partition_of[node] for report in reports for node in report.trimmed]
-        findings = [finding for report in reports for finding in report.findings if finding.kind == OTHER_INPUTS]
-        named = {honest_grid.partition_of[finding.node] for finding in findings}
+        result, evaluate = _start_app(app, strategy, grid, config) if task is None else _start_task(task, strategy, grid)
+    last_round, tested = max(result.evaluate_metrics_serverapp.items())
+    metrics = {name: tested[name] for name in ("accuracy", "success") if name in tested}
+    if app in _BATCH_NORM:
+        metrics["fresh_statistics"] = evaluate(last_round, _with_fresh_statistics(result.arrays, task, config))["accuracy"]
+    reports = getattr(strategy, "reports", [])
+    trimmed = [honest_grid.partition_of[node] for report in reports for node in report.trimmed]
+    findings = [finding for report in reports for finding in report.findings if finding.kind == OTHER_INPUTS]
     return {
-        "accuracy": [round(100 * metrics["accuracy"], 2) for round_, metrics in tests.items() if round_],
+        **{name: round(100 * value, 2) for name, value in metrics.items()},
         "fewer_bytes": [round(2 * report.bytes_dense / (report.bytes_sent + report.bytes_received), 2) for report in reports],
         "trimmed": [trimmed.count(partition) for partition in range(nodes)],
-        "named": sorted(named),
+        "named": sorted({honest_grid.partition_of[finding.node] for finding in findings}),
         "rejected": sum(len(report.rejected) for report in reports),
     }
+
+
+def recorded(options: argparse.Namespace, app: str, server: str, attack: str, seed: int, steps: int = STEPS) -> dict[str, Any]:
+    """Return a run from the file of results, and measure it first if the file lacks it."""
+    case: dict[str, Any] = {"app": app, "server": server, "attack": attack, "seed": seed, "steps": steps}
+    if not read_runs(options.out, **case):
+        append_run(options.out, case | measure(options.data, **case))
+        gc.collect()
+    return read_runs(options.out, **case)[0]

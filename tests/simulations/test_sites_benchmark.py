@@ -42,7 +42,7 @@ def test_the_quick_subset_prints_the_change_of_each_cell(monkeypatch, tmp_path, 
         assert name in sites.FEDERATIONS
         return 50.0
 
-    def deep(app, attack, data):
+    def deep(app, steps, attack, data):
         assert app in training.TASKS and attack in training.OMNISCIENT
         return 50.0
 
@@ -58,3 +58,17 @@ def test_the_quick_subset_prints_the_change_of_each_cell(monkeypatch, tmp_path, 
     tradeoffs.main()
     assert capsys.readouterr().out.split()[-3:] == ["50.0", "52.5", "-2.5"]
     assert json.loads(out.read_text()) == dict.fromkeys(tradeoffs.CELLS, 50.0)
+
+
+def test_later_seeds_repeat_the_worst_untargeted_attack_of_each_server_and_share():
+    accuracies = {
+        ("default", "none"): 10,
+        ("default", "backdoor"): 20,
+        ("default", "hide"): 60,
+        ("default", "reversed"): 70,
+        ("root", "hide"): 75,
+        ("root", "reversed"): 72,
+        ("root", "majority-reversed"): 40,
+    }
+    left_out = federations.passed_over({federations.Cell("equal", *case): value for case, value in accuracies.items()})
+    assert {cell[1:] for cell in left_out} == {("default", "reversed"), ("root", "hide")}
