@@ -80,6 +80,8 @@ nav:  # docs/site/hooks.py makes index.md from the README, and copies the change
   - Build on it: [simulation.md, extending.md, architecture.md, wire-format.md]
   - Reference:
       - glossary.md
+      - reference/components.md
+      - reference/scenarios.md
       - reference/command-line.md
       - reference/strategies.md
       - API:

@@ -1,8 +1,6 @@
 """The tables of settings in the documentation, from the code: ``python -m scripts.settings_tables`` writes them.
 
 A page asks for one by two marks, ``<!-- settings: policy -->`` and ``<!-- /settings -->``; what is between them is replaced.
-docs/settings.md stores its tables. The marks of the API reference stay empty, and the site's build fills them: with the
-argument ``-``, this filters a page from standard input to standard output.
 """
 
 from __future__ import annotations
@@ -11,30 +9,40 @@ import dataclasses
 import inspect
 import math
 import re
-import sys
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
-from flwr_robustcomp import compressors, strategies
+from pydantic import BaseModel
+
+from flwr_robustcomp import clients, compressors, filters, stages, strategies
 from flwr_robustcomp.component import Component, parameters_of
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Choice, Compressor
 from flwr_robustcomp.downlink import DOWNLINKS
+from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.settings import Settings
+from flwr_robustcomp.simulations import Scenario, attacks, problems
+from flwr_robustcomp.simulations.attacks import ATTACKS
+from flwr_robustcomp.simulations.problems import PROBLEMS
+from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.strategies import Arrivals, Policy, RobustCompressed
+from flwr_robustcomp.strategies.defence.default import STAGES
 from flwr_robustcomp.strategies.flower.builtin import _RANGES, FLOWER_STRATEGIES, NEED_CLIENTS
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 
-__all__ = ["TABLES", "descriptions", "written"]
+__all__ = ["PAGES", "TABLES", "descriptions", "written"]
 
 Rows = Iterable[tuple[str, ...]]
 
-_PAGE = Path(__file__).parents[1] / "docs/settings.md"
+_ROOT = Path(__file__).parents[1]
+PAGES = tuple(_ROOT / "docs" / name for name in ("settings.md", "reference/components.md", "reference/scenarios.md"))
 _MARKED = re.compile(r"(<!-- settings: ([\w-]+) -->\n).*?(<!-- /settings -->)", re.DOTALL)
 _SECTION = re.compile(r"^(?:Parameters|Attributes)\n-{3,}\n(.*?)(?=^\S[^\n]*\n-{3,}$|\Z)", re.MULTILINE | re.DOTALL)
 _ITEM = re.compile(r"^(\w[\w, ]*?)(?: : [^\n]*)?\n((?:(?: {4}[^\n]*)?\n?)+)", re.MULTILINE)
+
+_PUBLIC = (attacks, clients, compressors, filters, problems, stages, strategies)
 
 _UNRANGED = {
     "eta_l": "a number",
@@ -64,11 +72,11 @@ def _with_choices(meaning: str, hint: Any) -> str:
 
 
 def _linked(name: str, factory: Callable[..., Any]) -> str:
-    """Return a member's name, as a link to its class if the API reference shows one."""
-    for package in (compressors, strategies):
-        if factory.__name__ in package.__all__:
-            return f"[`{name}`][{package.__name__}.{factory.__name__}]"
-    return f"`{name}`"
+    """Return a member's name, as a link from docs/reference to its class if that is public."""
+    if not any(factory.__name__ in package.__all__ for package in _PUBLIC):
+        return f"`{name}`"
+    source = Path(inspect.getfile(factory)).relative_to(_ROOT).as_posix()
+    return f"[`{name}`](../../{source}#{factory.__name__})"
 
 
 def _members(registry: Mapping[str, Callable[..., Any]], settable_of: Callable[[str], Any] = lambda name: None) -> Rows:
@@ -78,10 +86,21 @@ def _members(registry: Mapping[str, Callable[..., Any]], settable_of: Callable[[
             yield ("" if i else _linked(name, factory), *row)
 
 
-def _keys() -> Rows:
-    meanings = descriptions(Settings)
-    for name, field in Settings.model_fields.items():
-        yield f"`{name}`", _toml(field.get_default(call_default_factory=True)), meanings[name]
+def _fields(model: type[BaseModel]) -> Rows:
+    meanings = descriptions(model)
+    for name, field in model.model_fields.items():
+        default = "required" if field.is_required() else _toml(field.get_default(call_default_factory=True))
+        yield f"`{name}`", default, meanings[name]
+
+
+def _index(registry: Mapping[str, Callable[..., Any]], *hidden: str) -> Rows:
+    """Yield each member of a registry with its docstring's first line, and its parameters but the ``hidden`` ones."""
+    for name, factory in sorted(registry.items()):
+        meanings = descriptions(factory)
+        parameters = [item for item in parameters_of(factory) if item.name not in hidden]
+        current = [item for item in parameters if "Deprecated" not in meanings.get(item.name, "")]
+        defaults = [f"`{item.name}` = {_toml(_default(factory, item))}" for item in current]
+        yield _linked(name, factory), _cell(inspect.getdoc(factory).partition("\n")[0]), ", ".join(defaults)
 
 
 def _flower_strategies() -> Rows:
@@ -115,12 +134,15 @@ def _added(name: str) -> list[inspect.Parameter]:
 
 
 _PARAMETER = ("parameter", "default", "meaning")
+_FIELD = ("field", "default", "meaning")
+_INDEX = ("name", "what it does", "parameters")
 _NAME = ("name", *_PARAMETER)
 
 _OTHERS = {name: cls for name, cls in OURS.items() if cls is not RobustCompressed}
+_PUBLIC_STAGES = {name: cls for name, cls in STAGES.items() if cls.__name__ in stages.__all__}
 
 TABLES: dict[str, tuple[tuple[str, ...], Callable[[], Rows]]] = {
-    "keys": (("key", "default", "meaning"), _keys),
+    "keys": (("key", "default", "meaning"), partial(_fields, Settings)),
     "default-strategy": (_PARAMETER, partial(_parameters, RobustCompressed, settable("robust-compressed"), filters=DEFENCE)),
     "strategies": (_NAME, partial(_members, _OTHERS, _added)),
     "flower-strategies": (("name", "parameter", "default", "allowed"), _flower_strategies),
@@ -128,6 +150,12 @@ TABLES: dict[str, tuple[tuple[str, ...], Callable[[], Rows]]] = {
     "choices": (_NAME, partial(_members, CHOICES)),
     "downlinks": (_NAME, partial(_members, DOWNLINKS)),
     "steps": (_NAME, partial(_members, STEPS)),
+    "stages": (_INDEX, partial(_index, _PUBLIC_STAGES, "trim", "root", "limits")),
+    "filters": (_INDEX, partial(_index, FILTERS, "trim")),
+    "scenario": (_FIELD, partial(_fields, Scenario)),
+    "suite": (_FIELD, partial(_fields, Suite)),
+    "problems": (_INDEX, partial(_index, PROBLEMS, "nodes", "seed")),
+    "attacks": (_INDEX, partial(_index, ATTACKS, "partitions", "schedule", "seed", "reply", "uncompressed", "key")),
     "policy": (_PARAMETER, partial(_parameters, Policy)),
     "arrivals": (_PARAMETER, partial(_parameters, Arrivals)),
 }
@@ -165,6 +193,10 @@ def _toml(value: Any) -> str:
             return f'`"{value}"`'
         case Component() | Compressor() | Choice():
             return f'`"{value.name}"`'
+        case list() | tuple():
+            return "`[" + ", ".join(_toml(item).strip("`") for item in value) + "]`"
+        case _ if dataclasses.is_dataclass(value):
+            return f"`{type(value).__name__}()`"
         case _:
             return f"`{value}`"
 
@@ -182,15 +214,14 @@ def descriptions(factory: Callable[..., Any]) -> dict[str, str]:
 def _cell(text: str) -> str:
     """Return the text of a docstring as it can stand in a table of Markdown."""
     line = " ".join(text.split()).replace("``", "`").replace("|", r"\|")
-    return re.sub(r"(`[^`]*`)|\*", lambda match: match[1] or r"\*", line)
+    escapes = {"*": r"\*", "<": "&lt;"}
+    return re.sub(r"`[^`]*`|[*<]", lambda match: escapes.get(match[0], match[0]), line)
 
 
 def main() -> None:
-    """Rewrite the tables of docs/settings.md, or with ``-`` those of the page on standard input."""
-    if sys.argv[1:] == ["-"]:
-        sys.stdout.write(written(sys.stdin.read()))
-    else:
-        _PAGE.write_text(written(_PAGE.read_text(encoding="utf-8")), encoding="utf-8")
+    """Rewrite the tables of the pages."""
+    for page in PAGES:
+        page.write_text(written(page.read_text(encoding="utf-8")), encoding="utf-8")
 
 
 if __name__ == "__main__":

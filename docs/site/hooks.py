@@ -15,10 +15,8 @@ from maths import FONT, rendered
 from mkdocs.exceptions import PluginError
 from mkdocs.structure.files import File
 
-_LINK = re.compile(r"\[([^\]]*)\]\(((?:\.\./)+[^)#]*)(?:#[^)]*)?\)")
+_LINK = re.compile(r"\[([^\]]*)\]\(((?:\.\./)+[^)#]*)(?:#([^)]*))?\)")
 _COMMANDS = "<!-- every command, generated -->"
-_NO_TABLE = " -->\n<!-- /settings -->"
-"""The end of two marks of scripts/settings_tables.py that have no table between them yet."""
 
 _REMOTE = re.compile(r'<(?:script|link|img|iframe)\b[^>]*\b(?:src|href)="(?:https?:)?//[^"]*"[^>]*>(?:</script>)?')
 _SHIM = "https://unpkg.com/iframe-worker/shim"
@@ -27,7 +25,7 @@ _SHIM = "https://unpkg.com/iframe-worker/shim"
 _SEARCH = '<div class="md-search" data-md-component="search" role="dialog"'
 """The theme gives this dialog no name, and a screen reader would announce none."""
 
-_FOUND_FIRST = {"settings.md": 4.0, "reference/api/settings.md": 2.0, "reference/command-line.md": 2.0}
+_FOUND_FIRST = {"settings.md": 4.0, "reference/components.md": 2.0, "reference/command-line.md": 2.0}
 """Search boosts by page."""
 
 
@@ -53,7 +51,7 @@ def on_files(files: Any, *, config: Any) -> Any:
 
 
 def on_page_markdown(markdown: str, *, page: Any, config: Any, **_: Any) -> str:
-    """Turn links into the repository into the paths that a clone has, and add commands and settings where a page asks."""
+    """Turn links into the package into links to the API reference, and others that leave docs/ into paths. Add commands."""
     for path, boost in _FOUND_FIRST.items():
         if page.file.src_uri.startswith(path):
             page.meta.setdefault("search", {"boost": boost})
@@ -66,13 +64,29 @@ def on_page_markdown(markdown: str, *, page: Any, config: Any, **_: Any) -> str:
             return match[0]
         if not target.exists():
             raise PluginError(f"{page.file.src_uri}: {match[2]} does not exist")
+        if target.is_relative_to(docs.parent / "flwr_robustcomp"):
+            return f"[{match[1]}][{_identifier(docs.parent, target, match[3])}]"
         path = f"`{target.relative_to(docs.parent)}`"
         return path if match[1].strip("`") in path else f"{match[1]} ({path})"
 
-    if _NO_TABLE in markdown:
-        markdown = _printed("scripts.settings_tables", "-", given=markdown, folder=docs.parent)
     markdown = markdown.replace("](../CHANGELOG.md", "](changelog.md")
     return _LINK.sub(named, markdown).replace(_COMMANDS, _commands() if _COMMANDS in markdown else "")
+
+
+def _identifier(root: Path, source: Path, name: str | None) -> str:
+    """Return the dotted name of a package's folder or a module's file, or of a class or function in it.
+
+    Several pages can show one class. So a name goes under the subpackage that exports it, if that has a page.
+    """
+    parts = source.relative_to(root).with_suffix("").parts
+    module = ".".join(parts).removesuffix(".__init__")
+    if name is None:
+        return module
+    package = root.joinpath(*parts[:2], "__init__.py")
+    has_page = (root / "docs/reference/api" / f"{parts[1]}.md").exists()
+    if has_page and package.exists() and f'"{name}"' in package.read_text(encoding="utf-8"):
+        module = ".".join(parts[:2])
+    return f"{module}.{name}"
 
 
 def on_page_content(html: str, *, page: Any, **_: Any) -> str:
@@ -108,10 +122,10 @@ def _commands() -> str:
     return _printed("typer", "flwr_robustcomp.cli", "utils", "docs", "--name", "robustcomp").partition("\n")[2]
 
 
-def _printed(module: str, *arguments: str, given: str = "", folder: Path | None = None) -> str:
+def _printed(module: str, *arguments: str) -> str:
     """Return what a module prints. It runs in a new process, so that `make docs-serve` sees changes to the package."""
     line = [sys.executable, "-X", "utf8", "-m", module, *arguments]
-    made = subprocess.run(line, input=given, cwd=folder, capture_output=True, encoding="utf-8", check=False)
+    made = subprocess.run(line, capture_output=True, encoding="utf-8", check=False)
     if made.returncode:
         raise PluginError(f"{' '.join(line)}: {made.stderr}")
     return made.stdout

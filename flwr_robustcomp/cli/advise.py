@@ -50,7 +50,7 @@ def advise_command(
         str | None, typer.Option(help="Filters of robust-compressed, joined by +; by default the paper's threshold.")
     ] = None,
     rule: Annotated[str, typer.Option(help="Rule that combines the updates after --filters.")] = "mean",
-    quiet: Annotated[bool, typer.Option("-q", "--quiet", help="Print the verdicts only.")] = False,
+    quiet: Annotated[bool, typer.Option("-q", "--quiet", help="Print only which theorems apply.")] = False,
 ) -> None:
     """Show which of the paper's theorems cover a configuration, changes that would help, and the traffic per round."""
     console.import_from_here()

@@ -19,7 +19,7 @@ def simulated_record(
     """Return the record of a simulated round, with nodes identified by partition and no machine-dependent data.
 
     ``partition_of`` maps node ids to partitions, and is empty if they are unknown, as under `flwr run`. ``liars`` holds the
-    Byzantine partitions. The nodes' weights are recorded if the server has a trusted root (``rooted``).
+    Byzantine partitions. The nodes' weights are recorded if the server has a root (``rooted``).
     """
     record = _record(report, partition_of) | (_weights(report, partition_of) if rooted else {})
     sizes = report.examples.values()

@@ -213,7 +213,7 @@ def _settings_override(stock: Any, settings: Settings, options: Mapping[str, Any
         if "root" not in options:
             source = "The rule that the settings name"
         else:
-            source = "The rule of the trusted root"
+            source = "The rule of the root"
         LOG.warning("%s takes the place of %s's", source, type(stock).__name__)
         return True
     if not (_is_plain(stock, _MEANS) and is_optimiser(stock)):

@@ -11,7 +11,7 @@ __all__ = ["ROOT", "Finding", "Level", "grouped", "ranked", "table"]
 Level = Literal["broken", "unusual"]
 
 ROOT = -1
-"""What a finding about the server's trusted root has in place of a node id."""
+"""What a finding about the server's root has in place of a node id."""
 
 _MOST_ROWS = 20
 _MOST_NODES = 5
@@ -30,7 +30,7 @@ class Finding:
     Attributes
     ----------
     node : int
-        The node's id, or -1 if the finding is about the server's trusted root.
+        The node's id, or -1 if the finding is about the server's root.
     level : {"broken", "unusual"}
         "unusual" if data that differ from the others' could explain it as well as a bug.
     kind : str

@@ -96,7 +96,7 @@ _UNDEFENDED = (
 def default_filters(compressors: Iterable[Compressor], *, rooted: bool = False, strict: bool = False) -> str:
     """Return the default filter names, joined by "+". Coordinate clipping is omitted if every compressor is too sparse.
 
-    With a trusted root (``rooted``), they begin with "root-witness". ``strict`` is as for `default_defence`.
+    With a root (``rooted``), they begin with "root-witness". ``strict`` is as for `default_defence`.
     """
     return default_chain(sparse=not any(map(has_ranges, compressors)), rooted=rooted, strict=strict)
 
@@ -114,7 +114,7 @@ class RobustCompressed(CompressedStrategy):
         Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the sampled nodes, rounded up. The default rounds down
         where t would reach a third of the m nodes. With roster sizes, attackers may hold t/m of the connected nodes' weight.
     strict : bool
-        Whether to drop the nodes whose inputs the others lack, and keep the strict limits in every run. That stops plain
+        Whether to drop the nodes whose inputs the others lack, and never to relax the limits. That stops plain
         backdoors, but also drops an honest site with another scanner. It needs the default ``filters`` and ``rule``.
     roster : mapping or str or Path, optional
         ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional; that table in TOML braces; or the path
@@ -125,15 +125,13 @@ class RobustCompressed(CompressedStrategy):
         It is the default with a stage that clips norms; otherwise "equal" is. "examples" lifts the cap, even beside
         declared sizes; a Byzantine node that passes the filters can then take all the weight.
     filters : str or Filter or Stage or sequence of them
-        Names or import paths joined by "+", or objects, applied in order. They inherit ``trim`` unless they set it.
-        Stages (`flwr_robustcomp.stages`) end the chain. Empty for none. The default is `default_defence`, for sparse updates
-        without "coordinate-limit". With another rule, and for "byz-ef21", "node-momentum" and "fed-nl", it is
-        "loose-clipping+directions+spectral", or with a ``root`` "fl-trust". If no filter uses a ``root``, "root-witness" goes
-        before the other stages.
+        Replaces the whole defence (docs/aggregation.md#filters); to change one part, use ``stages``. Give filters and then
+        stages in their order, as names or import paths joined by "+", or as objects. "" is no defence. Each inherits ``trim``
+        unless it sets its own.
     stages : mapping, optional
-        Changes to single stages of that chain, by name. False removes a stage, and a mapping sets some of its parameters, as in
-        ``{"catch-up": False, "reputation": {"memory": 0.9}}``. A `Stage`, its name or import path, or a mapping of that
-        ``name`` and parameters replaces the stage under its key, or else is added at the end.
+        Changes to single stages of the defence, by name (docs/aggregation.md#change-a-stage). False removes a stage, and a
+        mapping sets its parameters, as in ``{"catch-up": False, "reputation": {"memory": 0.9}}``. Your own `Stage`, or its
+        import path, replaces the stage of that name, or else is added at the end.
     rule : str or Rule
         How the kept updates are combined: "mean", "trimmed-mean", "median", an import path or a `Rule`.
     root : callable or TrustedRoot, optional
@@ -144,10 +142,9 @@ class RobustCompressed(CompressedStrategy):
     step_size : float
         The server learning rate, positive; 1 if clients reply with weights. Excludes ``step``.
     length_screen : float or None or "auto"
-        First drop updates whose norm exceeds this multiple, above 1, of the median (`filters.Length`). None or 0 disables it.
-        "auto" is 5 (100 for two nodes), and off with ``trim`` 0 or an earlier release's filters for a ``root``.
-        Default stages use the largest median so far. Under "auto", "leniency" only clips an update of up to 100 times that
-        median if it points the majority's way.
+        An update that is longer than this multiple of the median is dropped before all else (docs/defence.md#lengths).
+        "auto" is 5, or 100 for two nodes, and lets a long update that points the majority's way be clipped instead.
+        None or 0 turns the screen off, as does ``trim`` 0 under "auto".
     sketch : int, optional
         Estimate inner products from about this many coordinates, at least 64, drawn anew each round, where the model has more.
     memory : float or None

@@ -48,7 +48,7 @@ def _nodes(accounts: Sequence[Account], records: Sequence[RoundRecord]) -> Table
     """Return a table with a row per node: its assessment, its exclusions, and its update's outcome in each recent round."""
     recent = [record for record in records if record["round"] > 0][-_STRIP:]
     table = Table(box=None, padding=(0, 2, 0, 0))
-    for name in ("node", "verdict", "trimmed", "rejected", "late", "x threshold", f"last {len(recent)} rounds"):
+    for name in ("node", "assessment", "trimmed", "rejected", "late", "x threshold", f"last {len(recent)} rounds"):
         table.add_column(name, no_wrap=True)
     for account in accounts[:_MOST_ROWS]:
         name = f"{account.name}, Byzantine" if account.byzantine else account.name

@@ -9,9 +9,8 @@ from pathlib import Path
 from markdown_it import MarkdownIt
 
 ROOT = Path(__file__).parents[2]
-PAGES = sorted(
-    page.relative_to(ROOT).as_posix() for page in [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").rglob("*.md")]
-)
+_OUTSIDE_DOCS = ("README.md", "CONTRIBUTING.md", "benchmarks/README.md")
+PAGES = sorted([*_OUTSIDE_DOCS, *(page.relative_to(ROOT).as_posix() for page in (ROOT / "docs").rglob("*.md"))])
 
 
 @dataclass(frozen=True)

@@ -26,6 +26,8 @@ def resolves(target, source):
     path = source.parent / name if name else source
     if not (anchor and path.is_file()):
         return path.exists()
+    if path.suffix == ".py":
+        return bool(re.search(rf"^(class |def )?{anchor}\b", read(path), re.MULTILINE))
     headings = re.findall(r"^#+ (.+)", prose(path), re.MULTILINE)
     return anchor in {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
@@ -35,6 +37,7 @@ def test_links_paths_and_names_of_a_page(page):
     text = prose(ROOT / page)
     links = re.findall(r"\]\((?!https?:)([^)]+)\)", text)
     assert [link for link in links if not resolves(link, ROOT / page)] == []
+    assert [link for link in links if re.search(r"\bapi/", link)] == [], "a clone has only stubs there; link the source"
     paths = re.findall(rf"`((?:{'|'.join(FOLDERS)})/[\w./-]+|\w+/[\w/]+\.py)`", text)
     assert [path for path in paths if not (ROOT / path).exists() and not (PACKAGE / path).exists()] == []
     for target in re.findall(r"`make ([\w-]+)", text):

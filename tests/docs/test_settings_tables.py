@@ -1,4 +1,4 @@
-"""The manual and the API reference together show every setting, as the code has it: ``make settings`` writes the tables."""
+"""The manual shows every setting, as the code has it: ``make settings`` writes the tables."""
 
 from __future__ import annotations
 
@@ -13,10 +13,9 @@ from flwr_robustcomp.compressors import CHOICES, COMPRESSORS
 from flwr_robustcomp.downlink import DOWNLINKS
 from flwr_robustcomp.strategies import Arrivals, Policy
 from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, settable
-from scripts.settings_tables import TABLES, descriptions, written
-from tests.docs.blocks import ROOT
+from scripts.settings_tables import PAGES, TABLES, descriptions, written
 
-MANUAL, REFERENCE = ((ROOT / "docs" / name).read_text("utf-8") for name in ("settings.md", "reference/api/settings.md"))
+MANUAL, REFERENCE, SCENARIOS = (page.read_text("utf-8") for page in PAGES)
 
 _FACTORIES = {**COMPRESSORS, **CHOICES, **DOWNLINKS, **STEPS, "policy": Policy, "arrivals": Arrivals}
 PARAMETERS = {name: settable(name) for name in STRATEGIES} | {
@@ -43,13 +42,12 @@ def rows_of(markdown: str) -> dict[str, dict[str, list[str]]]:
 
 @pytest.fixture(scope="module")
 def shown() -> dict[str, dict[str, list[str]]]:
-    return rows_of(MANUAL + written(REFERENCE))
+    return rows_of(MANUAL + REFERENCE)
 
 
 def test_the_pages_have_every_table_once_and_are_current():
-    assert sorted(re.findall(r"<!-- settings: (\S+) -->", MANUAL + REFERENCE)) == sorted(TABLES)
-    assert written(MANUAL) == MANUAL, "run `make settings`"
-    assert rows_of(REFERENCE) == {}, "the site's build fills these marks"
+    assert sorted(re.findall(r"<!-- settings: (\S+) -->", MANUAL + REFERENCE + SCENARIOS)) == sorted(TABLES)
+    assert all(written(page) == page for page in (MANUAL, REFERENCE, SCENARIOS)), "run `make settings`"
 
 
 def test_every_key_is_shown(shown):

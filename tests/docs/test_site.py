@@ -60,7 +60,7 @@ def test_every_command_is_in_the_reference(site: Path) -> None:
 def test_every_setting_is_in_a_table(site: Path) -> None:
     from tests.docs.test_settings_tables import PARAMETERS
 
-    pages = "".join((site / name).read_text(encoding="utf-8") for name in ("settings.html", "reference/api/settings.html"))
+    pages = "".join((site / name).read_text(encoding="utf-8") for name in ("settings.html", "reference/components.html"))
     cells = set(re.findall(r"<td>(?:<a [^>]*>)?<code>([\w-]+)</code>", pages))
     names = {*PARAMETERS, *(parameter.name for parameters in PARAMETERS.values() for parameter in parameters)}
     assert names - cells == {"robust-compressed"}  # which has a table of its own
@@ -123,7 +123,7 @@ def test_the_search_finds_a_parameter_among_the_settings(site: Path, tab, parame
 
 @pytest.mark.parametrize("name", ["model_bits", "most_absent", "num_nodes_to_select"])
 def test_the_search_finds_a_rare_setting_in_the_reference(site: Path, tab, name: str) -> None:
-    assert any(link.startswith((site / "reference/api/settings.html").as_uri()) for link in search(site, tab, name)[:3])
+    assert any(link.startswith((site / "reference/components.html").as_uri()) for link in search(site, tab, name)[:3])
 
 
 def test_formulas_are_drawn(site: Path, tab) -> None:

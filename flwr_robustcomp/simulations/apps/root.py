@@ -1,4 +1,4 @@
-"""An unchanged app's training on one partition, as the server's trusted root."""
+"""An unchanged app's training on one partition, as the server's root."""
 
 from __future__ import annotations
 

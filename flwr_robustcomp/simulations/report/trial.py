@@ -228,7 +228,7 @@ def _root(results: Results, root: Recipe) -> Card:
         f'"{default.name}" at {shown(worst.theirs)} under {theirs}. Without attack they end at {shown(clean.ours)} and '
         f"{shown(clean.theirs)}. The server's time changes by {_signed(root.cpu('server') - default.cpu('server'))} a round. "
         f"{_trimmed(root).words} "
-        "No diff includes this: pass your own training function as root= (docs/aggregation.md#trusted-root)."
+        "No diff includes this: pass your own training function as root= (docs/aggregation.md#root)."
     )
     gains = max(min(clean.gains), min(worst.gains)) > metric.margin
     colour = "beaten" if "worse" in (clean.finding, worst.finding) else "holds" if gains else "none"

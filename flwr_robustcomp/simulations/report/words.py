@@ -58,7 +58,7 @@ def _time(section: Section) -> list[str]:
         if (seconds := run.records[-1].get("virtual_seconds")) is not None:
             longest[run.cell.group.strategy] = max(seconds, longest.get(run.cell.group.strategy, 0.0))
     times = ", ".join(f"{strategy} {seconds:,.0f} s" for strategy, seconds in longest.items())
-    return [f"These verdicts are of the last round, whatever its virtual time: {times}."] * bool(longest)
+    return [f"These grades are of the last round, whatever its virtual time: {times}."] * bool(longest)
 
 
 def _named_for_inputs(section: Section) -> list[str]:

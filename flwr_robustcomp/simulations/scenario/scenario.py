@@ -59,7 +59,7 @@ class Scenario(BaseModel):
     Attributes
     ----------
     problem : Component
-        One of `PROBLEMS`.
+        The learning task, one of `PROBLEMS`.
     app : FlowerApp, optional
         A Flower app to run instead of the problem, in a suite. The strategy ``"app"`` runs it without the plugin.
     nodes : int
@@ -70,8 +70,8 @@ class Scenario(BaseModel):
         One of `ATTACKS`, with ``start``, ``stop`` and ``fraction`` of its `Schedule`. With ``claimed_examples``,
         the attackers report that number of examples.
     adversary : {"restricted", "arbitrary"}
-        Whether attacks on the update come before the compressor (the default; section 4) or after it (section 5); see
-        docs/simulation.md#attacks.
+        Whether attacks change the update before it is compressed ("restricted", the default and the paper's section 4), or
+        the packed reply ("arbitrary", its section 5).
     compressor : Component
         One of `COMPRESSORS`; by default "l1-sign", and "sign" with the strategy ``majority-vote``.
     error_feedback : bool or "auto"
@@ -87,7 +87,7 @@ class Scenario(BaseModel):
         "none" by default, or "local" for the mod `LocalPrivacy` on every node, with ``epsilon``, ``clipping_norm`` and
         ``delta``. Unless ``replies`` says otherwise, the budget is for all rounds of the run.
     root_samples : int
-        The number of clean training examples on the server, for filters that use a trusted root; 0, the default, for none.
+        The number of clean training examples on the server, for its root; 0, the default, for none.
     root_epochs : int
         The server's epochs on these examples, as a multiple of a node's local epochs; 1 by default.
     granularity : {"model", "array"}
@@ -101,7 +101,7 @@ class Scenario(BaseModel):
         One of `SCENARIO_STRATEGIES`. ``trim`` applies to a round's replies, and may be written ``"byzantine+2"``; with
         sampling, ``"byzantine"`` is the expected count, rounded up. ``roster = true`` declares the nodes' true sizes and site
         names, and ``trusted`` lists the partitions that this roster trusts. With an app, ``root_partition`` names an honest
-        partition on which the server trains too, as its trusted root.
+        partition on which the server trains too, as its root.
     step : Component
         The server optimiser, one of `STEPS`. A strategy with its own ``step_size`` allows only "plain", the default.
     asynchronous : bool

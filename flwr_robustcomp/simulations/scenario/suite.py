@@ -106,13 +106,13 @@ class Suite(BaseModel):
     base : dict
         Fields of `Scenario` that all runs share. Setting ``attack``, say, here is short for ``attacks`` with one entry.
     strategies : list of SuiteStrategy
-        At least one.
+        The strategies to compare, at least one.
     compressors : list of Component
         Used by the strategies that specify no compressor.
     attacks : list of Component
         Each is run with every positive Byzantine count.
     byzantine : list of int
-        Counts; 0 is run once, without attack.
+        The numbers of Byzantine nodes; 0 is run once, without attack.
     seeds : list of int
         Each gives one run of every combination.
 

@@ -20,7 +20,7 @@ __all__ = ["Pipeline", "root_stage"]
 
 
 def root_stage(stages: Sequence[Stage]) -> Stage | None:
-    """Return the stage that weights the nodes by the trusted root, if there is one."""
+    """Return the stage that weights the nodes by the root, if there is one."""
     return next((stage for stage in stages if stage.learns), None)
 
 

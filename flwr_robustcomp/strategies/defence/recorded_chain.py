@@ -35,7 +35,7 @@ FORMER = "loose-clipping+profile+opposition+groups+array-clipping+coordinate-cli
 """The default filters of release 0.3.0."""
 
 FORMER_ROOTED = "fl-trust"
-"""The default filter with a trusted root up to release 0.4.0, and still where `RECIPE` is the default without one."""
+"""The default filter with a root up to release 0.4.0, and still where `RECIPE` is the default without one."""
 
 CHAIN_OF_0_5 = "opposition+length-clipping+array-clipping+coordinate-clipping+excess+extrapolation"
 """The default of release 0.5.0. That of 0.4.0 lacks the last stage."""
@@ -50,7 +50,7 @@ _RECORD = "robustcomp.chain"
 
 
 def chain_of_0_5(*, sparse: bool, rooted: bool) -> str:
-    """Return the default of release 0.5.0 for sparse or dense updates, with or without a trusted root."""
+    """Return the default of release 0.5.0 for sparse or dense updates, with or without a root."""
     names = CHAIN_OF_0_5
     if sparse:
         names = names.replace("+coordinate-clipping", "")
@@ -60,12 +60,12 @@ def chain_of_0_5(*, sparse: bool, rooted: bool) -> str:
 
 
 def chain_of_0_6(*, sparse: bool, rooted: bool) -> str:
-    """Return the default of release 0.6.0 for sparse or dense updates, with or without a trusted root."""
+    """Return the default of release 0.6.0 for sparse or dense updates, with or without a root."""
     return _adapted(CHAIN_OF_0_6.split("+"), sparse=sparse, rooted=rooted)
 
 
 def default_chain(*, sparse: bool, rooted: bool, strict: bool = False) -> str:
-    """Return today's default for sparse or dense updates, with or without a trusted root."""
+    """Return today's default for sparse or dense updates, with or without a root."""
     return _adapted([stage.name for stage in default_defence(strict=strict)], sparse=sparse, rooted=rooted)
 
 

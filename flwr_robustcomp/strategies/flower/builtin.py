@@ -186,7 +186,8 @@ def check_hostable(strategy: Any, wrapper: str) -> None:
         if is_instance(layer, "Checkpointed"):
             raise ConfigurationError(f"strategy must be your own, got {name}: write {name}({wrapper}(...), ...)")
         if is_instance(layer, "PackedStrategy", "OldStrategy", "Facade"):
-            raise ConfigurationError(f"strategy must take dense replies, got {name}, which has the plugin already")
+            remedy = "pass the plain strategy, and give trial or compare an app without the plugin"
+            raise ConfigurationError(f"strategy must take dense replies, got {name}, which has the plugin already: {remedy}")
         for beginning, why in _REFUSED.items():
             if any(ancestor.startswith(beginning) for ancestor in flower_ancestors(layer)):
                 raise ConfigurationError(f"strategy must average arrays, got {name}: {why}")

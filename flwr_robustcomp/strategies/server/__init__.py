@@ -48,7 +48,7 @@ class AggregationPlan:
     believes_sizes : bool
         Whether reported example counts serve as weights when no Byzantine nodes are expected.
     rooted : bool
-        Whether a trusted root weights the nodes, in the place of a robust rule of Flower's.
+        Whether a root weights the nodes, in the place of a robust rule of Flower's.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""One partition of an unchanged app as the server's trusted root."""
+"""One partition of an unchanged app as the server's root."""
 
 import numpy as np
 import pytest

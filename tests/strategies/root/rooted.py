@@ -1,4 +1,4 @@
-"""A small federation with a trusted root."""
+"""A small federation with a root."""
 
 import logging
 

@@ -265,5 +265,5 @@ def _warnings(excluded: int, nodes: int, trim: int) -> dict[str, str]:
         return {}
     return {
         "excluded": f"the root's examples now exclude {excluded} of {nodes} nodes, but trim expects {trim}. More nodes "
-        "attack, or the examples are too few or too one-sided (docs/aggregation.md#trusted-root)"
+        "attack, or the examples are too few or too one-sided (docs/aggregation.md#root)"
     }
