@@ -145,7 +145,7 @@ def _overhead(record: dict[str, float]) -> float:
 def level_of(file: Path, mbit: float) -> float:
     """Return the accuracy at which FedAvg levels off, less a point; NaN without a whole run of it.
 
-    All of its runs count. Flower sums in the order of arrival, so even two runs on one seed can end two points apart.
+    All of its runs count. Flower sums in the order of arrival, so even two runs on one seed can end over a point apart.
     """
     runs = [run["rounds"] for run in read_runs(file, recipe="fedavg", mbit=mbit)]
     last = [
