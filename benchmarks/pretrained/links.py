@@ -145,12 +145,11 @@ def _overhead(record: dict[str, float]) -> float:
 def level_of(file: Path, mbit: float) -> float:
     """Return the accuracy at which FedAvg levels off, less a point; NaN without a whole run of it.
 
-    All of its runs count. Flower sums in the order of arrival, so even two runs on one seed can end over a point apart.
+    All of its runs count, because even two runs on one seed can end over a point apart.
     """
     runs = [run["rounds"] for run in read_runs(file, recipe="fedavg", mbit=mbit)]
-    last = [
-        record["accuracy"] for rounds in runs if len(rounds) == _SCHEDULE["num-server-rounds"] for record in rounds[-_LAST:]
-    ]
+    whole_runs = [rounds for rounds in runs if len(rounds) == _SCHEDULE["num-server-rounds"]]
+    last = [record["accuracy"] for rounds in whole_runs for record in rounds[-_LAST:]]
     return fmean(last) - _SHORTFALL if last else math.nan
 
 

@@ -114,8 +114,9 @@ class RobustCompressed(CompressedStrategy):
         Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the sampled nodes, rounded up. The default rounds down
         where t would reach a third of the m nodes. With roster sizes, attackers may hold t/m of the connected nodes' weight.
     strict : bool
-        Whether to drop the nodes whose inputs the others lack, and never to relax the limits. That stops plain
-        backdoors, but also drops an honest site with another scanner. It needs the default ``filters`` and ``rule``.
+        Whether to drop the nodes whose inputs the others lack, and never to relax the limits. That stops plain backdoors,
+        but can miss them under Adam, and also drops an honest site with another scanner. It needs the default ``filters``
+        and ``rule``.
     roster : mapping or str or Path, optional
         ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional; that table in TOML braces; or the path
         of a TOML or CSV file. A node is its id, its public key, ``@account/name`` or ``partition-N``. Updates are weighted by
