@@ -26,8 +26,10 @@ _RIDGE = 0.02
 _LEAST_SQUARE = 1e-30
 """Below this squared norm, products underflow. A node could then choose a Gram matrix that cancels the ridge."""
 
-_MARGIN = 2.5
-"""A column may have this multiple of the (t + 1)-th largest share."""
+_LEAST_MARGIN = 0.3
+_MOST_MARGIN = 1.5
+_MARGIN_GROWTH = 8.0
+"""A column's share may exceed the (t + 1)-th largest by a relative margin, which grows with the square of the contrast."""
 
 _FLOOR = 0.003
 """It may also have this much of a mean share, so that a column which the others never use gives a finite excess."""
@@ -36,7 +38,7 @@ _CHANCE = 2.0
 _USUAL = 2.5
 """The novelty is 1 at an excess of `_CHANCE` mean shares plus `_USUAL` times the (t + 1)-th largest excess.
 
-The first allows for a hidden unit or two that fire at only one honest node.
+The first allows for a hidden unit or two that fire at only one honest node, and shrinks with the margin.
 """
 
 _SHORTEST_SIDE = 8
@@ -93,6 +95,15 @@ def input_profiles(updates: npt.NDArray[np.floating]) -> Profiles:
     return np.asarray(np.fmax(shares, 0), np.float32)  # zero in the place of NaN
 
 
+def _margin(shares: Profiles) -> float:
+    """Return the relative margin, from the profiles' contrast: their median L1 distance from equal shares.
+
+    Adam gives every weight a step of about the same size. That evens out all profiles, and a trigger's columns with them.
+    """
+    contrast = float(np.median(np.abs(shares - 1 / shares.shape[1]).sum(axis=1)))
+    return min(_LEAST_MARGIN + _MARGIN_GROWTH * contrast**2, _MOST_MARGIN)
+
+
 def novelty(profiles: Profiles, trim: int) -> npt.NDArray[np.float64]:
     """Return how far each profile exceeds what the others allow, shape (m,). At most ``trim`` values are above 1.
 
@@ -104,7 +115,9 @@ def novelty(profiles: Profiles, trim: int) -> npt.NDArray[np.float64]:
         return np.zeros(len(totals))
     shares = profiles / np.where(totals > 0, totals, 1)
     mean_share = 1 / profiles.shape[1]
-    allowance = _MARGIN * np.sort(shares, axis=0)[-1 - trim] + _FLOOR * mean_share
+    margin = _margin(shares)
+    allowance = (1 + margin) * np.sort(shares, axis=0)[-1 - trim] + _FLOOR * mean_share
     ratios = np.maximum(shares / allowance, 1)
     excess = np.einsum("ic,ic->i", shares, np.log(ratios)).astype(np.float64)
-    return np.asarray(excess / (_CHANCE * mean_share + _USUAL * np.sort(excess)[-1 - trim]))
+    chance = _CHANCE * mean_share * margin / _MOST_MARGIN
+    return np.asarray(excess / (chance + _USUAL * np.sort(excess)[-1 - trim]))

@@ -44,6 +44,24 @@ def test_at_most_t_nodes_stand_out_and_none_of_a_like_majority(seed):
     assert (novelty(profiles, t) > 1).tolist() == [True] * t + [False] * (m - t)
 
 
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize(("contrast", "standing_out"), [(0.1, [0, 1]), (1.0, [])])
+def test_doubled_shares_stand_out_only_where_the_profiles_are_as_even_as_under_adam(seed, contrast, standing_out):
+    rng = np.random.default_rng(seed)
+    profiles = rng.lognormal(sigma=contrast, size=300) * rng.lognormal(sigma=0.03, size=(10, 300))
+    profiles[:2, :10] *= 2
+    assert np.flatnonzero(novelty(profiles, 2) > 1).tolist() == standing_out
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_attackers_with_wild_profiles_do_not_widen_the_allowance_for_an_accomplice(seed):
+    rng = np.random.default_rng(seed)
+    profiles = rng.lognormal(sigma=0.03, size=(10, 300))
+    profiles[0, :10] *= 2
+    profiles[1:3, 10:] *= rng.lognormal(sigma=2, size=(2, 290))
+    assert np.flatnonzero(novelty(profiles, 3) > 1).tolist() == [0, 1, 2]
+
+
 def test_nobody_stands_out_in_rows_that_most_leave_unchanged():
     profiles = np.zeros((5, 100))
     profiles[0] = 0.01
