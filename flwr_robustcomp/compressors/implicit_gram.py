@@ -24,7 +24,7 @@ from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_d
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.kernels.library import address, addresses, kernel
 
-__all__ = ["ImplicitGram", "can_sample", "rough_dots", "rounded_dots"]
+__all__ = ["ImplicitGram", "rough_dots", "rounded_dots"]
 
 _LARGEST_WEIGHT = 1e30
 """A vector that needs a larger weight is left out of the sum, since its entries may be multiplied in float32."""
@@ -33,7 +33,7 @@ _LARGEST_WEIGHT = 1e30
 class ImplicitGram:
     """The inner products of m updates of the given ``norms``. ``parts`` has a compressor and m payloads for each span.
 
-    With ``rng``, the products of large `Arraywise` payloads are estimated from a sample of their coordinates.
+    With ``rng``, a `block` of large `Arraywise` payloads is estimated from a sample of their coordinates.
     """
 
     def __init__(
@@ -46,7 +46,7 @@ class ImplicitGram:
 
     @functools.cached_property
     def _spans(self) -> list[_Span]:
-        return [_Span(q, payloads, self._rng) for q, payloads in self._parts]
+        return [_Span(q, payloads) for q, payloads in self._parts]
 
     def cross(self, weights: Doubles) -> Doubles:
         """Return each update's inner product with the weighted sum of the others. Answers are kept for later stages."""
@@ -68,13 +68,13 @@ class ImplicitGram:
         return np.asarray(sum(self._gram(q, [payloads[i] for i in indices]) for q, payloads in self._parts))
 
     def _gram(self, q: Compressor, payloads: Sequence[Payload]) -> Doubles:
-        if self._rng is None or not can_sample(q, payloads):
+        if self._rng is None or not _can_sample(q, payloads):
             return q.inner_products(payloads, None)
         codec = cast("Arraywise", q)
         return sample.estimated_gram(Stack(codec.form(payloads[0]), [*map(codec.coded, payloads)]), self._rng)
 
 
-def can_sample(q: Compressor, payloads: Sequence[Payload]) -> bool:
+def _can_sample(q: Compressor, payloads: Sequence[Payload]) -> bool:
     """Whether these payloads are all of `Arraywise`, and so large that a sample saves time."""
     return type(q) is Arraywise and sample.is_worth_sampling(payloads[0].size) and all(map(q.is_own, payloads))
 
@@ -87,7 +87,7 @@ def rough_dots(q: Compressor, payloads: Sequence[Payload], x: torch.Tensor) -> D
 class _Span:
     """The payloads of a span. Those of `Arraywise` are sorted by piece once, and read without row masks, like its norms."""
 
-    def __init__(self, q: Compressor, payloads: Sequence[Payload], rng: np.random.Generator | None = None) -> None:
+    def __init__(self, q: Compressor, payloads: Sequence[Payload]) -> None:
         self._q = q
         self._size = payloads[0].size
         coded = {i: q.coded(p) for i, p in enumerate(payloads) if type(q) is Arraywise and q.is_own(p)}
@@ -96,14 +96,10 @@ class _Span:
         self._tails = np.array([vector.tails for vector in coded.values()])
         self._form = None
         self._pieces = []
-        self._sample = None  # in the place of most pieces; only `products` reads it
         if coded and isinstance(q, Arraywise):
             self._form = q.form(payloads[0])
             stack = Stack(self._form, [*coded.values()])
-            pieces = self._form.blocks.pieces
-            if rng is not None and can_sample(q, payloads):
-                self._sample, pieces = sample.split(stack, rng)
-            self._pieces = [_Piece(stack, self._coded, piece) for piece in pieces]
+            self._pieces = [_Piece(stack, self._coded, piece) for piece in self._form.blocks.pieces]
 
     def dots(self, x: torch.Tensor) -> Doubles:
         products = np.zeros(len(self._coded) + len(self._others))
@@ -117,32 +113,19 @@ class _Span:
         return products
 
     def products(self, weights: Doubles) -> Doubles:
-        if self._sample is not None and not self._pieces:  # then no dense sum is needed
-            return self._tail_products(weights, 0.0)[1] + self._sample_products(self._sample, weights)
         total = np.zeros(self._size)
         products = np.zeros(len(weights))
         counted = [i for i in self._others if weights[i]]
         if counted:
             self._q.accumulate(torch.from_numpy(total), [self._others[i] for i in counted], weights[counted].tolist())
         if self._form:
-            tails, products[self._coded] = self._tail_products(weights, self._form.blocks.tails.gather(total))
+            tails = self._form.blocks.tails.gather(total) + np.einsum("i,ij->j", weights[self._coded], self._tails)
+            products[self._coded] = np.einsum("ij,j->i", self._tails, tails)
             self._form.blocks.tails.scatter(total, tails)
         for piece in self._pieces:
             piece.add_products(products, total, weights, alone=not self._others)
-        if self._sample is not None:
-            products += self._sample_products(self._sample, weights)
         if self._others:
             products[[*self._others]] = self._q.dot([*self._others.values()], torch.from_numpy(total))
-        return products
-
-    def _tail_products(self, weights: Doubles, others_sum: Floats | float) -> tuple[Doubles, Doubles]:
-        """Return the weighted sum outside the blocks, and the product of each `Arraywise` payload with it."""
-        tails = others_sum + np.einsum("i,ij->j", weights[self._coded], self._tails)
-        return tails, np.einsum("ij,j->i", self._tails, tails)
-
-    def _sample_products(self, quantised: Quantised, weights: Doubles) -> Doubles:
-        products = np.zeros(len(weights))
-        _Signs(quantised, self._coded).add_products(products, np.zeros(sum(quantised.sizes), np.float32), weights)
         return products
 
 

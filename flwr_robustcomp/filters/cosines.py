@@ -65,6 +65,13 @@ class Cosines:
         witness_rows = self.same_node.argmax(axis=0)
         return self.values[np.outer(chosen, chosen[witness_rows]) & ~self.same_node]
 
+    def weighted_sums(self, weights: Matrix) -> Matrix:
+        """Estimate each update's weighted sum of cosines with all other updates, from the witnesses among them; shape (m,)."""
+        of_witnesses = np.where(self.same_node, 0.0, weights[self.same_node.argmax(axis=0)])  # (m, w)
+        totals = of_witnesses.sum(axis=1)
+        means = (of_witnesses * self.values).sum(axis=1) / np.where(totals > 0, totals, 1)
+        return np.asarray(means * (weights.sum() - weights))
+
     def agreement(self) -> float:
         """Return the median over the updates of their median cosine with the witnesses.
 

@@ -148,7 +148,8 @@ class Verdict:
     length : float or None
         The update's norm over the round's median, adjusted for the node's data size. None if the median is zero.
     distance : float or None
-        Its distance from the mean of the kept updates, over the median distance. None without a Gram matrix.
+        Its distance from the mean of the kept updates, over the median distance. None without a Gram matrix. In a round of
+        hundreds of updates, it is an estimate that can be off by a tenth or two.
     array : str or None
         For a per-array stage, the array that was affected most.
 
@@ -219,7 +220,7 @@ class RoundReport:
         up. Empty if the strategy does not report it.
     spread : VectorSpread or None
         How far the accepted updates differ from each other; None if no filter used inner products. Without filters, it is
-        estimated from a sample of a large model's coordinates, as is `Verdict.distance`.
+        estimated from a sample of a large model's coordinates.
     minority_warning : str or None
         A warning, once per run, that the filters seem to drop honest nodes: no node is dropped more often than by chance.
     bytes_sent : int

@@ -116,12 +116,12 @@ class Blocks:
         return np.logical_or.reduceat(rows, self.rows.firsts), before[self._end_rows] > before[self._first_rows]
 
     def word_offsets(self, sent: Mask) -> Integers:
-        """Return where each block begins in a bitmap of the ``sent`` ones, then its end; in words, shape (blocks + 1,)."""
+        """Return the word at which each block begins in a bitmap of the ``sent`` ones, then its end; (..., blocks + 1)."""
         return _sums_before(self.words * sent)
 
     def piece_offsets(self, sent: Mask) -> Integers:
-        """Return the `word_offsets` of the pieces, shape (pieces + 1,)."""
-        return np.asarray(self.word_offsets(sent)[self._piece_edges])
+        """Return the `word_offsets` of the pieces, shape (..., pieces + 1)."""
+        return np.asarray(self.word_offsets(sent)[..., self._piece_edges])
 
     def untouched_in(self, piece: Piece, rows: Mask) -> Runs:
         """Return the coordinate ranges of the model rows not marked in ``rows``, within and relative to the slice ``piece``."""
@@ -135,9 +135,9 @@ class Blocks:
 
 
 def _sums_before(values: Integers | Mask) -> Integers:
-    """Return the sum of the values before each one, then that of all."""
-    sums = np.zeros(values.size + 1, np.int64)
-    np.add.accumulate(values, dtype=np.int64, out=sums[1:])
+    """Return the sum of the values before each one, then that of all, along the last axis."""
+    sums = np.zeros((*values.shape[:-1], values.shape[-1] + 1), np.int64)
+    np.add.accumulate(values, axis=-1, dtype=np.int64, out=sums[..., 1:])
     return sums
 
 

@@ -212,10 +212,10 @@ class Form:
 
     def _take_tails(self, cursor: _Cursor, touched_arrays: Mask) -> Floats:
         """Read the entries outside the blocks. Those of untouched arrays are not sent, and are zero."""
+        if touched_arrays.all():
+            return self._take_entries(cursor, self.blocks.tail_arrays.size)
         in_tails = touched_arrays[self.blocks.tail_arrays]
         entries = self._take_entries(cursor, int(np.count_nonzero(in_tails)))
-        if entries.size == in_tails.size:
-            return entries
         tails = np.zeros(in_tails.size, entries.dtype)
         tails[in_tails] = entries
         return tails
@@ -274,7 +274,8 @@ class _Cursor:
 
     def take(self, count: int, dtype: str) -> npt.NDArray[Any]:
         start = self.offset
-        self.offset += count * np.dtype(dtype).itemsize
+        entry = np.dtype(dtype)
+        self.offset += count * entry.itemsize
         if self.offset > len(self.body):
             raise WireError(f"the body must be at least {self.offset} bytes, got {len(self.body)}")
-        return np.frombuffer(self.body, dtype, count, start)
+        return np.frombuffer(self.body, entry, count, start)

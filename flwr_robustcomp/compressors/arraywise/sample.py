@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import numpy as np
 
-from flwr_robustcomp.compressors.arraywise.blocks import WORD, Piece
+from flwr_robustcomp.compressors.arraywise.blocks import WORD
 from flwr_robustcomp.compressors.arraywise.planes import Doubles
 from flwr_robustcomp.compressors.arraywise.queries import gram_of_pieces, quantised_gram
 from flwr_robustcomp.compressors.arraywise.stack import Quantised, Stack
 from flwr_robustcomp.compressors.coding.masks import Integers
 from flwr_robustcomp.kernels.library import Pinned
 
-__all__ = ["estimated_gram", "is_worth_sampling", "split"]
+__all__ = ["estimated_gram", "is_worth_sampling"]
 
 _WORDS = 1024
 """The size of a sample in 64-bit words, apart from rounding up in each block. It gives a cosine to about 0.004."""
@@ -29,24 +29,15 @@ def is_worth_sampling(size: int) -> bool:
     return size >= 4 * _WORDS * WORD
 
 
-def split(stack: Stack, rng: np.random.Generator) -> tuple[Quantised | None, list[Piece]]:
-    """Return a sample of the pieces that no vector sends exactly, or None if there are none; and the other pieces."""
-    pieces = stack.form.blocks.pieces
-    exact_pieces = [piece for piece in pieces if stack.exact(piece)]
-    exact_arrays = [piece.array for piece in exact_pieces]
-    numbers = np.flatnonzero(~np.isin(stack.form.blocks.arrays, exact_arrays))
-    if not numbers.size:
-        return None, exact_pieces
-    return _sample(stack, numbers, rng), exact_pieces
-
-
 def estimated_gram(stack: Stack, rng: np.random.Generator) -> Doubles:
-    """Return the Gram matrix, with a sample in the place of the quantised arrays."""
-    sample, exact_pieces = split(stack, rng)
+    """Return the Gram matrix, with a sample in the place of the arrays that no vector sends exactly."""
+    blocks = stack.form.blocks
+    exact_pieces = [piece for piece in blocks.pieces if stack.exact(piece)]
     products = gram_of_pieces(stack, exact_pieces)
-    if sample is None:
+    numbers = np.flatnonzero(~np.isin(blocks.arrays, [piece.array for piece in exact_pieces]))
+    if not numbers.size:
         return products
-    estimates = quantised_gram(sample)
+    estimates = quantised_gram(_sample(stack, numbers, rng))
     return products + (estimates + estimates.T) / 2
 
 

@@ -102,7 +102,7 @@ class Stack:
         self.form = form
         self.vectors = vectors
         self.scales = np.array([vector.scales for vector in vectors])  # (m, blocks)
-        self._offsets = np.array([vector.piece_offsets for vector in vectors])  # (m, pieces + 1)
+        self._offsets = form.blocks.piece_offsets(np.array([vector.sent for vector in vectors]))  # (m, pieces + 1)
         firsts = np.array([vector.address for vector in vectors], np.uintp)
         plane_bytes = 8 * self._offsets[:, -1:]
         self._addresses = firsts[:, None] + (plane_bytes * np.arange(form.bits)).astype(np.uintp)  # (m, bits)

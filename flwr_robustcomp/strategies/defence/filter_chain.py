@@ -11,7 +11,7 @@ from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors import Compressor, Identity
 from flwr_robustcomp.compressors.arraywise import Arraywise
-from flwr_robustcomp.compressors.implicit_gram import ImplicitGram, can_sample
+from flwr_robustcomp.compressors.implicit_gram import ImplicitGram
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Beside, Filter, Matrix, Vectors
 from flwr_robustcomp.filters.selection import selection
@@ -21,6 +21,7 @@ from flwr_robustcomp.strategies.core.filtering import LONGEST, run_filters
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.core.sketch import Runs, choose_runs, misleading, shown
 from flwr_robustcomp.strategies.defence.context import Root
+from flwr_robustcomp.strategies.defence.notes import Directions
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Cause, Filtered, Survivors
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
@@ -187,38 +188,45 @@ def _causes(round_: Round, vectors: Vectors, reduced_by: Mapping[int, str]) -> d
 def reported_vectors(survivors: Survivors, filters: Sequence[Filter]) -> Vectors:
     """Return the updates with the inner products that the report's spread and distances need, if a stage has compared them.
 
-    Without filters, nothing else needs these products. So a secret sample of a large model's coordinates stands for all.
+    Without filters, nothing else needs these products, so estimates will do.
     """
     vectors = cast("Vectors", survivors.filtered.vectors)
     if survivors.directions is None or vectors.has_gram:
         return vectors
-    round_ = survivors.round_
     is_sketched = (survivors.note(SketchedRuns) or SketchedRuns()).runs is not None
-    may_estimate = not (filters or is_sketched or _has_reported_norms(round_))
-    if may_estimate and any(can_sample(span.compressor, payloads) for span, payloads in round_.by_span()):
-        vectors = survivors.updates.rescaled(_estimated(round_, survivors.updates.norms, survivors.context.seed))
+    if not (filters or is_sketched or _has_reported_norms(survivors.round_)):
+        vectors = survivors.updates.rescaled(_estimated(survivors, survivors.directions))
     if not vectors.has_products:
         _ = vectors.gram
     return vectors
 
 
-def _estimated(round_: Round, norms: Matrix, seed: int) -> Vectors:
-    """Return the updates with inner products from a sample of coordinates."""
+def _estimated(survivors: Survivors, directions: Directions) -> Vectors:
+    """Return the updates with inner products from a sample of a large model's coordinates, and of a large round's updates."""
+    round_ = survivors.round_
+    norms = survivors.updates.norms
+    seed = survivors.context.seed
     rng = generator(seed, "sample of coordinates", round_=round_.number)
     gram = ImplicitGram([(span.compressor, payloads) for span, payloads in round_.by_span()], norms, rng)
-    implicit = None
-    if len(round_) > _FEW:
-        implicit = Implicit(gram.cross, gram.block, _lots(round_, seed))
-    return Vectors(norms, lambda: gram.block(range(len(round_))), implicit=implicit)
+    if not _is_large(round_):
+        return Vectors(norms, lambda: gram.block(range(len(round_))))
+
+    def cross_by_witnesses(weights: Matrix) -> Matrix:
+        return norms * directions.cosines.weighted_sums(weights * norms)
+
+    cross = cross_by_witnesses if len(directions.nodes) == len(round_) else gram.cross
+    return Vectors(norms, lambda: gram.block(range(len(round_))), implicit=Implicit(cross, gram.block, _lots(round_, seed)))
+
+
+def _is_large(round_: Round) -> bool:
+    """Whether the round has so many updates that their Gram matrix is worth avoiding."""
+    is_arraywise = all(isinstance(span.compressor, Arraywise) for span in round_.spans)
+    return len(round_) > (_FEW if is_arraywise else _FEW_DECODED)
 
 
 def _implicit(round_: Round, norms: Matrix, seed: int) -> Implicit | None:
     """Return the means to do without the Gram matrix, if the round is large and ``norms`` are those of its payloads."""
-    if all(isinstance(span.compressor, Arraywise) for span in round_.spans):
-        few = _FEW
-    else:
-        few = _FEW_DECODED
-    if len(round_) <= few or _has_reported_norms(round_):
+    if not _is_large(round_) or _has_reported_norms(round_):
         return None
     gram = ImplicitGram([(span.compressor, payloads) for span, payloads in round_.by_span()], norms)
     return Implicit(gram.cross, gram.block, _lots(round_, seed))

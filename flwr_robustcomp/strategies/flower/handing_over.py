@@ -13,10 +13,10 @@ from flwr_robustcomp.errors import in_words, printable
 from flwr_robustcomp.flower import LOG, private_copy, warn_once
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.flower.stopping import ends_run
-from flwr_robustcomp.strategies.replies.common import common_to_most, shown
+from flwr_robustcomp.strategies.replies.common import Metrics, common_to_most, shown
 from flwr_robustcomp.strategies.replies.metrics import all_finite, filled_contents, finite_metrics, median_metrics
 
-__all__ = ["CHECK", "FLOWERS_MEAN", "aggregate_metrics", "check_leniently", "conform", "has_check", "odd_ones"]
+__all__ = ["CHECK", "FLOWERS_MEAN", "aggregate_metrics", "check_leniently", "conform", "has_check", "mean_metrics", "odd_ones"]
 
 CHECK = "_check_and_log_replies"
 """The name of the method by which Flower's strategies split and validate their replies."""
@@ -34,12 +34,23 @@ def aggregate_metrics(
     medians. If a minority makes its result non-finite, it is retried without that minority. The log calls it ``name``.
     An exception that `ends_run` is raised, unless leaving out those replies avoids it.
     """
+    if function is FLOWERS_MEAN:
+        return mean_metrics([finite_metrics(content) for content in contents], weight_key, name)
+    return _with_retries(function, contents, weight_key, name)
+
+
+def mean_metrics(metrics: Sequence[Metrics], weight_key: str, name: str) -> MetricRecord:
+    """Apply `FLOWERS_MEAN` to some clients' finite metrics. Missing ones are filled in, since it would count them as zero."""
+    counts = [count if isinstance(count := client.get(weight_key), int | float) else 0 for client in metrics]
+    contents = filled_contents(metrics, [max(count, 0) for count in counts], weight_key)
+    return _with_retries(FLOWERS_MEAN, contents, weight_key, name)
+
+
+def _with_retries(
+    function: Callable[[list[RecordDict], str], MetricRecord], contents: Sequence[RecordDict], weight_key: str, name: str
+) -> MetricRecord:
     if not contents:
         return MetricRecord()
-    if function is FLOWERS_MEAN:  # it would silently count a missing metric as zero
-        metrics = [finite_metrics(content) for content in contents]
-        counts = [count if isinstance(count := client.get(weight_key), int | float) else 0 for client in metrics]
-        contents = filled_contents(metrics, [max(count, 0) for count in counts], weight_key)
 
     def call(replies: Iterable[RecordDict]) -> MetricRecord:  # on copies: it may pop what it reads
         copies = list(replies if function in (FLOWERS_MEAN, median_metrics) else map(private_copy, replies))

@@ -33,6 +33,7 @@ from flwr_robustcomp.strategies.flower.handing_over import (
     check_leniently,
     conform,
     has_check,
+    mean_metrics,
     odd_ones,
 )
 from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further, with_names_of
@@ -304,6 +305,8 @@ class Host:
         key = key or decoded.expected.weight_key
         if function is FLOWERS_MEAN and self.wrapper is not None:
             return median_metrics(decoded.as_sent(bare=True), key)  # of all, not of Krum's choice
+        if function is FLOWERS_MEAN and chosen is None:
+            return mean_metrics([update.metrics for update in decoded.replied], key, "train_metrics_aggr_fn")
         read_replies = chosen or decoded.as_sent
         sent = read_replies(bare=function in (FLOWERS_MEAN, median_metrics))
         return aggregate_metrics(function, sent, key, "train_metrics_aggr_fn")

@@ -62,9 +62,14 @@ class AcceptedUpdates:
         """Return the next model, computed from the compressed updates. Only the subclass `KeptUpdates` implements this."""
         raise NotImplementedError("without a defence the app's strategy combines the updates")
 
+    @property
+    def replied(self) -> list[Update]:
+        """All valid replies, also those that abstain."""
+        return [*self.screened.accepted, *self.screened.abstentions]
+
     def as_sent(self, *, bare: bool) -> list[RecordDict]:
         """Return the contents of all valid replies as the nodes sent them; with ``bare``, only the metrics."""
-        return contents_as_sent([*self.screened.accepted, *self.screened.abstentions], self.expected, bare=bare)
+        return contents_as_sent(self.replied, self.expected, bare=bare)
 
     def model_of(self, node: int, update: Update | None) -> Model:
         """Return a reader of a node's local model, in the model's dtypes. No update means an unchanged model."""

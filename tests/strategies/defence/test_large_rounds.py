@@ -8,6 +8,8 @@ import torch
 
 from flwr_robustcomp import Identity, RobustCompressed, TrustedRoot, from_arrays
 from flwr_robustcomp.compressors import Arraywise, Drive, L1Sign, TopK
+from flwr_robustcomp.compressors.arraywise import sample
+from flwr_robustcomp.compressors.implicit_gram import ImplicitGram
 from flwr_robustcomp.filters import vectors
 from flwr_robustcomp.filters.selection import Selection
 from flwr_robustcomp.strategies.core.round import Round
@@ -71,6 +73,22 @@ def test_a_sample_of_pairs_sets_the_clipping_range_about_as_all_do(monkeypatch):
     assert report.trimmed == told.trimmed and model.dist(exact) <= 1e-2 * exact.norm()
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_the_reported_distances_of_a_large_round_take_no_pass_over_its_updates(seed, monkeypatch):
+    rows = updates(63, seed)[:-3]
+
+    def distances():
+        strategy = server(Arraywise(), False, seed=seed)
+        strategy.aggregate_train(1, replies_to(strategy, Arraywise(), rows))
+        return sorted(verdict.distance for verdict in strategy.reports[-1].filtered.values() if verdict.distance)
+
+    exact = distances()
+    monkeypatch.setattr(filter_chain, "_FEW", 0)
+    monkeypatch.setattr(ImplicitGram, "cross", None)
+    assert len(exact) >= 6
+    assert distances() == pytest.approx(exact, rel=0.02)
+
+
 def test_a_filter_that_needs_the_gram_matrix_gets_it(monkeypatch):
     exact, _ = played(Arraywise(), False, 20, filters="multi-krum")
     monkeypatch.setattr(filter_chain, "_FEW", 0)
@@ -113,7 +131,7 @@ def test_a_sample_of_coordinates_changes_only_the_last_digits_of_the_report(few,
         return arrays["w"].data, strategy.reports[-1].spread, sorted(v.distance for v in verdicts if v.distance)
 
     weights, spread, distances = play()
-    monkeypatch.setattr(filter_chain, "can_sample", lambda *_: False)
+    monkeypatch.setattr(sample, "is_worth_sampling", lambda _: False)
     exact_weights, exact_spread, exact_distances = play()
     assert weights == exact_weights
     assert spread != exact_spread
