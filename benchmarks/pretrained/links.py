@@ -219,7 +219,7 @@ def main() -> None:
     parser.add_argument("--data", type=Path, default=Path("data"), help="holds the folder fashion-mnist")
     parser.add_argument("--out", type=Path, default=RESULTS / "links.jsonl")
     parser.add_argument("--mbit", type=float, nargs="+", default=[10], help="of each node, in each direction")
-    parser.add_argument("--seeds", type=int, nargs="+", default=[FIRST_SEED, FIRST_SEED + 1])
+    parser.add_argument("--seeds", type=int, nargs="+", default=range(FIRST_SEED, FIRST_SEED + 3))
     parser.add_argument("--rounds", type=int, default=_SCHEDULE["num-server-rounds"], help="stop the schedule early")
     parser.add_argument("--only", nargs="+", choices=COMBINATIONS, default=COMBINATIONS, help="the combinations to run")
     parser.add_argument("--trial", action="store_true", help="also check the estimate of robustcomp trial")
