@@ -84,7 +84,7 @@ def main() -> None:
     """Run what the results file lacks, and print every run."""
     options = parse_options("backdoors", __doc__)
     training.prepare_process()
-    for app, server in itertools.product(TRIGGERS, ("default", "strict", "align-ins")):
+    for app, server in itertools.product(TRIGGERS, ("default", "strict")):
         if not re.search(options.only, f"{app}/{server}"):
             continue
         cell: dict[str, Any] = {"app": app, "server": server, "seed": training.FIRST_SEED, "steps": training.STEPS}

@@ -6,9 +6,8 @@ Runs that --out already has are skipped.
 from __future__ import annotations
 
 import argparse
-import math
 import re
-from statistics import fmean, stdev
+from statistics import fmean
 from typing import Any
 
 from benchmarks.pretrained.apps import parse_options
@@ -18,7 +17,7 @@ from benchmarks.pretrained.training import FIRST_SEED, prepare_process, recorded
 ALL_SERVERS = {"cnn": 3, "scanner": 3, "backdoor": 3, "resnet18": 1}
 """The number of seeds on which an app runs under every server."""
 
-PAIRED = {"cnn": 3, "transformer": 3, "resnet18": 3, "minilm": 2, "lora": 2}
+PAIRED = {"cnn": 3, "transformer": 3, "resnet18": 1, "minilm": 1, "lora": 1}
 """The number of seeds on which the default is compared with FedAvg."""
 
 
@@ -34,14 +33,12 @@ def _show_server(options: argparse.Namespace, app: str, server: str) -> None:
 
 
 def _show_gap(options: argparse.Namespace, app: str) -> None:
-    """Print the default's mean difference from FedAvg, with its standard error, and the bytes that it saves."""
+    """Print the default's accuracy and FedAvg's on each seed, and the bytes that it saves."""
     dense, packed = (_runs(options, app, server, PAIRED[app]) for server in ("fedavg", "default"))
-    gaps = [ours["accuracy"] - theirs["accuracy"] for ours, theirs in zip(packed, dense, strict=True)]
-    error = stdev(gaps) / math.sqrt(len(gaps))
     first = fmean(run["fewer_bytes"][0] for run in packed)
     later = 1 / fmean(1 / ratio for run in packed for ratio in run["fewer_bytes"][1:])
-    accuracy = f"FedAvg {fmean(run['accuracy'] for run in dense):.1f}, default {fmean(gaps):+.1f} ± {error:.1f}"
-    print(f"{app:12}{accuracy}; {first:.1f}, then {later:.1f} times fewer bytes", flush=True)
+    accuracies = f"FedAvg {[run['accuracy'] for run in dense]}, default {[run['accuracy'] for run in packed]}"
+    print(f"{app:12}{accuracies}; {first:.1f}, then {later:.1f} times fewer bytes", flush=True)
 
 
 def main() -> None:

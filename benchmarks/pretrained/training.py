@@ -54,7 +54,6 @@ COMPRESSORS: dict[str, dict[str, Any]] = {
 PLUGIN: dict[str, dict[str, Any]] = {
     "default": {},
     "strict": {"robustcomp.strategy.strict": True},
-    "align-ins": {"robustcomp.compressor": "identity", "robustcomp.strategy.name": "align-ins"},
     **COMPRESSORS,
     **{
         name: {f"robustcomp.strategy.{key}": value for key, value in variant.items()}
