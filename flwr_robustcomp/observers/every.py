@@ -15,8 +15,8 @@ class Every(Observer):
     Examples
     --------
     >>> from flwr_robustcomp import L1Sign, NormThreshold
-    >>> from flwr_robustcomp.observers import Every, Prometheus, Recorder
-    >>> observers = Every(Recorder("records"), Prometheus(port=None))
+    >>> from flwr_robustcomp.observers import Every, JsonLog, Recorder
+    >>> observers = Every(Recorder("records"), JsonLog())
     >>> strategy = NormThreshold(compressor=L1Sign(), on_round=observers)
     """
 

@@ -115,7 +115,7 @@ class RobustCompressed(CompressedStrategy):
         where t would reach a third of the m nodes. With roster sizes, attackers may hold t/m of the connected nodes' weight.
     strict : bool
         Whether to drop the nodes whose inputs the others lack, and never to relax the limits. That stops plain backdoors,
-        though less reliably under Adam, and also drops an honest site with another scanner. It needs the default ``filters``
+        though less reliably under Adam, and can drop an honest site with another scanner. It needs the default ``filters``
         and ``rule``.
     roster : mapping or str or Path, optional
         ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional; that table in TOML braces; or the path

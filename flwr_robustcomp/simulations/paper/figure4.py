@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.metadata
 import json
 import math
 import statistics
@@ -18,6 +17,7 @@ from flwr_robustcomp.simulations.comparison.plots import Line, Panel, draw
 from flwr_robustcomp.simulations.comparison.summary import or_infinite
 from flwr_robustcomp.simulations.paper.figures import NODES, PAIRS, RECOMMENDED, THRESHOLD, recommended_strategy
 from flwr_robustcomp.simulations.paper.step_size import largest_descending_step
+from flwr_robustcomp.simulations.records.provenance import versions
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
@@ -147,7 +147,7 @@ def reproduce_figure4(
             "loss": "mean cross-entropy on the evaluated training images, true labels, t = 0 ... rounds",
             "step_size_rule": RULE,
             "pilots": {_method(feedback): losses for feedback, losses in pilots.items()},
-            "versions": {p: importlib.metadata.version(p) for p in ("flwr", "flwr-robustcomp", "numpy", "ray", "torch")},
+            "versions": versions(),
         },
         "curves": [
             {

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.metadata
 import json
 import statistics
 from collections.abc import Callable, Sequence
@@ -15,6 +14,7 @@ from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.comparison.plots import Panel, draw
 from flwr_robustcomp.simulations.comparison.summary import or_infinite
 from flwr_robustcomp.simulations.paper.step_size import best_step, inverse_smoothness
+from flwr_robustcomp.simulations.records.provenance import versions
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario
 
@@ -194,7 +194,7 @@ def reproduce(
         "step_size_rule": RULE,
         "step_sizes": steps,
         "majority_vote_pilots": pilots,
-        "versions": {p: importlib.metadata.version(p) for p in ("flwr", "flwr-robustcomp", "numpy", "ray", "torch")},
+        "versions": versions(),
     }
     document = {
         "figure": name,

@@ -11,10 +11,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from flwr_robustcomp.flower.versions import flower_version
 from flwr_robustcomp.records.record import Recorder
 from flwr_robustcomp.simulations.scenario.suite import Suite
 
-__all__ = ["RUNS_FILE", "VERSIONS_OF", "note_start"]
+__all__ = ["RUNS_FILE", "VERSIONS_OF", "note_start", "versions"]
 
 RUNS_FILE = "runs.jsonl"
 """The log of a results folder, with one line per command that wrote to it, so that resuming loses no provenance."""
@@ -33,7 +34,7 @@ def note_start(out: Path, arguments: Sequence[str], suites: Mapping[str, Suite] 
         # Escape the surrogates of undecodable paths, which the reader of records rejects.
         "command": shlex.join(["robustcomp", *arguments]).encode("utf-8", "backslashreplace").decode(),
         "started": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
-        "versions": {name: version for name in VERSIONS_OF if (version := _version(name)) is not None},
+        "versions": versions(),
         "machine": {"python": platform.python_version(), "system": platform.platform(), "cores": os.cpu_count()},
         "suites": {name: suite.model_dump() for name, suite in (suites or {}).items()},
     }
@@ -41,7 +42,14 @@ def note_start(out: Path, arguments: Sequence[str], suites: Mapping[str, Suite] 
         recorder(entry)
 
 
+def versions() -> dict[str, str]:
+    """Return the version of each installed package among `VERSIONS_OF`."""
+    return {name: version for name in VERSIONS_OF if (version := _version(name)) is not None}
+
+
 def _version(package: str) -> str | None:
+    if package == "flwr":  # a nightly build has another name
+        return flower_version()
     try:
         return importlib.metadata.version(package)
     except importlib.metadata.PackageNotFoundError:

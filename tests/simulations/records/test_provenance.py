@@ -3,9 +3,10 @@ from __future__ import annotations
 import importlib.metadata
 from pathlib import Path
 
+from flwr_robustcomp.flower.versions import flower_version
 from flwr_robustcomp.records.record import read_records
 from flwr_robustcomp.records.schema import StartLine
-from flwr_robustcomp.simulations.records.provenance import RUNS_FILE, note_start
+from flwr_robustcomp.simulations.records.provenance import RUNS_FILE, note_start, versions
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from tests.simulations.kit import SMALL
 
@@ -28,3 +29,15 @@ def test_every_start_is_one_line_with_what_repeats_it(tmp_path: Path) -> None:
     assert Suite.model_validate(first["suites"]["mine"]) == suite
     assert second["suites"] == {}
     assert first["machine"]["cores"] >= 1
+
+
+def test_flower_has_a_version_under_any_name_and_a_missing_package_has_none(monkeypatch):
+    flower = flower_version()
+
+    def version(name):
+        if name in ("flwr", "ray"):
+            raise importlib.metadata.PackageNotFoundError(name)
+        return "1.0"
+
+    monkeypatch.setattr(importlib.metadata, "version", version)
+    assert versions() == {"flwr-robustcomp": "1.0", "flwr": flower, "numpy": "1.0", "torch": "1.0"}
