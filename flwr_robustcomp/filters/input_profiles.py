@@ -95,7 +95,7 @@ def input_profiles(updates: npt.NDArray[np.floating]) -> Profiles:
     return np.asarray(np.fmax(shares, 0), np.float32)  # zero in the place of NaN
 
 
-def _margin(shares: Profiles) -> float:
+def _margin(shares: npt.NDArray[np.floating]) -> float:
     """Return the relative margin, from the profiles' contrast: their median L1 distance from equal shares.
 
     Adam gives every weight a step of about the same size. That evens out all profiles, and a trigger's columns with them.

@@ -290,18 +290,19 @@ static inline void NAME(write_sums)(int16_t *sums, const NAME(Block) block, size
 
 /* As clipped_sum for full blocks of m vectors, given as to unpack_planes. A vector without planes is zero, and so is a coordinate that
  * is not touched. The rows stay integers, which halves what passes through the caches. room holds m PADDED of them, m factors
- * and a cache line. */
+ * and a cache line. The statistics are those of one call for each `period` coordinates. */
 RC_EXPORT void RC(NAME(clipped_planes))(REAL *out, const uint8_t *exempt, REAL *bounds, double *sums, WORD *keys, void *lanes,
                                         const REAL *weights, const uint8_t *spared, const REAL *limits, size_t m, size_t half,
                                         size_t trim, REAL *room, const uint8_t *const *planes, const REAL *scales,
                                         const uint8_t *touched, size_t bits, size_t blocks, size_t start, size_t count,
-                                        size_t first, uint64_t seed) {
+                                        size_t period, size_t first, uint64_t seed) {
   const NAME(Clipping) how = NAME(begun)((NAME(Clipping)){sums, keys, lanes, weights, limits, spared, m, half, trim});
   _Alignas(64) REAL signs[MAX_BLOCK];
   REAL *factors = room;
   int16_t *levels = (int16_t *)(room + m);
   levels += -(uintptr_t)levels % 64 / sizeof *levels; /* to a cache line */
   for (size_t c = 0; c < count; c += MAX_BLOCK) {
+    if (c && c % period == 0) NAME(add_lanes)(how), memset(how.lanes, 0, m * sizeof *how.lanes);
     NAME(write_signs)(signs, first + start + c, seed);
     for (size_t j = 0; j < MAX_BLOCK; j++) signs[j] *= touched[c + j];
     for (size_t i = 0; i < m; i++) factors[i] = scales[i * blocks + (start + c) / MAX_BLOCK];

@@ -52,7 +52,7 @@ _ARGUMENTS = {
     "add_uncut": "pnnppnppppnp",
     "add_words": "pnnnppppnn",
     "any_in_runs": "ppppn",
-    "clipped_planes": "pppppppppnnnppppnnnnnu",
+    "clipped_planes": "pppppppppnnnppppnnnnnnu",
     "clipped_sum": "pppppppppnnnpn",
     "copy_runs": "pppppnn",
     "count_codes": "ppnn",

@@ -187,3 +187,22 @@ def test_blocks_that_stay_packed_are_clipped_to_the_same_bits(bits, m, dtype):
         return out.numpy().tobytes(), bounds.tobytes(), shares.tobytes()
 
     assert len({clipped(target) for target in kernels.available()}) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("m", [20, 70])
+def test_blocks_that_the_kernel_clips_in_one_call_give_the_bits_of_numpy(m):
+    shapes = ((41, 2100),)  # 21 blocks and a rest
+    q = keeping_zeros(Arraywise(), shapes)
+    rows = torch.from_numpy(rng(m).standard_t(5, (m, 41, 2100))).float()
+    rows[:, 8:24] = 0
+    packed = PackedArrays(q, [q.compress(row.flatten(), rng()) for row in rows], shapes)
+
+    def clipped():
+        out = torch.zeros(41 * 2100)
+        shares = packed.write_clipped(out, np.ones((m, 1)), np.ones(m), np.zeros(m, bool), Clipping(m // 5, 1.0))
+        return out.tolist(), np.array(shares).tolist()
+
+    with kernels.using(kernels.NUMPY):
+        expected = clipped()
+    assert clipped() == expected

@@ -211,11 +211,13 @@ class Unpacker:
             products.dots[batch], products.squares[batch] = witnesses.products(rows)
         return products
 
-    def deferred(self, room: Floats, start: int, touched: Mask) -> PackedBlocks | None:
-        """Return what `write` would decode, for `ClippedSum` to do it; None if its kernel cannot.
+    def can_defer(self) -> bool:
+        """Whether the kernel of `ClippedSum` can decode the full blocks."""
+        return kernels.in_use() != kernels.NUMPY and self._form.bits <= PackedBlocks.MOST_BITS
+
+    def deferred(self, room: Floats, start: int, touched: Mask) -> PackedBlocks:
+        """Return the full blocks that `write` would decode, for `ClippedSum` to do it.
 
         Coordinates that are not ``touched``, shape (n,), become zeros.
         """
-        if kernels.in_use() == kernels.NUMPY or room.shape[1] % MAX_BLOCK or self._form.bits > PackedBlocks.MOST_BITS:
-            return None
         return PackedBlocks(room, self._addresses, self._scales, touched, start, self._piece.first_sign, self._seed)

@@ -23,6 +23,9 @@ __all__ = ["DecodedWindows", "Window", "Windows"]
 _ENTRIES = 1 << 18
 """Target number of entries decoded at a time, over all updates: 1 MiB in float32, which fits a core's cache."""
 
+_DEFERRED = 16 * MAX_BLOCK
+"""Target number of coordinates for one call of the kernel that decodes as it clips. It needs room for only one block."""
+
 _DECODED = 1 << 20
 """Total entries decoded at a time from all non-`Arraywise` updates. It is large because each step costs a call per update."""
 
@@ -120,17 +123,20 @@ class Windows:
         touched_rows, common_rows = self._row_masks
         touched = _inside(self._blocks, piece, touched_rows)
         rare = ~_inside(self._blocks, piece, common_rows)
-        for start in starts:
-            part = slice(start, min(start + width, piece.size))
+        defers = only_quantised and unpacker.can_defer()
+        for part in _parts(starts, width, piece.size, longest=_DEFERRED if defers else width):
+            size = part.stop - part.start
             if not np.count_nonzero(touched[part]):
                 continue
-            values = room.reshape(-1)[: m * (part.stop - start)].reshape(m, -1)
-            packed = unpacker.deferred(values, start, touched[part]) if only_quantised else None
-            if packed is None:
-                self._decode(values, piece, unpacker, start)
-                if not touched[part].all():
-                    values *= touched[part]
-            yield Window(slice(first + start, first + part.stop), values if packed is None else packed, rare[part])
+            coordinates = slice(first + part.start, first + part.stop)
+            if defers and size % MAX_BLOCK == 0:
+                yield Window(coordinates, unpacker.deferred(room, part.start, touched[part]), rare[part])
+                continue
+            values = room.reshape(-1)[: m * size].reshape(m, -1)
+            self._decode(values, piece, unpacker, part.start)
+            if not touched[part].all():
+                values *= touched[part]
+            yield Window(coordinates, values, rare[part])
 
     def _unpacker(self, piece: Piece) -> Unpacker:
         return Unpacker(self._stack, piece, self._factors[:, piece.array], self._dtype)
@@ -260,6 +266,17 @@ def _fill_zeros(values: Floats, firsts: Integers) -> None:
     common = 2 * np.count_nonzero(counts, axis=0) > m
     if 2 * np.count_nonzero(2 * counts[:, common].sum(axis=1) > lengths[common].sum()) > m:
         values += (~moved & (np.repeat(common, lengths) & moved.any(axis=0))) * values.dtype.type(_TINY)
+
+
+def _parts(starts: range, width: int, size: int, longest: int) -> Iterator[slice]:
+    """Yield the slices of ``width`` from each of the ``starts``, cut off at ``size``. Adjacent whole ones are merged."""
+    merged = max(1, longest // width) if starts.step == width else 1
+    whole = [start for start in starts if start + width <= size]
+    for index in range(0, len(whole), merged):
+        run = whole[index : index + merged]
+        yield slice(run[0], run[-1] + width)
+    for start in starts[len(whole) :]:
+        yield slice(start, size)
 
 
 def _inside(blocks: Blocks, piece: Piece, rows: Mask) -> Mask:

@@ -30,8 +30,8 @@ class PackedBlocks:
 
     Attributes
     ----------
-    room : numpy.ndarray, shape (m, n)
-        Scratch memory.
+    room : numpy.ndarray, shape (m, width)
+        Scratch memory. The statistics are added up as if each width of the coordinates came by itself.
     planes : numpy.ndarray, shape (m, bits)
         The addresses of the vectors' bitmaps of a piece; zeros for a vector that has none.
     scales : numpy.ndarray, shape (m, blocks)
@@ -59,7 +59,8 @@ class PackedBlocks:
         pointers = map(kernels.address, (self.room, self.planes, self.scales, self.touched))
         bits = self.planes.shape[1]
         blocks = self.scales.shape[1]
-        return (*pointers, bits, blocks, self.start, self.touched.size, self.first_sign, self.seed)
+        width = self.room.shape[1]
+        return (*pointers, bits, blocks, self.start, self.touched.size, width, self.first_sign, self.seed)
 
 
 class ClippedSum:
