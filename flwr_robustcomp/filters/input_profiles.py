@@ -7,7 +7,7 @@ counts, but hardly which space the rows span. A trigger adds a direction to it, 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise
 
 import numpy as np
@@ -46,6 +46,9 @@ _SHORTEST_SIDE = 8
 
 _MOST_READ = ROWS << 16
 """The most entries of an update that are read. That allows 65,536 columns."""
+
+_AT_ONCE = 1 << 18
+"""So many entries of the profiles are compared at a time, because those of thousands of nodes outweigh many models."""
 
 
 def has_inputs_first(shapes: Sequence[Sequence[int]]) -> bool:
@@ -95,12 +98,21 @@ def input_profiles(updates: npt.NDArray[np.floating]) -> Profiles:
     return np.asarray(np.fmax(shares, 0), np.float32)  # zero in the place of NaN
 
 
-def _margin(shares: npt.NDArray[np.floating]) -> float:
+def _shares(profiles: Profiles) -> Iterator[Profiles]:
+    """Yield the profiles scaled to a sum of 1, some columns at a time."""
+    totals = profiles.sum(axis=1, keepdims=True)
+    totals[totals == 0] = 1
+    for columns in np.array_split(profiles, math.ceil(profiles.size / _AT_ONCE), axis=1):
+        yield columns / totals
+
+
+def _margin(profiles: Profiles) -> float:
     """Return the relative margin, from the profiles' contrast: their median L1 distance from equal shares.
 
     Adam gives every weight a step of about the same size. That evens out all profiles, and a trigger's columns with them.
     """
-    contrast = float(np.median(np.abs(shares - 1 / shares.shape[1]).sum(axis=1)))
+    distances = sum(np.abs(shares - 1 / profiles.shape[1]).sum(axis=1) for shares in _shares(profiles))
+    contrast = float(np.median(distances))
     return min(_LEAST_MARGIN + _MARGIN_GROWTH * contrast**2, _MOST_MARGIN)
 
 
@@ -110,14 +122,15 @@ def novelty(profiles: Profiles, trim: int) -> npt.NDArray[np.float64]:
     The rows need not sum to 1. The excess is the part of the Kullback-Leibler divergence that lies above the allowance, so a
     few new columns outweigh many busier ones. Where most nodes have changed nothing, as in an embedding, nobody stands out.
     """
-    totals = profiles.sum(axis=1, keepdims=True)
-    if np.count_nonzero(totals) <= max(trim, len(totals) / 2):
-        return np.zeros(len(totals))
-    shares = profiles / np.where(totals > 0, totals, 1)
+    m = len(profiles)
+    if np.count_nonzero(profiles.any(axis=1)) <= max(trim, m / 2):
+        return np.zeros(m)
     mean_share = 1 / profiles.shape[1]
-    margin = _margin(shares)
-    allowance = (1 + margin) * np.sort(shares, axis=0)[-1 - trim] + _FLOOR * mean_share
-    ratios = np.maximum(shares / allowance, 1)
-    excess = np.einsum("ic,ic->i", shares, np.log(ratios)).astype(np.float64)
+    margin = _margin(profiles)
+    excess = np.zeros(m)
+    for shares in _shares(profiles):
+        allowance = (1 + margin) * np.sort(shares, axis=0)[-1 - trim] + _FLOOR * mean_share
+        ratios = np.maximum(shares / allowance, 1)
+        excess += np.einsum("ic,ic->i", shares, np.log(ratios))
     chance = _CHANCE * mean_share * margin / _MOST_MARGIN
     return np.asarray(excess / (chance + _USUAL * np.sort(excess)[-1 - trim]))

@@ -1,5 +1,7 @@
 """The mathematics of input profiles."""
 
+import tracemalloc
+
 import numpy as np
 import pytest
 
@@ -83,3 +85,18 @@ def test_nobody_stands_out_in_rows_that_most_leave_unchanged():
 )
 def test_which_arrays_are_watched(shapes, watched):
     assert watched_arrays(shapes) == watched
+
+
+def test_thousands_of_profiles_are_compared_in_less_than_their_own_memory_and_as_if_at_once(monkeypatch):
+    profiles = np.random.default_rng(0).lognormal(sigma=0.1, size=(2000, 1001)).astype(np.float32)
+    profiles[:3, -5:] *= 3
+    tracemalloc.start()
+    try:
+        novelties = novelty(profiles, 400)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < profiles.nbytes
+    assert np.flatnonzero(novelties > 1).tolist() == [0, 1, 2]
+    monkeypatch.setattr("flwr_robustcomp.filters.input_profiles._AT_ONCE", profiles.size)
+    assert novelty(profiles, 400) == pytest.approx(novelties, abs=1e-4)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
 from typing import ClassVar, NamedTuple
@@ -146,13 +146,13 @@ class InputWatch(Stage):
             return state
 
         fresh = _read_profiles(updates, widths, generator(survivors.context.seed, "input rows", round_=number))
-        known = {node: past for node, past in state.profiles.items() if past.size == fresh.shape[1]}
+        columns = sum(widths.values())
+        known = {node: past for node, past in state.profiles.items() if past.size == columns}
         if state.arrays != tuple(widths):
             known = {}
         decay = self.memory ** max(1, number - state.looked)
-        profiles = fresh + decay * _past_profiles(nodes, known, fresh.shape[1])
-        by_array = np.split(profiles, np.cumsum([*widths.values()])[:-1], axis=1)
-        novelties = np.stack([novelty(part, trim) for part in by_array], axis=1)  # (m, arrays)
+        profiles = [new + decay * past for new, past in zip(fresh, _past_profiles(nodes, known, columns), strict=True)]
+        novelties = _novelties(profiles, widths, trim)
 
         suspicions = dict(state.suspicions)
         arrays = tuple(widths)
@@ -160,10 +160,10 @@ class InputWatch(Stage):
             past = suspicions.pop(node, _Suspicion())
             seen = _Suspicion(float(of_node.max()), arrays[of_node.argmax()], looked=number)
             suspicions[node] = self._after(past, seen, leeway * self.notable)
-            known[node] = profile.copy()
-        capacity = min(_MOST_NODES, _MOST_ENTRIES // fresh.shape[1])
+            known[node] = profile
+        capacity = min(_MOST_NODES, _MOST_ENTRIES // columns)
         kept = sorted(suspicions, key=lambda node: suspicions[node].named)[-capacity:]
-        unknown = np.zeros_like(fresh[0])
+        unknown = np.zeros(columns, np.float32)
         kept_profiles = {node: known.get(node, unknown) for node in kept}
         return _State(number, arrays, kept_profiles, {node: suspicions[node] for node in kept})
 
@@ -307,8 +307,8 @@ def _of_round(survivors: Survivors, state: _State) -> dict[int, _Suspicion]:
     return {node: past for node, past in state.suspicions.items() if node in nodes and past.array < arrays}
 
 
-def _read_profiles(updates: PackedUpdates, widths: Mapping[int, int], rng: np.random.Generator) -> Profiles:
-    """Return the updates' profiles in a sample of rows, with the arrays' columns side by side."""
+def _read_profiles(updates: PackedUpdates, widths: Mapping[int, int], rng: np.random.Generator) -> Iterator[Profiles]:
+    """Yield each update's profile in a sample of rows, with the arrays' columns side by side."""
     shapes = updates.layout.shapes
     bands = {array: _draw_band(math.prod(shapes[array]) // width, rng) for array, width in widths.items()}
     if has_inputs_first(shapes):
@@ -316,7 +316,8 @@ def _read_profiles(updates: PackedUpdates, widths: Mapping[int, int], rng: np.ra
         readers = [batch.decoded_columns(bands) for batch in batches]
     else:
         readers = [batch.decoded_rows(bands) for batch in updates.batches(ROWS * max(widths.values()))]
-    return np.block([[*map(input_profiles, reader)] for reader in readers])
+    for reader in readers:
+        yield from np.hstack([*map(input_profiles, reader)])
 
 
 def _draw_band(outputs: int, rng: np.random.Generator) -> range:
@@ -325,14 +326,20 @@ def _draw_band(outputs: int, rng: np.random.Generator) -> range:
     return range(max(0, stop - ROWS), stop)
 
 
-def _past_profiles(nodes: Sequence[int], known: Mapping[int, Profiles], columns: int) -> Profiles:
+def _past_profiles(nodes: Sequence[int], known: Mapping[int, Profiles], columns: int) -> list[Profiles]:
     """Return the nodes' profiles so far. A newcomer gets the median, or its one noisy round would stand out among averages."""
     unknown = np.zeros(columns, np.float32)
-    past = np.array([known.get(node, unknown) for node in nodes])
-    newcomers = ~past.any(axis=1)
-    if newcomers.any():
-        past[newcomers] = np.median(past, axis=0)
-    return past
+    pasts = [known.get(node, unknown) for node in nodes]
+    if all(past.any() for past in pasts):
+        return pasts
+    median = np.median(pasts, axis=0, overwrite_input=True)
+    return [past if past.any() else median for past in pasts]
+
+
+def _novelties(profiles: Sequence[Profiles], widths: Mapping[int, int], trim: int) -> Matrix:
+    """Return each node's `novelty` in each watched array, shape (m, arrays)."""
+    by_array = np.split(np.array(profiles), np.cumsum([*widths.values()])[:-1], axis=1)
+    return np.stack([novelty(part, trim) for part in by_array], axis=1)
 
 
 def _leeways(survivors: Survivors, nodes: Sequence[int]) -> Matrix:
