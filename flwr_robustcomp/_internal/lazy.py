@@ -28,7 +28,7 @@ class _LazyModule(ModuleType):
         if "_module" not in vars(self):
             self._module = importlib.import_module(self.__name__)
         value = getattr(self._module, name)
-        if type(value).__name__ == "dtype":  # constants, which each reply is compared with
+        if isinstance(value, type) or type(value).__name__ == "dtype":  # constants, which each array of each reply needs
             setattr(self, name, value)
         return value
 

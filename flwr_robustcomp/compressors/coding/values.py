@@ -35,6 +35,9 @@ __all__ = [
 Values = npt.NDArray[Any]
 """A NumPy array of any dtype; bfloat16 values are held as float32."""
 
+_SHORT = 4096
+"""Up to this length, NumPy checks a vector sooner than a kernel can be called."""
+
 
 def as_tensor(values: Values) -> Tensor:
     """Wrap an array as a tensor without copying. If the array is read-only, the caller must not write to the tensor."""
@@ -60,7 +63,10 @@ def as_numpy(flat: Tensor) -> npt.NDArray[np.floating]:
 
 def is_finite(flat: Tensor) -> bool:
     """Whether a vector on the CPU has neither NaN nor infinity."""
-    return math.isfinite(array_norm(as_numpy(flat), math.inf))
+    values = as_numpy(flat)
+    if values.size <= _SHORT:
+        return bool(np.isfinite(values).all())
+    return math.isfinite(array_norm(values, math.inf))
 
 
 def round_to(value: float, dtype: torch.dtype) -> float:

@@ -315,7 +315,8 @@ def _read_profiles(updates: PackedUpdates, widths: Mapping[int, int], rng: np.ra
         batches = updates.batches(max(math.prod(shapes[array]) for array in widths))
         readers = [batch.decoded_columns(bands) for batch in batches]
     else:
-        readers = [batch.decoded_rows(bands) for batch in updates.batches(ROWS * max(widths.values()))]
+        mean_width = sum(widths.values()) // len(widths)  # batches that suit the widest array would cost too many calls
+        readers = [batch.decoded_rows(bands) for batch in updates.batches(ROWS * mean_width)]
     for reader in readers:
         yield from np.hstack([*map(input_profiles, reader)])
 

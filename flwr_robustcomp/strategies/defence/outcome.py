@@ -55,7 +55,9 @@ def compute_step(survivors: Survivors, rule: Rule, trim: int | float, optimiser:
         terms = None
         if is_mean:
             terms = functools.partial(clipped_terms, survivors, optimiser.step_size)
-        return Step(total.mul_(optimiser.step_size), state, rule_shares, terms)
+        if optimiser.step_size != 1:
+            total.mul_(optimiser.step_size)
+        return Step(total, state, rule_shares, terms)
     if reference is not None:
         total = reference.joined(total)
     vector, state = optimiser.apply(total, state, round_.number)
