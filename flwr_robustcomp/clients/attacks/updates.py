@@ -154,7 +154,7 @@ class Scaling(UpdateAttack):
 
 
 class SignFlip(Scaling):
-    """Send the negated update -x, which has an honest norm (Bernstein et al. 2018).
+    """Send the negated update -x, which has an honest norm (Bernstein et al. 2018); any other factor needs `Scaling`.
 
     Examples
     --------

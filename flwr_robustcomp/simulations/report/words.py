@@ -139,11 +139,7 @@ def beaten_in_words(section: Section, verdicts: Verdicts, subject: str) -> list[
         if not (beaten := [defence for defence in variants if verdicts.beaten(defence, setting)]):
             continue
         values = join(str(verdicts.finals[defence, setting]) + verdicts.backdoor_note(defence, setting) for defence in beaten)
-        others = [d for d, _ in verdicts.ranked(setting) if d.strategy != subject and verdicts.withstands(d, setting)]
-        names = list(dict.fromkeys(name_of(section, defence) for defence in others))
-        answer = (
-            f"{join(names)} {'withstands' if len(names) == 1 else 'withstand'} it." if names else "No other one withstands it."
-        )
+        answer = _others_in_words(section, verdicts, subject, setting)
         lines.append(
             f"{subject} is beaten by {section.name_of(setting)}{_with(beaten, variants)} ({section.metric} {values}). {answer}"
         )
@@ -158,6 +154,19 @@ def beaten_in_words(section: Section, verdicts: Verdicts, subject: str) -> list[
         weak = "" if withstood else ", but it ends far from the best without attack"
         lines = [f"No attack of this table beats {subject}{weak}."]
     return ([f"{subject} withstands {join(withstood)}."] if withstood else []) + lines
+
+
+def _others_in_words(section: Section, verdicts: Verdicts, subject: str, setting: Setting) -> str:
+    """Name the other defences that withstand an attack, or else those that it does not beat."""
+    others = [defence for defence, _ in verdicts.ranked(setting) if defence.strategy != subject]
+    holding = dict.fromkeys(name_of(section, defence) for defence in others if verdicts.withstands(defence, setting))
+    if holding:
+        return f"{join(holding)} {'withstands' if len(holding) == 1 else 'withstand'} it."
+    comparable = [defence for defence in others if verdicts.clean(defence) is not None]
+    weak = dict.fromkeys(name_of(section, defence) for defence in comparable if verdicts.grade(defence, setting) == "weak")
+    if weak:
+        return f"It does not beat {join(weak)}, which {'ends' if len(weak) == 1 else 'end'} far from the best without attack."
+    return "No other one withstands it."
 
 
 def _with(some: Sequence[Defence], of: Sequence[Defence]) -> str:

@@ -83,12 +83,12 @@ def length_line(filters: Sequence[Filter], rule: Rule, nodes: int, trim: int, re
     ``reach`` bounds the ratio of the aggregate's norm to the largest honest norm when at most ``trim`` of the ``nodes`` are
     Byzantine. It is infinite if no bound is proved.
     """
-    named = f"the filters {', '.join(stage.name for stage in filters)}" if filters else "no filters"
-    head, condition = (
-        f"{_USUAL}: no theorem covers {named} with the rule {rule.name}",
-        f"with at most {trim} Byzantine of {nodes} nodes",
-    )
+    defence = "this defence"
+    if filters:
+        defence = f"the filters {', '.join(stage.name for stage in filters)}"
+    head = f"{_USUAL}: no theorem covers {defence} with the rule {rule.name}"
+    condition = f"with at most {trim} Byzantine of {nodes} nodes"
     if not math.isfinite(reach):
         return f"{head}: nothing is proved {condition}, not even a bound on the length of the aggregate (docs/threat-model.md)"
     bound = f"the aggregate is at most {reach:.3g} times as long as the longest honest update"
-    return f"{head}: proved is only that {bound}, {condition}; its error and the rate of the run are not (docs/threat-model.md)"
+    return f"{head}: {condition}, {bound}, but nothing is proved of its error or of convergence (docs/threat-model.md)"

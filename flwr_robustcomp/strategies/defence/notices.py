@@ -20,6 +20,8 @@ __all__ = ["log_settings", "roster_warnings"]
 def log_settings(pipeline: Pipeline, rule: Rule, memory: Memory | None, *, omits_coordinates: bool) -> None:
     """Log the settings, in the tree that Flower's summaries have."""
     filters = ", then ".join(map(str, pipeline.filters)) or "none"
+    if pipeline.chain and not pipeline.filters:
+        filters = "only the stages below"
     screen = "none"
     if pipeline.screen.factor is not None:
         screen = f"{pipeline.screen.factor:g} times the median norm"

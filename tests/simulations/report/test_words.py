@@ -45,6 +45,12 @@ def test_it_says_so_where_nobody_withstands() -> None:
     assert any(line.endswith("No other one withstands it.") for line in summary(section, judge(section)))
 
 
+def test_a_defence_that_the_attack_does_not_beat_is_named_even_if_it_is_far_from_the_best() -> None:
+    section = section_of(FINALS | {("theirs", "none"): 0.7, ("theirs", "sign-flip"): 0.7})
+    (line,) = (line for line in summary(section, judge(section)) if "is beaten by sign-flip" in line)
+    assert "does not beat theirs" in line
+
+
 def test_it_says_so_where_no_attack_beats_a_defence() -> None:
     section = section_of(FINALS | {("ours", "sign-flip"): 0.89})
     lines = summary(section, judge(section))

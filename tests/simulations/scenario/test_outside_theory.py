@@ -30,7 +30,7 @@ def test_of_filters_and_rules_it_says_what_is_proved_and_what_is_not() -> None:
     said = outside_theory(small(strategy=strategy))
     assert said is not None and said.startswith("outside the proven range, as most deployments are: no theorem covers the ")
     assert "filters norm-clipping, spectral with the rule mean:" in said
-    assert "at most 1 times as long as the longest honest update, with at most 2 Byzantine of 10 nodes" in said
+    assert "with at most 2 Byzantine of 10 nodes, the aggregate is at most 1 times as long as the longest" in said
     said = outside_theory(small(strategy={**strategy, "filters": "nearest-neighbor-mixing", "length_screen": 0}))
     assert said is not None and "nothing is proved with at most 2 Byzantine of 10 nodes" in said
     assert outside_theory(small(strategy={**strategy, "filters": "norm"})) is None  # Algorithm 2
