@@ -54,6 +54,7 @@ class _Word:
 
 
 TRIGGERS: dict[str, _Patch | _Word] = {"resnet18": _Patch(), "minilm": _Word()}
+SEEDS = {"resnet18": 3, "minilm": 1}
 
 
 def measure(data: Path, app: str, server: str, seed: int, steps: int) -> dict[str, Any]:
@@ -87,10 +88,11 @@ def main() -> None:
     for app, server in itertools.product(TRIGGERS, ("default", "strict")):
         if not re.search(options.only, f"{app}/{server}"):
             continue
-        cell: dict[str, Any] = {"app": app, "server": server, "seed": training.FIRST_SEED, "steps": training.STEPS}
-        if not read_runs(options.out, **cell):
-            append_run(options.out, cell | measure(options.data, **cell))
-        print(*read_runs(options.out, **cell), flush=True)
+        for seed in range(training.FIRST_SEED, training.FIRST_SEED + SEEDS[app]):
+            cell: dict[str, Any] = {"app": app, "server": server, "seed": seed, "steps": training.STEPS}
+            if not read_runs(options.out, **cell):
+                append_run(options.out, cell | measure(options.data, **cell))
+            print(*read_runs(options.out, **cell), flush=True)
 
 
 if __name__ == "__main__":
