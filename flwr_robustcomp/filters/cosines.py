@@ -27,6 +27,13 @@ def robust_deviation(values: Matrix) -> float:
     return _MAD_TO_DEVIATION * float(np.sort(abs(values - centre))[(len(values) - 1) // 2])
 
 
+def _lower_medians(values: Matrix, left_out: npt.NDArray[np.bool_]) -> Matrix:
+    """Return the lower median of each row, without the entries that are ``left_out``."""
+    ascending = np.sort(np.where(left_out, np.inf, values), axis=1)
+    middles = (np.count_nonzero(~left_out, axis=1) - 1) // 2
+    return np.asarray(ascending[np.arange(len(values)), middles])
+
+
 def _fisher(cosines: Matrix) -> Matrix:
     """Return Fisher's transform. It leaves small cosines as they are, and gives large ones the same variance by chance."""
     return np.arctanh((1 - _ROUNDING) * cosines)
@@ -80,11 +87,21 @@ class Cosines:
         """
         return self._median_by_row(self.values)
 
+    def follow(self, majority: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
+        """Mark the updates that point the way of those in the mask ``majority``, shape (m,). No other update is a witness.
+
+        Their median cosine with the majority is beyond chance, and over half of what is usual within it.
+        """
+        heard = majority[self.same_node.argmax(axis=0)]
+        if np.count_nonzero(heard) < 2:
+            return np.zeros_like(majority)
+        medians = _lower_medians(self.values, self.same_node | ~heard)
+        usual = abs(np.median(medians[majority]))
+        return np.asarray(medians > max(usual / 2, self.dimension**-0.5))
+
     def _median_by_row(self, values: Matrix) -> float:
         """Return the lower median of the rows' lower medians, without the pairs of one node."""
-        ascending = np.sort(np.where(self.same_node, np.inf, values), axis=1)
-        middles = (np.count_nonzero(~self.same_node, axis=1) - 1) // 2
-        return float(statistics.median_low(ascending[np.arange(len(values)), middles]))
+        return float(statistics.median_low(_lower_medians(values, self.same_node)))
 
     def _pair_deviation(self, values: Matrix) -> float:
         """Estimate the standard deviation of the pairs' ``values``, shape (m, w).

@@ -125,12 +125,12 @@ class Leniency(Stage):
 
 
 def _without_overlong(survivors: Survivors) -> Survivors:
-    """Drop the updates beyond the length screen's limit, except those that are clipped and have half of the median support."""
+    """Drop the updates beyond the length screen's limit, except those that are clipped and point the others' way."""
     dropped = set(compress(survivors.round_.nodes, overlong(survivors, survivors.limit, by_claims=True)))
     directions = survivors.directions
-    if directions is not None:
-        support = directions.cosines.support
-        agreeing = set(compress(directions.nodes, support > abs(np.median(support)) / 2))
+    if dropped and directions is not None:
+        ordinary = np.array([node not in dropped for node in directions.nodes])
+        agreeing = set(compress(directions.nodes, directions.cosines.follow(ordinary)))
         dropped -= agreeing.intersection(survivors.norm_factors)
     if not dropped:
         return survivors

@@ -17,6 +17,7 @@ from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.defence.length_screen import overlong
 from flwr_robustcomp.strategies.defence.notes import RelaxedLimits
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.summation import clip_arrays
@@ -36,7 +37,8 @@ class NormLimit(Stage):
 
         x min(1, r / ||x||).
 
-    If at most t nodes move, the last round's radius stays.
+    Updates beyond the length screen's limit do not vouch for each other, so r is at most the longest of the others. If at most
+    t nodes move, the last round's radius stays.
 
     Parameters
     ----------
@@ -76,7 +78,8 @@ class NormLimit(Stage):
         weights = survivors.updates.weights
         if weights is not None and not weights.by_count:
             trim = weights.longest_suspects(norms)
-        radius = float(np.sort(norms)[-1 - trim])
+        ordinary = ~overlong(survivors, survivors.limit, by_claims=True)
+        radius = float(min(np.sort(norms)[-1 - trim], norms.max(where=ordinary, initial=0)))
         if survivors.updates.believed.all():
             radius *= self.declared_margin
         elif survivors.context.sampled and radius > 0:

@@ -150,6 +150,22 @@ def test_a_site_with_more_epochs_is_clipped_and_other_long_updates_are_dropped(f
     assert (run.shares[0] > 0) == (stage == "norm-limit")
 
 
+@pytest.mark.parametrize("seed", range(effort(8, 200)))
+def test_overlong_updates_vouch_for_neither_the_direction_nor_the_length_of_each_other(seed):
+    rng = np.random.default_rng(seed)
+    m = int(rng.choice([5, 7, 10, 40]))
+    faulty = (m - 1) // 2
+    rows = with_agreement(rng.uniform(0.3, 0.9), seed, m)
+    factor = rng.uniform(8, 80)
+
+    shared_bug = Run()
+    shared_bug.play(np.vstack([np.tile(factor * rng.normal(size=D), (faulty, 1)), rows[faulty:]]))
+    assert {shared_bug.report.filtered[1000 + node].filter for node in range(faulty)} == {"length-screen"}
+
+    step = Run().play(np.vstack([factor * rows[:faulty], rows[faulty:]]))
+    assert np.linalg.norm(step) <= np.linalg.norm(rows, axis=1).max() * (1 + 1e-4)
+
+
 @pytest.mark.parametrize(
     ("m", "idle", "options", "weight"),
     [
