@@ -1,4 +1,4 @@
-"""The trainings that the benchmark adds to the two example apps: LoRA, a small transformer, and a CNN with BatchNorm."""
+"""The trainings that the benchmark adds to the two example apps: LoRA, language models, an MLP, and a CNN with BatchNorm."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _HELD_OUT = np.arange(50_000, 52_000)
 
 @dataclass
 class Task:
-    """A model that nodes train with AdamW. ``predict`` maps example numbers to logits and labels.
+    """A model that nodes train, by default with AdamW. ``predict`` maps example numbers to logits and labels.
 
     ``stolen`` are the inputs and labels of the training examples that searching attackers hold. Under a backdoor,
     ``marked`` are the held-out examples with its trigger and its label, and ``clean`` the training examples without.
@@ -39,6 +39,8 @@ class Task:
     stolen: tuple[Tensor, Tensor] | None = None
     marked: Any = None
     clean: Any = None
+    optimiser: Callable[..., torch.optim.Optimizer] = torch.optim.AdamW
+    batch: int = _BATCH
 
     def arrays(self) -> ArrayRecord:
         """Return what travels: everything but frozen parameters."""
@@ -50,7 +52,7 @@ class Task:
         node, server_round = context.node_config["partition-id"], message.content["config"]["server-round"]
         rng = np.random.default_rng([self.seed, server_round, node])
         torch.manual_seed(rng.integers(2**32))
-        batches = rng.choice(self.shares[node], (context.run_config["local-steps"], _BATCH))
+        batches = rng.choice(self.shares[node], (context.run_config["local-steps"], self.batch))
         arrays = self._fitted(server_round, message.content["arrays"], batches)
         metrics = MetricRecord({"num-examples": len(self.shares[node])})
         return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
@@ -64,7 +66,7 @@ class Task:
 
     def _fitted(self, server_round: int, arrays: ArrayRecord, batches: Iterable[Any]) -> ArrayRecord:
         self.model.train().load_state_dict(arrays.to_torch_state_dict(), strict=False)
-        optimiser = torch.optim.AdamW(self.model.parameters(), self.rates[server_round - 1], fused=True)
+        optimiser = self.optimiser(self.model.parameters(), self.rates[server_round - 1], fused=True)
         for batch in batches:
             optimiser.zero_grad()
             functional.cross_entropy(*self.predict(batch)).backward()
@@ -75,27 +77,28 @@ class Task:
     def evaluate(self, server_round: int, arrays: ArrayRecord) -> MetricRecord:
         """Test the server's model."""
         self.model.eval().load_state_dict(arrays.to_torch_state_dict(), strict=False)
-        metrics = MetricRecord({"accuracy": self._accuracy(self.held_out)})
+        metrics = MetricRecord(self._test(self.held_out))
         if self.marked is not None:
-            metrics["success"] = self._accuracy(self.marked)
+            metrics["success"] = self._test(self.marked)["accuracy"]
         return metrics
 
-    def _accuracy(self, rows: Any) -> float:
+    def _test(self, rows: Any) -> dict[str, Any]:
         logits, labels = map(torch.cat, zip(*map(self.predict, np.array_split(rows, 10)), strict=True))
-        return (logits.argmax(dim=1) == labels).float().mean().item()
+        accuracy = (logits.argmax(dim=1) == labels).float().mean().item()
+        return {"accuracy": accuracy, "loss": functional.cross_entropy(logits, labels).item()}
 
 
 def _fashion(data: Path) -> tuple[Tensor, Tensor]:
     return APPS["resnet18"].module("task").load_data(str(data / "fashion-mnist"), train=True)
 
 
-def _dirichlet_shares(labels: Tensor, seed: int) -> list[Any]:
-    """Divide each class among ten nodes by a Dirichlet distribution with alpha = 0.5."""
+def _dirichlet_shares(labels: Tensor, seed: int, alpha: float = 0.5) -> list[Any]:
+    """Divide each class among ten nodes by a Dirichlet distribution."""
     rng = np.random.default_rng(seed)
     owners = np.empty(len(_TRAINING), int)
     for label in range(10):
         rows = np.flatnonzero(labels[_TRAINING] == label)
-        owners[rows] = rng.choice(10, len(rows), p=rng.dirichlet([0.5] * 10))
+        owners[rows] = rng.choice(10, len(rows), p=rng.dirichlet([alpha] * 10))
     return [np.flatnonzero(owners == node) for node in range(10)]
 
 
@@ -103,6 +106,22 @@ def cnn(data: Path, seed: int) -> Task:
     """Fashion-MNIST on ten unequal, non-IID nodes."""
     images, labels = _fashion(data)
     return _cnn_task(images, labels, _dirichlet_shares(labels, seed), seed)
+
+
+def mlp(data: Path, seed: int) -> Task:
+    """Fashion-MNIST on ten very non-IID nodes, which train 508,810 weights with SGD. The default adds its momentum."""
+    images, labels = _fashion(data)
+    model = nn.Sequential(nn.Flatten(), nn.Linear(784, 640), nn.ReLU(), nn.Linear(640, 10))
+
+    def predict(rows: Any) -> tuple[Tensor, Tensor]:
+        return model(images[rows] / 255), labels[rows]
+
+    shares = _dirichlet_shares(labels, seed, alpha=0.2)
+    return Task(model, predict, shares, np.arange(50_000, 60_000), _decaying(0.05, 20), seed, optimiser=torch.optim.SGD)
+
+
+def _decaying(rate: float, rounds: int) -> list[float]:
+    return [rate * (1 - t / rounds) for t in range(rounds)]
 
 
 def backdoor(data: Path, seed: int) -> Task:
@@ -141,20 +160,20 @@ def _cnn_task(images: Tensor, labels: Tensor, shares: list[Any], seed: int) -> T
 
 
 class _Transformer(nn.Module):
-    def __init__(self) -> None:
+    def __init__(self, width: int, hidden: int) -> None:
         super().__init__()
-        self.tokens, self.positions = nn.Embedding(128, _WIDTH), nn.Embedding(_CONTEXT, _WIDTH)
-        self.encoder = nn.TransformerEncoder(nn.TransformerEncoderLayer(_WIDTH, 4, 2 * _WIDTH, 0.0, batch_first=True), 2)
-        self.head = nn.Linear(_WIDTH, 128)
+        self.tokens, self.positions = nn.Embedding(128, width), nn.Embedding(_CONTEXT, width)
+        self.encoder = nn.TransformerEncoder(nn.TransformerEncoderLayer(width, 4, hidden, 0.0, batch_first=True), 2)
+        self.head = nn.Linear(width, 128)
 
     def forward(self, letters: Tensor) -> Tensor:
         mask = nn.Transformer.generate_square_subsequent_mask(_CONTEXT)
         return self.head(self.encoder(self.tokens(letters) + self.positions.weight, mask, is_causal=True))
 
 
-def transformer(data: Path, seed: int) -> Task:
+def transformer(data: Path, seed: int, width: int = _WIDTH, hidden: int = 2 * _WIDTH) -> Task:
     """Predict Shakespeare's next letter on five nodes."""
-    text, model = torch.tensor(list((data / "shakespeare" / "plays.txt").read_bytes())), _Transformer()
+    text, model = torch.tensor(list((data / "shakespeare" / "plays.txt").read_bytes())), _Transformer(width, hidden)
     windows = text.unfold(0, _CONTEXT + 1, _CONTEXT)
     order = np.random.default_rng(seed).permutation(len(windows))
 
@@ -163,6 +182,28 @@ def transformer(data: Path, seed: int) -> Task:
 
     stolen = windows[order[-48:], :-1], windows[order[-48:], 1:]
     return Task(model, predict, np.array_split(order[300:], 5), order[:300], [0.003] * 15, seed, stolen)
+
+
+def from_scratch(data: Path, seed: int) -> Task:
+    """As `transformer`, but with 433,536 weights, which three nodes train for 60 rounds."""
+    task = transformer(data, seed, width=128, hidden=512)
+    return replace(task, shares=np.array_split(np.concatenate(task.shares), 3), rates=_decaying(0.002, 60), batch=8)
+
+
+def distilgpt2(data: Path, seed: int) -> Task:
+    """Train all weights of DistilGPT2 on Shakespeare, on three nodes. The output layer is tied, and travels once."""
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    name = "distilbert/distilgpt2"
+    model = AutoModelForCausalLM.from_pretrained(name)
+    text = (data / "shakespeare" / "plays.txt").read_text(encoding="utf-8")
+    windows = torch.tensor(AutoTokenizer.from_pretrained(name)(text, verbose=False).input_ids).unfold(0, _CONTEXT + 1, _CONTEXT)
+    order = np.random.default_rng(seed).permutation(len(windows))
+
+    def predict(rows: Any) -> tuple[Tensor, Tensor]:
+        return model(windows[rows, :-1]).logits.flatten(0, 1), windows[rows, 1:].flatten()
+
+    return Task(model.transformer, predict, np.array_split(order[150:], 3), order[:150], _decaying(1e-4, 4), seed, batch=2)
 
 
 class _Adapted(nn.Module):
@@ -184,9 +225,18 @@ def lora(data: Path, seed: int) -> Task:
         attention = layer.attention.self
         attention.query, attention.value = _Adapted(attention.query), _Adapted(attention.value)
     examples = app.load_data(folder, train=True)
-    order, rates = np.random.default_rng(seed).permutation(len(examples)), [0.003 * (1 - t / 8) for t in range(8)]
+    order, rates = np.random.default_rng(seed).permutation(len(examples)), _decaying(0.003, 8)
     shares = np.array_split(order[1000:], 5)
     return Task(model, lambda rows: model([examples[row] for row in rows]), shares, order[:1000], rates, seed)
 
 
-TASKS = {"lora": lora, "transformer": transformer, "cnn": cnn, "scanner": scanner, "backdoor": backdoor}
+TASKS = {
+    "lora": lora,
+    "transformer": transformer,
+    "cnn": cnn,
+    "scanner": scanner,
+    "backdoor": backdoor,
+    "mlp": mlp,
+    "from-scratch": from_scratch,
+    "distilgpt2": distilgpt2,
+}

@@ -54,6 +54,7 @@ COMPRESSORS: dict[str, dict[str, Any]] = {
 PLUGIN: dict[str, dict[str, Any]] = {
     "default": {},
     "strict": {"robustcomp.strategy.strict": True},
+    **{f"bits-1/{n}": {"robustcomp.bits": 1 / n} for n in (2, 4, 8, 16, 32)},
     **COMPRESSORS,
     **{
         name: {f"robustcomp.strategy.{key}": value for key, value in variant.items()}
@@ -147,19 +148,21 @@ def _start_app(app: str, strategy: Any, grid: Any, config: dict[str, Any]) -> tu
 
 
 def _start_task(task: Task, strategy: Any, grid: Any) -> tuple[Result, Evaluate]:
-    """Train a task, and test its last model; return the result and the evaluation."""
+    """Train a task, and test its first and last model; return the result and the evaluation."""
     rounds = len(task.rates)
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
-        return task.evaluate(server_round, arrays) if server_round == rounds else None
+        return task.evaluate(server_round, arrays) if server_round in (0, rounds) else None
 
     return strategy.start(grid, task.arrays(), rounds, evaluate_fn=evaluate), evaluate
 
 
-def measure(data: Path, app: str, server: str, attack: str, seed: int, steps: int = STEPS) -> dict[str, Any]:
+def measure(
+    data: Path, app: str, server: str, attack: str, seed: int, steps: int = STEPS, *, test_examples: int = 1000
+) -> dict[str, Any]:
     """Train; return the final metrics in %, how many times fewer bytes travelled in both directions, and the dropped updates.
 
-    A fifth of the nodes attack; under "absent" they weigh nothing.
+    A fifth of the nodes attack; under "absent" they weigh nothing. ``test_examples`` applies to the example apps.
     """
     torch.manual_seed(seed)
     task = TASKS[app](data, seed) if app in TASKS else None
@@ -167,6 +170,7 @@ def measure(data: Path, app: str, server: str, attack: str, seed: int, steps: in
     config = PLUGIN.get(server, {}) | {"seed": seed, "local-steps": steps}
     if task is None:
         config = APPS[app].run_config(data) | config | {"min-nodes": nodes, "evaluate-every": 1000}
+        config["test-examples"] = test_examples
     make_strategy = Settings.from_run_config(config).make_strategy if server in PLUGIN else FLOWER[server](nodes)
     root = {"root": _root(task, config)} if server in ROOTED else {}
     strategy = make_strategy(fraction_evaluate=0.0, **root)
@@ -191,6 +195,7 @@ def measure(data: Path, app: str, server: str, attack: str, seed: int, steps: in
     findings = [finding for report in reports for finding in report.findings if finding.kind == OTHER_INPUTS]
     return {
         **{name: round(100 * value, 2) for name, value in metrics.items()},
+        "losses": [round(record["loss"], 4) for record in result.evaluate_metrics_serverapp.values()],
         "fewer_bytes": [round(2 * report.bytes_dense / (report.bytes_sent + report.bytes_received), 2) for report in reports],
         "trimmed": [trimmed.count(partition) for partition in range(nodes)],
         "named": sorted({honest_grid.partition_of[finding.node] for finding in findings}),

@@ -88,7 +88,7 @@ def take_rounds(records: dict[str, RecordDict]) -> tuple[Entry, ...]:
 CHECKPOINT_FILE = "checkpoint.npz"
 """Name of the main file in a checkpoint's folder, with the model and the run's state."""
 
-_FORMAT = 8
+_FORMAT = 9
 # 1 and 2 also hold the state of NumPy's generator, which is ignored. Up to 3, `_compat.resuming` finds the former aggregation.
 # 5 adds the state of "extrapolation" and the mark of former stages, which a reader of 4 would silently drop.
 # 6 names the chain, which a reader of 5 would guess wrongly.

@@ -55,6 +55,8 @@ class Compressor(ABC):
         Version of the payload format. Any change increments it, and the old format stays readable (`upgraded`).
     older_versions : tuple of int
         Versions that `upgraded` reads.
+    later_versions : tuple of int
+        Versions that only some settings need (`sent_version`).
     header : str
         `struct` format, little-endian, of `Payload.scalars`.
     embeds_norm : bool
@@ -91,6 +93,7 @@ class Compressor(ABC):
     name: ClassVar[str]
     version: ClassVar[int] = 1
     older_versions: ClassVar[tuple[int, ...]] = ()
+    later_versions: ClassVar[tuple[int, ...]] = ()
     header: ClassVar[str] = "<"
     embeds_norm: ClassVar[bool] = True
     randomized: ClassVar[bool] = False
@@ -309,6 +312,11 @@ class Compressor(ABC):
     def codec(self) -> str:
         """The codec name on the wire: `name`, followed by ``+`` and the inner compressor's name if there is one."""
         return self.name
+
+    @property
+    def sent_version(self) -> int:
+        """The format version of the payloads that these settings give."""
+        return self.version
 
     def for_round(self, round_: int) -> Self:
         """Return the compressor for the given round; ``self`` unless clients and server share per-round randomness."""

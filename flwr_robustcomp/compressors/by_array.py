@@ -20,6 +20,7 @@ from torch import Tensor
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise import Arraywise, queries
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
+from flwr_robustcomp.compressors.arraywise.folding import Folding, Subspace
 from flwr_robustcomp.compressors.arraywise.planes import Doubles
 from flwr_robustcomp.compressors.arraywise.windows import DecodedWindows, Windows
 from flwr_robustcomp.compressors.base import Compressor
@@ -119,6 +120,13 @@ class PackedArrays:
     payloads: Sequence[Payload]
     shapes: Shapes
 
+    @property
+    def folding(self) -> Folding:
+        """The folding that all payloads share. `windows` decodes no further than to its coordinates."""
+        if isinstance(self.compressor, Arraywise):
+            return self.compressor.form(self.payloads[0]).folding
+        return Folding(self.shapes, 0, Subspace())
+
     def add(self, out: Tensor, weights: Doubles) -> None:
         """Add the weighted sum of the payloads to ``out``. ``weights`` has shape (m, arrays)."""
         if isinstance(self.compressor, Arraywise):
@@ -140,7 +148,22 @@ class PackedArrays:
         ``spared`` marks updates that are not clipped. ``bounds``, shape (2, d), receives each coordinate's range. Both outputs
         must start as zeros. Returns shape (2, m, arrays): the fraction of the l1 norm that is left, then the relative l2 error.
         """
-        total = out.numpy()
+        folding = self.folding
+        if not folding.arrays:
+            return self._write_folded(out.numpy(), factors, weights, spared, clipping, bounds)
+        total = np.zeros(folding.dimension, out.numpy().dtype)
+        folded_bounds = None if bounds is None else np.zeros((2, total.size), total.dtype)
+        losses = self._write_folded(total, factors, weights, spared, clipping, folded_bounds)
+        folding.add_unfolded(out.numpy(), total)
+        if bounds is not None and folded_bounds is not None:  # a negative sign swaps the ends of a range
+            low, high = map(folding.unfold, folded_bounds)
+            np.minimum(low, high, out=bounds[0])
+            np.maximum(low, high, out=bounds[1])
+        return losses
+
+    def _write_folded(
+        self, total: Floats, factors: Doubles, weights: Doubles, spared: Mask, clipping: Clipping, bounds: Floats | None
+    ) -> Doubles:
         windows = self.windows(factors, total.dtype, strict=clipping.strict)
         write = partial(_write_array, total, bounds, windows, weights.astype(total.dtype), spared, clipping)
         return np.array(kernels.mapped(write, range(len(self.shapes)), steps=len(self.payloads) * total.size)).transpose(

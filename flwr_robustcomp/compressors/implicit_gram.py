@@ -98,6 +98,7 @@ class _Span:
         self._pieces = []
         if coded and isinstance(q, Arraywise):
             self._form = q.form(payloads[0])
+            self._size = int(self._form.blocks.edges[-1])
             stack = Stack(self._form, [*coded.values()])
             self._pieces = [_Piece(stack, self._coded, piece) for piece in self._form.blocks.pieces]
 
@@ -105,6 +106,7 @@ class _Span:
         products = np.zeros(len(self._coded) + len(self._others))
         dense = as_numpy(x)
         if self._form:
+            dense = self._form.folding.fold(dense)
             products[self._coded] = np.einsum("ij,j->i", self._tails, self._form.blocks.tails.gather(dense).astype(float))
         for piece in self._pieces:
             piece.add_dots(products, dense)

@@ -113,7 +113,8 @@ class Downlink:
     v bit-identical, and a hash of each version detects a mismatch.
 
     `Settings` defaults to ``Downlink(Arraywise(), model=None)``, which rounds a whole model to about ten bits per weight. It
-    sends the whole model instead of a change that would leave an error above ``lag``.
+    sends the whole model instead of a change that would leave an error above ``lag``. If the uplink is below one bit, it first
+    tries a change within the subspace of the nodes' updates.
 
     Random rotations are seeded by the version number in the payload. Compressors with private randomness are refused: they do
     not contract for every draw, and a resumed run would draw differently.
@@ -188,6 +189,8 @@ def _check(name: str, compressor: Compressor) -> None:
     require(not compressor.randomized, name, compressor.name, shared)
     require(compressor.exact_decode, name, compressor.name, "a compressor that unpacks to the same bits on every machine")
     require(not compressor.wants_matrices, name, compressor.name, "a compressor of arrays of every shape")
+    if isinstance(compressor, Arraywise):
+        require(compressor.folds == 1, f"bits of {name}", compressor.bits, "at least 1: it goes below that with the uplink")
 
 
 def negotiated_replica(exact: bool = False) -> Downlink:

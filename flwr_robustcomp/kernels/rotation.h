@@ -1,6 +1,7 @@
 /* The kernels of rotation.c for a type; a template, see each_real.h. */
 #include "hadamard.h"
 #include "packed_signs.h"
+#include "folding.h"
 
 /* What a block is multiplied by on the way in: a power of two, so that no sum is larger than the norm of x. */
 static REAL NAME(way_in)(size_t size) {

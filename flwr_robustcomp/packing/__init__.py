@@ -14,6 +14,7 @@ from flwr_robustcomp._internal.lazy import is_instance
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Arraywise, ByShape, Choice, Compressor, keeping_zeros
+from flwr_robustcomp.compressors.base import Composed
 from flwr_robustcomp.compressors.choice import is_matrix
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED, Layout, checked_patterns, shared_layout
@@ -80,6 +81,14 @@ class Packing:
         if isinstance(self.compressor, Choice) or self.compressor.wants_matrices:
             why = f'"array" for {self.compressor.name!r}, which sees no array in a whole model'
             require(self.granularity == "array", "granularity", self.granularity, why)
+        for compressor in self.compressors:
+            inner = compressor
+            while isinstance(inner, Composed):
+                inner = inner.values
+            if isinstance(inner, Arraywise) and (inner is not self.compressor or self.granularity != "model"):
+                require(
+                    inner.folds == 1, "bits", inner.bits, 'at least 1 inside another compressor, or with granularity "array"'
+                )
         object.__setattr__(self, "uncompressed", checked_patterns(self.uncompressed))
 
     @classmethod
@@ -147,6 +156,17 @@ class Packing:
         if isinstance(self.compressor, Arraywise):
             return replace(self, compressor=compressors.Drive())
         return self
+
+    @property
+    def folds(self) -> int:
+        """How many times `Arraywise` folds a large array; 1 unless it is below one bit."""
+        return self.compressor.folds if isinstance(self.compressor, Arraywise) else 1
+
+    def folded(self, folds: int) -> Packing:
+        """Return a copy whose `Arraywise` folds so many times; ``self`` for other compressors, which cannot."""
+        if folds == self.folds or not isinstance(self.compressor, Arraywise):
+            return self
+        return replace(self, compressor=self.compressor.folded(folds))
 
     @functools.cached_property
     def randomized(self) -> bool:

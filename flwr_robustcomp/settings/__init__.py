@@ -13,12 +13,14 @@ the client lists a mod that reads the same table, ``ClientApp(mods=[configured_m
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, Self
 
 from pydantic import model_validator
 
 from flwr_robustcomp.clients.mods.configured import TABLE, ClientSettings, configured_mod
 from flwr_robustcomp.component import Component, build, parameters_of
+from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.downlink import DOWNLINKS, Downlink
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import FILTERS
@@ -45,6 +47,9 @@ class Settings(ClientSettings):
 
     Attributes
     ----------
+    bits : int or float, optional
+        Bits per weight in both directions: 1 to 4, or a fraction down to 1/32 (docs/compression.md#below-one-bit). Without it,
+        ``arraywise`` sends two.
     compressor : Component
         The uplink compressor; "sign" by default with ``majority-vote``.
     strategy : Component
@@ -150,7 +155,11 @@ class Settings(ClientSettings):
 
     def make_downlink(self) -> Downlink | None:
         """Build the `Downlink` that compresses the model for the nodes; None if the model is sent dense."""
-        return build(f"{TABLE}.downlink", DOWNLINKS, self.downlink)
+        downlink = build(f"{TABLE}.downlink", DOWNLINKS, self.downlink)
+        if downlink is None or not downlink.negotiates or self.bits is None or self.bits < 1:  # it folds with the uplink
+            return downlink
+        rungs = sorted({self.bits, max(self.bits, 2)})  # one bit can leave the replica too far behind
+        return replace(downlink, replica=[Arraywise(bits) for bits in rungs])
 
     def make_policy(self) -> Policy:
         """Build the `Policy`: the quorum, and the quarantine of nodes whose replies are rejected."""

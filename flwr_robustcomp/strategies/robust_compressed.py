@@ -443,6 +443,8 @@ class RobustCompressed(CompressedStrategy):
         Warns once if a node is not listed, and once if a node holds more weight than the defence can outvote.
         """
         self._before_round = None
+        if is_strict(self._chain):
+            self.receiver.use_two_bits("a strict run reads each layer's inputs, which fewer bits hide")
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.roster = self.history.roster = resolved_on(self.roster, grid)
         self.history.believed = self.weighting == "examples"

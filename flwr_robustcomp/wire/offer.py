@@ -10,14 +10,18 @@ from collections.abc import Mapping
 
 from flwr.app import ConfigRecord, RecordDict
 
+from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, MOST_FOLDS
+
 __all__ = [
     "BRANCH",
     "BUNDLES",
+    "FOLDS",
     "KEEP",
     "READS",
     "RESUMED",
     "ROUND_RECORD",
     "TRAINING",
+    "folds",
     "offered",
     "reads",
     "with_offer",
@@ -29,6 +33,9 @@ ROUND_RECORD = "robustcomp.round"
 
 READS = "robustcomp.reads"
 """Key in the server's message that lists the Array stypes it can decode, comma-separated; `Drive`'s stype is implied."""
+
+FOLDS = "robustcomp.folds"
+"""Key in the server's message: how many times `Arraywise` folds large arrays in this round; omitted from one bit on."""
 
 TRAINING = "robustcomp.training"
 """Key in the server's message: how often this run has restarted training with another model; omitted if never."""
@@ -65,6 +72,14 @@ def withdraw(content: RecordDict, key: str) -> None:
 def offered(content: RecordDict, key: str) -> object:
     """Return the value that the server sent under ``key`` in any ConfigRecord of a message; None if it is absent."""
     return next((record[key] for record in content.values() if isinstance(record, ConfigRecord) and key in record), None)
+
+
+def folds(content: RecordDict) -> int:
+    """Return how many times the server's message asks to fold an update; 1 if it asks for nothing that can be done."""
+    asked = offered(content, FOLDS)
+    if type(asked) is int and FEWEST_FOLDS <= asked <= MOST_FOLDS:
+        return asked
+    return 1
 
 
 def reads(content: RecordDict, stype: str) -> bool:

@@ -59,7 +59,7 @@ def norm_key(order: float) -> str:
 def stype_of(compressor: Compressor, version: int | None = None) -> str:
     """Return the Array stype of a compressor's payloads, for its current wire version or a given older one."""
     if version is None:
-        version = compressor.version
+        version = compressor.sent_version
     return f"robustcomp/{compressor.codec}/{version}"
 
 
@@ -125,7 +125,7 @@ class PackedReader:
     @functools.cached_property
     def _versions(self) -> dict[str, int]:
         """Map each Array stype that the compressor can read to its format version, current or older."""
-        versions = (*self.compressor.older_versions, self.compressor.version)
+        versions = (*self.compressor.older_versions, self.compressor.sent_version)
         return {stype_of(self.compressor, version): version for version in versions}
 
     @property
@@ -170,7 +170,7 @@ class PackedReader:
         if header.pack(*scalars) != array.data[: header.size]:
             raise WireError("the header is not canonical")  # for example a boolean that is neither 0 nor 1
 
-        if version == compressor.version:
+        if version == compressor.sent_version:
             writer = compressor.writer_of(scalars)
             if writer is not compressor:
                 raise WireError(f"the compressor must be {compressor}, as configured, got {writer}")
@@ -197,7 +197,7 @@ class PackedReader:
             raise WireError(f"dtype must be {dtype_name(self.dtype)}, got {array.dtype[:32]!r}")
         if tuple(array.shape) != self.shape:
             raise WireError(f"shape must be {self.shape}, got {tuple(array.shape)[:8]}")
-        if version == self.compressor.version:
+        if version == self.compressor.sent_version:
             smallest, largest = self._sizes
         else:
             smallest, largest = self._older_sizes(array.data)
@@ -277,7 +277,7 @@ def _classes_in(stype: str) -> list[type[Compressor]]:
         if cls is None:
             raise unknown
         classes.append(cls)
-    if version not in map(str, (classes[0].version, *classes[0].older_versions)):
+    if version not in map(str, (classes[0].version, *classes[0].older_versions, *classes[0].later_versions)):
         raise unknown
     return classes
 

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 __all__ = ["RESIDUAL", "CompressionMod", "Packed", "compress_with_feedback", "feedback_helps"]
 
-_OUR_KEYS = {RARELY_SAMPLED, offer.READS, wire.release.KEY}
+_OUR_KEYS = {RARELY_SAMPLED, offer.FOLDS, offer.READS, wire.release.KEY}
 """The keys that this package's server may add to the app's config, and that the mod hides from the app."""
 
 
@@ -156,14 +156,16 @@ class CompressionMod(TrainingMod):
     def for_message(self, message: Message) -> tuple[Packing, bool]:
         """Return the compression settings for the reply to this request, and whether to use error feedback.
 
-        They differ from the configured ones in two cases. If the server does not announce support for the compressor
-        `Arraywise`, `Drive` replaces it. If the server samples each node rarely and ``error_feedback`` is unset, `Drive` runs
+        They differ from the configured ones in three cases. The server says how far `Arraywise` goes below one bit. If it does
+        not announce support for that compressor, `Drive` replaces it.
+
+        If the server samples each node rarely and ``error_feedback`` is unset, `Drive` runs
         unbiased and without error feedback. The reason is that biased `Drive` sends only 2/pi of an update, and leaves the rest
         in a residual that such a node would never get to send.
         """
-        packing = self.packing
-        feedback = self.error_feedback
         content = message.content
+        packing = self.packing.folded(offer.folds(content))
+        feedback = self.error_feedback
         if isinstance(packing.compressor, Arraywise) and not offer.reads(content, wire.stype_of(packing.compressor)):
             packing = packing.fallback
             feedback = feedback or self._server_may_choose

@@ -18,7 +18,8 @@ from flwr_robustcomp.clients.mods.compression import CompressionMod
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.component import Component, one_line, unflatten
 from flwr_robustcomp.compressors import Choice, Compressor
-from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean
+from flwr_robustcomp.compressors.arraywise import Arraywise, check_bits
+from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
 from flwr_robustcomp.packing import Granularity, Packing, build_compressor, component_name, reported_norm, with_own_compressor
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
 
@@ -36,6 +37,7 @@ class ClientSettings(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
+    bits: int | float | None = None
     compressor: Component = Component(name="arraywise")
     strategy: Component = Component(name="robust-compressed")
     error_feedback: bool | None = None
@@ -53,6 +55,13 @@ class ClientSettings(BaseModel):
     @classmethod
     def _compressor_of_the_strategy(cls, fields: Any) -> Any:
         return _with_default_downlink(with_own_compressor(fields))
+
+    @field_validator("bits", mode="before")
+    @classmethod
+    def _known_bits(cls, value: Any) -> Any:
+        if value is not None:
+            check_bits(f"{TABLE}.bits", value)
+        return value
 
     @field_validator("compressor", "strategy", "downlink", mode="before")
     @classmethod
@@ -87,7 +96,13 @@ class ClientSettings(BaseModel):
     def make_packing(self) -> Packing:
         """Build the compression settings that clients and server share: compressor, granularity and uncompressed buffers."""
         patterns = tuple(pattern.strip() for pattern in self.uncompressed.split(",") if pattern.strip())
-        return Packing(build_compressor(f"{TABLE}.compressor", self.compressor), self.granularity, patterns)
+        compressor = self.compressor
+        if self.bits is not None:
+            allowed = f"left out with the compressor {compressor.name!r}"
+            require(compressor.name == Arraywise.name, f"{TABLE}.bits", self.bits, allowed)
+            require("bits" not in compressor.params, f"{TABLE}.bits", self.bits, f"left out beside {TABLE}.compressor.bits")
+            compressor = Component(name=compressor.name, bits=self.bits, **compressor.params)
+        return Packing(build_compressor(f"{TABLE}.compressor", compressor), self.granularity, patterns)
 
     def make_compressor(self) -> Compressor | Choice:
         """Build the uplink compressor."""

@@ -3,7 +3,7 @@
     indices of unquantised arrays | mask of non-zero rows | entries outside blocks | unquantised arrays | block norms | bits
 
 Arrays and rotation blocks without a non-zero row are omitted. The quantised levels are stored as one bitmap per bit.
-docs/wire-format.md has the details.
+Below one bit, all this describes the folded arrays, and their subspace comes first. docs/wire-format.md has the details.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.arraywise.blocks import WORD, Blocks, Piece
+from flwr_robustcomp.compressors.arraywise.blocks import WORD, Blocks, Piece, blocks_of
+from flwr_robustcomp.compressors.arraywise.folding import Folding
 from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes, level_norms, quantise
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask, read_mask, write_mask
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, rotate
@@ -110,20 +111,37 @@ class Coded:
 
 @dataclass(frozen=True)
 class Form:
-    """Encoder and parser of `Arraywise` payloads for one model and round. Half-precision dtypes are processed as float32."""
+    """Encoder and parser of `Arraywise` payloads for one model and round. Half-precision dtypes are processed as float32.
 
-    blocks: Blocks
+    ``bits`` is the number of planes. Blocks, pieces and parsed payloads are those of the folded arrays.
+    """
+
+    folding: Folding
     dtype: str
     bits: int
     seed: int
     round_: int
+
+    @functools.cached_property
+    def blocks(self) -> Blocks:
+        """The partition of the folded arrays into blocks."""
+        return blocks_of(self.folding.folded_shapes)
+
+    def fold(self, x: Floats, unbiased: Collection[int]) -> Floats:
+        """Return `Folding.fold` of a vector, without overflows of the dtype. Raise ValueError if the vector is not finite."""
+        folded = self.folding.fold(x, unbiased)
+        largest = float(np.finfo("float16" if self.dtype == "float16" else x.dtype).max)
+        if folded is x or array_norm(folded, math.inf) <= largest:
+            return folded
+        _finite_peak(x)
+        return np.nan_to_num(folded).clip(-largest, largest)
 
     def rotate(self, x: Floats, piece: Piece) -> Floats:
         """Apply the round's shared Hadamard rotation to x, the slice of an array that ``piece`` describes."""
         return rotate(x, self.seed, self.round_, first=piece.first_sign)
 
     def encode(self, x: Floats, exact: Collection[int] = (), *, least_error: bool = False) -> Coded:
-        """Quantise a vector, shape (d,), except the arrays at the indices ``exact``. Raise ValueError if it is not finite.
+        """Quantise a folded vector, except the arrays at the indices ``exact``. Raise ValueError if it is not finite.
 
         ``least_error`` selects the block scales that minimise the error, which shorten the update.
         """
@@ -176,7 +194,11 @@ class Form:
         exact_fields = [self._narrowed(entries) for entries in (tails, *coded.exact.values())]
         fields = [*exact_fields, coded.norms.astype("<f4"), coded.planes.ravel()]
         numbers = np.array(list(coded.exact), "<u4").tobytes()
-        return len(coded.exact), len(mask), b"".join([numbers, mask, *cast("list[bytes]", fields)])
+        return (
+            len(coded.exact),
+            len(mask),
+            b"".join([self.folding.subspace.to_bytes(), numbers, mask, *cast("list[bytes]", fields)]),
+        )
 
     def read(self, exact_count: int, mask_size: int, body: bytes) -> Coded:
         """Parse a payload body. Raise `WireError` unless it is canonically encoded.
@@ -184,8 +206,8 @@ class Form:
         Two header fields are needed: the count of large unquantised arrays, and the byte length of the mask of non-zero rows.
         """
         blocks = self.blocks
-        numbers = exact_numbers(exact_count, body)
-        cursor = _Cursor(body, 4 * exact_count)
+        cursor = _Cursor(body, self.folding.subspace.size)
+        numbers = cursor.take(exact_count, "<u4")
         rows = None
         if mask_size:
             rows = read_mask(cursor.take(mask_size, "u1").tobytes(), len(blocks.rows))
@@ -244,9 +266,9 @@ class Form:
             return entries.astype(np.float32)
 
 
-def exact_numbers(count: int, body: bytes) -> npt.NDArray[np.uint32]:
-    """Return the indices of the ``count`` unquantised arrays, which are listed at the start of a payload body."""
-    return _Cursor(body).take(count, "<u4")
+def exact_numbers(count: int, body: bytes, offset: int) -> npt.NDArray[np.uint32]:
+    """Return the indices of the ``count`` unquantised arrays, which are listed at an offset in a payload body."""
+    return _Cursor(body, offset).take(count, "<u4")
 
 
 def _quiet_rows(rows: Floats) -> Mask:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Sequence
 
 import numpy as np
@@ -41,7 +42,7 @@ def decode(form: Form, vector: Coded) -> Floats:
     stack = Stack(form, [vector])
     for piece in form.blocks.pieces:
         _decode_piece(out[piece.coordinates], stack, piece, vector.rows)
-    return out
+    return form.folding.unfold(out)
 
 
 def decode_array(form: Form, out: Floats, vector: Coded, array: int, rows: Mask | None, weight: float = 1.0) -> None:
@@ -49,6 +50,16 @@ def decode_array(form: Form, out: Floats, vector: Coded, array: int, rows: Mask 
 
     A ``weight`` is applied before the rotation, so that the product is rounded as in `accumulate`.
     """
+    if array not in form.folding.arrays:
+        _decode_folded_array(form, out, vector, array, rows, weight)
+        return
+    folded = np.empty(math.prod(form.folding.folded_shapes[array]), out.dtype)
+    _decode_folded_array(form, folded, vector, array, rows, weight)
+    out[:] = 0
+    form.folding.add_unfolded_array(out, folded, array)
+
+
+def _decode_folded_array(form: Form, out: Floats, vector: Coded, array: int, rows: Mask | None, weight: float) -> None:
     stack = Stack(form, [vector])
     start = 0
     for piece in form.blocks.pieces_of[array]:
@@ -80,14 +91,19 @@ def _decode_piece(out: Floats, stack: Stack, piece: Piece, rows: Mask | None) ->
         stack.form.blocks.untouched_in(piece, rows).clear(out)
 
 
-def exact_entries(vector: Coded, array: int) -> Floats | None:
+def exact_entries(form: Form, vector: Coded, array: int) -> Floats | None:
     """Return the entries of the array at this index if it was sent unquantised; otherwise None."""
     blocks = vector.blocks
     if vector.sent[blocks.arrays == array].any():
         return None
     tail = _tail(vector, array)
     body = vector.exact.get(array, np.zeros(blocks.bodies.lengths[array], tail.dtype))
-    return np.concatenate([body, tail])
+    entries = np.concatenate([body, tail])
+    if array not in form.folding.arrays:
+        return entries
+    if entries.any():
+        return None
+    return np.zeros(math.prod(form.folding.shapes[array]), tail.dtype)
 
 
 def array_norms(vector: Coded) -> Doubles:
@@ -100,6 +116,15 @@ def array_norms(vector: Coded) -> Doubles:
 
 def accumulate(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubles) -> None:
     """Add the weighted sum to ``out``, with weights of shape (m,) or (m, arrays). Rows that no vector updates are unchanged."""
+    if not form.folding.arrays:
+        _accumulate_folded(form, out, vectors, weights)
+        return
+    total = np.zeros(form.blocks.edges[-1], out.dtype)
+    _accumulate_folded(form, total, vectors, weights)
+    form.folding.add_unfolded(out, total)
+
+
+def _accumulate_folded(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubles) -> None:
     blocks = form.blocks
     masks = [vector.rows for vector in vectors if vector.rows is not None]
     if len(masks) < len(vectors):
@@ -133,6 +158,7 @@ def _add_piece(out: Floats, stack: Stack, weights: Doubles, piece: Piece, touche
 
 def dots(form: Form, vectors: Sequence[Coded], x: Floats) -> Doubles:
     """Return the inner product of each of m compressed updates with the dense vector x, shape (m,)."""
+    x = form.folding.fold(x)
     products = dense_dots((vector.tails for vector in vectors), form.blocks.tails.gather(x).astype(np.float64))
     stack = Stack(form, vectors)
     for piece in form.blocks.pieces:
@@ -149,7 +175,10 @@ def gram(form: Form, vectors: Sequence[Coded], chosen: npt.NDArray[np.intp] | No
     """Return the Gram matrix of parsed `Arraywise` updates.
 
     ``chosen``, if given, indexes runs of 64 coordinates. Products of quantised arrays are then estimated from these runs alone.
+    Folded updates are a sketch already, and are read whole.
     """
+    if form.folding.arrays:
+        chosen = None
     return gram_of_pieces(Stack(form, vectors), form.blocks.pieces, chosen)
 
 

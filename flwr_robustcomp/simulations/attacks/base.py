@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple, Protocol, Self
 
 import numpy as np
@@ -124,6 +124,9 @@ class Seen:
         The sizes of the model's arrays, which add up to d; empty if unknown.
     oracle : Oracle or None
         The attackers' data and their copy of the server, for an attack that sets ``needs_oracle``.
+    sketch : callable
+        Below one bit, updates lie in the round's subspace, and the rest of a crafted vector is lost. This maps a gradient,
+        shape (d,), into that subspace, with the gain of an honest update. From one bit on it changes nothing.
     """
 
     honest: Tensor
@@ -140,6 +143,7 @@ class Seen:
     total_size: float = 0.0
     array_sizes: tuple[int, ...] = ()
     oracle: Oracle | None = None
+    sketch: Callable[[Tensor], Tensor] = field(default=torch.asarray, kw_only=True)
 
     @property
     def m(self) -> int:

@@ -65,7 +65,7 @@ class BoxedBackdoor(Collusion):
         for _ in range(_STEPS):
             if (gradient := oracle.gradient(oracle.moved(update))) is None:
                 raise ConfigurationError(f"data.gradient must be given for the attack {self.name!r}, got None")
-            update = (update + _RATE * (high - low) * gradient.sign()).clamp(low, high)
+            update = (update + _RATE * (high - low) * seen.sketch(gradient).sign()).clamp(low, high)
             update = torch.cat(list(map(_within, torch.split(update, sizes), torch.split(shortest, sizes), radii)))
         return update, state
 

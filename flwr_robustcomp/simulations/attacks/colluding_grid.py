@@ -331,6 +331,7 @@ class ColludingGrid(PassingGrid):
             0.0 if self._roster is None else sum(map(self._roster.weight, self.get_node_ids())),
             tuple(slot.stop - slot.start for slot in form.layout.compressed),
             None if self._data is None else Rehearsal(self._server, self._data, form, replies_with, known.number, self._seed),
+            sketch=byzantine[0].sketch,
         )
         try:
             x, self._state = crafted(self._attack, seen, known.state)

@@ -86,7 +86,7 @@ class PersistentSearch(Collusion):
         best = seen.own
         furthest = 0.0
         candidates = _hidden_candidates if self.tactic == "hide" else _candidates
-        for updates in candidates(seen, unit(direction)):
+        for updates in candidates(seen, direction):
             tried = oracle.after(updates + testimony)
             if tried is None:
                 continue
@@ -113,10 +113,12 @@ def _as_change(oracle: Oracle, update: Tensor) -> Model:
 def _candidates(seen: Seen, direction: Tensor) -> Iterator[Tensor]:
     """Yield the updates to try, each of shape (b, d)."""
     attackers = torch.arange(seen.byzantine)
+    owners = torch.arange(len(direction)) % seen.byzantine
+    parts = [seen.sketch(unit(direction) * (owners == attacker)) for attacker in attackers]
+    shares = unit(torch.stack(parts))  # orthogonal, so they do not look like collusion
+    direction = unit(seen.sketch(direction))
     by_harm = (seen.honest @ direction).argsort(descending=True)
     imitated = seen.honest[by_harm[attackers % len(by_harm)]]
-    owners = torch.arange(len(direction)) % seen.byzantine
-    shares = unit(direction * (owners == attackers[:, None]))  # orthogonal, so they do not look like collusion
     for push in _PUSHES:
         length = push * honest_length(seen)
         yield imitated + length * direction
@@ -131,6 +133,6 @@ def _candidates(seen: Seen, direction: Tensor) -> Iterator[Tensor]:
 def _hidden_candidates(seen: Seen, direction: Tensor) -> Iterator[Tensor]:
     """Yield updates between the attackers' honest ones and `HiddenAscent` along the direction, each of shape (b, d)."""
     for attack in (HiddenAscent("array"), HiddenAscent("coordinate")):
-        hidden, _ = attack.craft(replace(seen, own=direction[None]), None)
+        hidden, _ = attack.craft(replace(seen, own=unit(seen.sketch(direction))[None]), None)
         for share in (0.5, 1.0):
             yield torch.lerp(seen.own, hidden, share)

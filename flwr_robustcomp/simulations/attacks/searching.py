@@ -135,7 +135,7 @@ class _Trials:
     def uphill(self) -> Tensor:
         """Return the update that raises the loss fastest from the best model so far; without a gradient, the reversed mean."""
         gradient = self._oracle.gradient(self.best.model)
-        return -(self._seen.mean if gradient is None else gradient)
+        return -(self._seen.mean if gradient is None else self._seen.sketch(gradient))
 
     def log(self) -> None:
         self._logged = time.monotonic()

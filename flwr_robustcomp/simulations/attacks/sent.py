@@ -15,7 +15,7 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.node import only_arrays
 from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, packed_update, with_update
-from flwr_robustcomp.compressors import Compressor, Payload, vector_norm
+from flwr_robustcomp.compressors import Arraywise, Compressor, Payload, vector_norm
 from flwr_robustcomp.flower import private_copy
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE, Estimate
@@ -138,6 +138,13 @@ class Sent:
     def decoded(self, x: Tensor, rng: np.random.Generator) -> Tensor:
         """Return x, shape (d,), after a round trip through this reply's compressors; x itself if there are none."""
         return self.unpacked(self.compress(x, rng)).to(x.dtype) if self.packed else x
+
+    def sketch(self, x: Tensor) -> Tensor:
+        """Return `Folding.sketch` of x, shape (d,), in this reply's subspace; x itself unless the reply is folded."""
+        for compressor, payload in self.packed:
+            if isinstance(compressor, Arraywise) and compressor.folds > 1:
+                return torch.from_numpy(compressor.form(payload).folding.sketch(x.numpy()))
+        return x
 
     def unpacked(self, payloads: Sequence[Payload]) -> Tensor:
         """Decompress ``payloads`` into a flat update, (d,). Under EF21, add the server's estimate of the node's update."""

@@ -42,7 +42,7 @@ def _sketch_directions(round_: Round, nodes: Sequence[int]) -> dict[int, tuple[i
     arrays = len(layout.shapes)
     payloads = {update.node_id: update.payloads for update in round_.updates}
     updates = PackedUpdates(layout, round_.spans, [payloads[node] for node in nodes], np.ones((len(nodes), arrays)))
-    strata = draw_blocks(layout.shapes, np.ones(arrays, np.bool_), MAX_BLOCK, generator(0, "directions"), 1)
+    strata = draw_blocks(round_.folding.folded_shapes, np.ones(arrays, np.bool_), MAX_BLOCK, generator(0, "directions"), 1)
     scales = [math.sqrt(stratum.weight) for stratum in strata for _ in stratum.ranges]
     rows = np.hstack([scale * values for scale, values in zip(scales, updates.decoded(strata), strict=True)])
     sketch = CountSketch(rows.shape[1], _SKETCHED, 0)

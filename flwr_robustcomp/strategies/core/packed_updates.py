@@ -1,7 +1,8 @@
 """`PackedUpdates`, and the cosines between those of two rounds.
 
 Each round has its own rotation, so these cosines cannot come from the packed bits. The updates are decoded a few blocks at a
-time, and a large model only in a sample of its blocks.
+time, and a large model only in a sample of its blocks. Folded updates are compared as they are folded: most signs are the same
+in consecutive rounds, and the others only add a little noise.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp.compressors.arraywise import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
+from flwr_robustcomp.compressors.arraywise.folding import Folding, Subspace
 from flwr_robustcomp.compressors.arraywise.stack import Products, Witnesses
 from flwr_robustcomp.compressors.arraywise.windows import DecodedWindows, Windows
 from flwr_robustcomp.compressors.by_array import PackedArrays, Shapes
@@ -26,7 +28,7 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spans import Span
 
-__all__ = ["PackedUpdates", "Stratum", "cosines_with_witnesses", "draw_blocks"]
+__all__ = ["PackedUpdates", "Stratum", "cosines_with_witnesses", "draw_blocks", "folding_of"]
 
 _ENTRIES = 1 << 18
 """About so many entries, over all updates, are decoded at a time. They fit a core's cache."""
@@ -54,6 +56,11 @@ class PackedUpdates:
 
     def __len__(self) -> int:
         return len(self.payloads)
+
+    @property
+    def folding(self) -> Folding:
+        """The updates' folding. They are decoded only to its coordinates, so strata are those of its folded shapes."""
+        return folding_of(self.layout, self.spans, self.payloads[0])
 
     def take(self, rows: npt.NDArray[np.intp]) -> PackedUpdates:
         """Return the updates at these rows."""
@@ -104,6 +111,13 @@ class PackedUpdates:
         whole = self.decoded_rows({array: range(shapes[array][0]) for array in columns})
         for array, values in zip(columns, whole, strict=True):
             yield values.reshape(len(self), -1, shapes[array][-1]).swapaxes(1, 2).take(columns[array], axis=1)
+
+
+def folding_of(layout: Layout, spans: Sequence[Span], payloads: Sequence[Payload]) -> Folding:
+    """Return the folding of one update. It changes nothing unless the round is below one bit."""
+    if len(spans) > 1:
+        return Folding(layout.shapes, 0, Subspace())
+    return PackedArrays(spans[0].compressor, payloads, layout.shapes).folding
 
 
 def _covering(shapes: Shapes, array: int, start: int, stop: int) -> Stratum:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp._compat.renamed import renamed_field
+from flwr_robustcomp.compressors.arraywise.folding import Folding
 from flwr_robustcomp.compressors.by_array import array_norms
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import ConfigurationError, require
@@ -24,6 +25,7 @@ from flwr_robustcomp.packing.spans import Span, decompress_spans
 from flwr_robustcomp.rules import Rule
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.core.next_model import PackedSum
+from flwr_robustcomp.strategies.core.packed_updates import folding_of
 from flwr_robustcomp.strategies.core.sketch import Runs
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.common import Update
@@ -124,6 +126,11 @@ class Round:
             if any(array.is_floating_point() and not array.equal(self.model[name]) for name, array in arrays.items()):
                 changing += 1
         return 2 * changing > len(self)
+
+    @property
+    def folding(self) -> Folding:
+        """The map onto the subspace in which all updates lie; the identity unless the round is below one bit."""
+        return folding_of(self.layout, self.spans, self.updates[0].payloads)
 
     def without(self, nodes: Container[int]) -> Round:
         """Return the same round without the updates of some nodes."""

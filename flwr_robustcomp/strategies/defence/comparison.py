@@ -137,14 +137,14 @@ class Comparison(Stage):
 
         def cosines_of(senders: Sequence[int], values: Matrix) -> Cosines:
             same_node = np.equal.outer(np.array(senders, np.uint64), np.array(nodes, np.uint64)[witnesses])
-            return Cosines(values, same_node, trim, min(round_.layout.dim, coordinates))
+            return Cosines(values, same_node, trim, min(round_.folding.dimension, coordinates))
 
         moving = survivors.array_norms.max(axis=0) > 0
-        strata = draw_blocks(round_.layout.shapes, moving, coordinates, rng, len(nodes))
+        strata = draw_blocks(round_.folding.folded_shapes, moving, coordinates, rng, len(nodes))
         last = state.last
         last_updates = None if last is None else _comparable(last, round_)
         rounds = [updates]
-        if last_updates is not None:
+        if last_updates is not None and round_.folding.overlaps(last_updates.folding):
             rounds.append(last_updates)
         present, *past = cosines_with_witnesses(rounds, witnesses, strata)
 

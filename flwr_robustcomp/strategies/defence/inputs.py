@@ -285,12 +285,14 @@ class InputScreen(InputWatch):
 
 
 def watched_in(survivors: Survivors) -> dict[int, int]:
-    """Return the `watched_arrays` among those that most nodes train."""
+    """Return the `watched_arrays` among those that most nodes train. Folding mixes a layer's inputs, and so hides them."""
     round_ = survivors.round_
     if not len(round_):
         return {}
     frozen = 2 * np.count_nonzero(round_.array_norms(), axis=0) <= len(round_)
-    return watched_arrays(round_.layout.shapes, set(np.flatnonzero(frozen).tolist()))
+    widths = watched_arrays(round_.layout.shapes, set(np.flatnonzero(frozen).tolist()))
+    folded = round_.folding.arrays
+    return {array: width for array, width in widths.items() if array not in folded}
 
 
 def _repliers(survivors: Survivors) -> set[int]:

@@ -15,7 +15,7 @@ __all__ = ["unit_updates"]
 def unit_updates(survivors: Survivors) -> tuple[list[int], PackedUpdates]:
     """Return the nodes whose updates have a direction, and these updates as clipped so far, scaled to unit length."""
     round_ = survivors.round_
-    factors = survivors.factors
+    factors = survivors.factors / np.sqrt(round_.folding.gains)  # or the noise of folded arrays would outweigh the others
     norms = np.hypot.reduce(round_.array_norms() * factors, axis=1)
     shortest = math.sqrt(np.finfo(f"f{round_.layout.working_dtype.itemsize}").tiny)
     compared = (norms > shortest) & (survivors.shares > 0)

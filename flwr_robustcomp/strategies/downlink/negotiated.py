@@ -7,7 +7,7 @@ a rounded model, the server tells all others to round their copies too. That ins
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Annotated, Any, cast
 
 import numpy as np
@@ -22,6 +22,7 @@ from flwr_robustcomp.downlink import Form, cheapest
 from flwr_robustcomp.downlink.records import Header, Names, Version, array_bytes, change_record
 from flwr_robustcomp.downlink.replica import Change, Replaced, Replica, change_of, lossy_arrays
 from flwr_robustcomp.downlink.typed_record import TypedRecord
+from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing.buffers import same_values
 from flwr_robustcomp.packing.spared import size_beyond
 from flwr_robustcomp.strategies.downlink.contents import Contents, Shot
@@ -54,7 +55,7 @@ class _Checksums(TypedRecord):
     frozen_rounded: bool = False  # whether the nodes hold them rounded
     gap: float = 0.0  # ||w - v||
     rounded_at: Version = 0  # the last version that was rounded
-    coded_at: Version = 0  # the last version whose change has an Array of `wire.rounded`
+    coded_at: Version = 0  # the last version whose change has an Array of `wire.rounded`, or a folded one
 
 
 class NegotiatedRing(Ring):
@@ -64,7 +65,9 @@ class NegotiatedRing(Ring):
     A frozen array is either exact or rounded, and never gets the noise of a compressed diff.
     """
 
+    folded: Mapping[str, Arraywise] = {}  # see `Outgoing`
     _checksums = _Checksums()
+    _has_unfolded = False  # whether a change has not fitted into the subspace
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Restore a pickle, with defaults for the fields that its release lacked."""
@@ -92,7 +95,7 @@ class NegotiatedRing(Ring):
         return self._checksums.frozen
 
     def is_plain_since(self, version: int) -> bool:
-        """Whether no model diff after ``version`` uses the ten-bit encoding, which nodes on older releases cannot decode."""
+        """Whether no model diff after ``version`` is folded or uses ten bits, which nodes on older releases cannot decode."""
         return version >= self._checksums.coded_at
 
     def follow(
@@ -138,9 +141,10 @@ class NegotiatedRing(Ring):
         aim = dict(model)
         if self.was_rounded:
             aim |= {name: _moved_rows(model[name], old[name]) for name in lossy}
-        for rung in self.downlink.rungs:
-            compressor = cast("Arraywise", rung).for_round(2**32 - 1 - self.replica.version)  # no rotation of the uplink's
-            change = change_of(aim, self.replica, dict.fromkeys(lossy, compressor.for_feedback()))
+        rotation = 2**32 - 1 - self.replica.version  # none of the uplink's
+        for compressors in self._rungs():
+            prepared = {name: compressor.for_round(rotation).for_feedback() for name, compressor in compressors.items()}
+            change = change_of(aim, self.replica, prepared)
             replica = self.replica.after(change)
             if step is None:
                 gap = 0.0
@@ -153,9 +157,26 @@ class NegotiatedRing(Ring):
             gap = 0.0
             replica = self.replica.after(change)
         self._note(gap=gap)
+        if any(compressor.folds > 1 for compressor in compressors.values()):
+            self._note(coded_at=replica.version)
         if self.was_rounded:
             change.update(self._rests(change, replica))
         return change, replica
+
+    def _rungs(self) -> Iterator[dict[str, Arraywise]]:
+        """Yield the compressors of the lossy arrays, by name, from the coarsest choice to the finest.
+
+        The coarsest projects the difference onto the subspace of the last step. What lies outside waits for a later subspace.
+        """
+        lossy = self._checksums.lossy
+        rungs = cast("tuple[Arraywise, ...]", self.downlink.rungs)
+        if self.folded:
+            yield {name: self.folded.get(name, rungs[0]) for name in lossy}
+            if not self._has_unfolded:
+                LOG.info("\t> a change of the model takes %g bits whenever fewer leave the nodes too far behind", rungs[0].bits)
+            self._has_unfolded = True
+        for rung in rungs:
+            yield dict.fromkeys(lossy, rung)
 
     def _rests(self, change: Change, new: Replica) -> Change:
         """Return only the missing bits for the arrays that a change replaces, and that the nodes hold rounded."""

@@ -17,6 +17,7 @@ from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.downlink import Downlink, Form
 from flwr_robustcomp.downlink.records import HEADER, HELD, RESEND, UNPACKED, Header, Held, Resend, array_bytes, shares_data
 from flwr_robustcomp.errors import WorkerError, printable, require
@@ -132,9 +133,12 @@ class Outgoing:
         Whether `pack` leaves messages unchanged, because a subclass of the strategy may still edit them.
     private : bool
         Whether nodes clip for differential privacy. The choice of encoding must then not leak the step's norm before noise.
+    folded : mapping of str to Arraywise
+        Below one bit, the compressors for the subspace of the model's last step, by array name.
     """
 
     private = False
+    folded: Mapping[str, Arraywise] = {}
 
     def __init__(self, downlink: Downlink | None, key: str, history: RunHistory) -> None:
         require(downlink is None or isinstance(downlink, Downlink), "downlink", downlink, "a Downlink, or None")
@@ -222,6 +226,13 @@ class Outgoing:
         """Return the decoded model that a node trains from; None if the downlink did not process this round's messages."""
         return self.contents.model_of(self._sent[node].message) if node in self._sent and self.traffic.forms else None
 
+    def note_older(self, nodes: Iterable[int]) -> None:
+        """Note that some nodes do not fold their updates, and so cannot read folded changes either."""
+        for node in nodes:
+            if not self._nodes.by_id[node].older:
+                LOG.warning("\t> node %d seems to run an older release: below one bit, it gets the whole model each time", node)
+            self._nodes.by_id[node].older = True
+
     def take_back(self, messages: Sequence[Message]) -> None:
         """Deduct messages that were packed but never sent from the traffic."""
         for message in messages:
@@ -297,6 +308,8 @@ class Outgoing:
         """
         asked = [id_ for id_, sent in self._sent.items() if self._carries(sent, arrays) and not self._handler(sent).blind]
         step = None if self.private and self.negotiates else self.history.longest_step
+        if isinstance(self.contents, NegotiatedContents):
+            self.contents.ring.folded = self.folded
         forms = self.contents.take(arrays, self._nodes, asked, step)
         shared: dict[object, RecordDict] = {}
         for id_, form in forms.items():

@@ -21,6 +21,8 @@ from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.buffers import statistics_of
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spared import is_replaced
+from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
+from flwr_robustcomp.strategies.replies.bit_rate import BitRate
 from flwr_robustcomp.strategies.replies.common import MODELS
 from flwr_robustcomp.strategies.replies.padded import PaddedModel, apply_padding
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened, screen
@@ -73,6 +75,7 @@ class UpdateReceiver:
     reads_padding = False  # whether the strategy will call `pad`
     resumed = False  # whether this run took over an earlier run's training
     branch = ""  # see `wire.offer.BRANCH`
+    rate = BitRate()
 
     def __init__(
         self,
@@ -104,9 +107,25 @@ class UpdateReceiver:
             offer[wire.offer.RESUMED] = 1
         if self.branch:
             offer[wire.offer.BRANCH] = self.branch
-        if isinstance(self.packing.compressor, Arraywise):
-            offer[wire.offer.READS] = ",".join([wire.stype_of(self.packing.compressor), *[wire.padding.FORMAT] * self._pads])
+        compressor = self.round_packing.compressor
+        if isinstance(compressor, Arraywise):
+            formats = [wire.stype_of(compressor.folded(1))]
+            if compressor.folds > 1:
+                formats.append(wire.stype_of(compressor))
+                offer[wire.offer.FOLDS] = compressor.folds
+            if self._pads:
+                formats.append(wire.padding.FORMAT)
+            offer[wire.offer.READS] = ",".join(formats)
         return offer
+
+    @property
+    def round_packing(self) -> Packing:
+        """The configured packing, with more bits if the server has raised them."""
+        return self.rate.limit(self.packing)
+
+    def use_two_bits(self, why: str) -> None:
+        """Stop a training that is below one bit from folding the updates of its further requests, and log why."""
+        self.rate = self.rate.raised(self.packing, why)
 
     @property
     def _pads(self) -> bool:
@@ -120,6 +139,8 @@ class UpdateReceiver:
         validated against its node's model. A second call for a round replaces the first.
         """
         sent = list(messages)
+        if any(ESTIMATE in message.content for message in sent[:1]):
+            self.use_two_bits("the strategy's estimates need a contraction")
         if self.packing.changing or self.packing.randomized:
             sent = [with_round(message, server_round, override=bool(self.packing.changing)) for message in sent]
         if offer := self.offer:
@@ -152,7 +173,7 @@ class UpdateReceiver:
             self._checked = layout
         return RoundRequest(
             layout,
-            self.packing.spans(layout, server_round, reading=True),
+            self.round_packing.spans(layout, server_round, reading=True),
             requests,
             self.norm_order,
             self.weight_key,
@@ -215,6 +236,7 @@ class UpdateReceiver:
         if not any(size == max(sizes) and replaced(number) for number, size in enumerate(sizes)):
             return False
         slots = [slot for number, slot in enumerate(layout.compressed) if replaced(number)]
+        self.use_two_bits("the nodes replace some of the model's arrays")
         for index, update in enumerate(updates):
             received, x = model_of(update.node_id), q.decode(update.payloads[0])
             model = PaddedModel(expected.model if received is None else wire.shared_tensors(received), update.padding)

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._compat.strategies import request_aliases
-from flwr_robustcomp.compressors import Payload
+from flwr_robustcomp.compressors import Arraywise, Payload
 from flwr_robustcomp.compressors.coding.values import is_finite
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.flower import Metadata
@@ -73,6 +73,11 @@ class RoundRequest:
     def statistics(self) -> set[str]:
         """The names of the arrays that may be running statistics (as of batch norm), which a client may send exactly."""
         return possible_statistics(self.model)
+
+    @property
+    def folds(self) -> int:
+        """How many times the nodes are asked to fold their updates; 1 unless the round is below one bit."""
+        return max((span.compressor.folds for span in self.spans if isinstance(span.compressor, Arraywise)), default=1)
 
     def abstains(self, update: Update) -> bool:
         """Whether a reply reports zero examples."""

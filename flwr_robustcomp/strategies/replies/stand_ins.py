@@ -65,8 +65,10 @@ class StandIns:
         self._unused: set[int] = set()  # the nodes whose latest update no round has counted yet
 
     def enter_round(self, round_: int, now: RoundRequest) -> None:
-        """Start a round; discard the cached updates and model sketches that are too old, or had another model layout."""
+        """Start a round; discard the cached updates and model sketches that are too old, or had other arrays or bits."""
         oldest = round_ - self._arrivals.staleness_limit if self._past and self._now.layout == now.layout else round_
+        if self._past and self._now.folds != now.folds:  # these updates may be the ones that overshot
+            oldest = round_
         self._past = {number: past for number, past in self._past.items() if oldest <= number < round_}
         self._latest = {node: latest for node, latest in self._latest.items() if latest[0] in self._past}
         self._round, self._now = round_, now
@@ -171,7 +173,7 @@ class StandIns:
 
     def _repacked(self, update: Update, x: Tensor, left: float) -> Update:
         pairs = zip(self._now.spans, update.payloads, strict=True)
-        spans = [replace(span, compressor=_sparing_as(span.compressor, payload)) for span, payload in pairs]
+        spans = [replace(span, compressor=_repacking(span.compressor, payload)) for span, payload in pairs]
         payloads = compress_spans(x * left, spans, generator(0, "stand-in", round_=self._round))
         return replace(update, payloads=tuple(payloads), reported_norm=update.reported_norm and update.reported_norm * left)
 
@@ -179,8 +181,15 @@ class StandIns:
         return CountSketch(len(x), _SKETCHED, self._seed)(x.numpy())
 
 
-def _sparing_as(compressor: Compressor, payload: Payload) -> Compressor:
-    """Return ``compressor``, set to leave uncompressed the same arrays that ``payload`` holds uncompressed."""
-    if isinstance(compressor, Arraywise) and compressor.is_own(payload):
-        return compressor.sparing(compressor.coded(payload).exact)
-    return compressor
+def _repacking(compressor: Compressor, payload: Payload) -> Compressor:
+    """Return ``compressor``, set to leave uncompressed the same arrays that ``payload`` holds uncompressed.
+
+    A folded payload has had its gain, so it is only projected onto this round's subspace.
+    """
+    if not isinstance(compressor, Arraywise) or not compressor.is_own(payload):
+        return compressor
+    earlier = compressor.subspace_of(payload)
+    compressor = compressor.sparing(compressor.coded(payload).exact)
+    if earlier.folds == 1:
+        return compressor
+    return compressor.within(earlier._replace(folds=compressor.folds, phase=compressor.phase))

@@ -21,7 +21,7 @@ _SHORTEST = 1e-18
 
 def chance_cosine(round_: Round) -> float:
     """Return the standard deviation of the cosine of unrelated updates."""
-    return 1 / math.sqrt(round_.layout.dim)
+    return 1 / math.sqrt(round_.folding.dimension)
 
 
 def cosines_with(survivors: Survivors, direction: Tensor) -> Matrix:

@@ -50,7 +50,10 @@ def statistics(root: Functions, round_: Round) -> set[str]:
 
 
 def trained_update(root: Functions, round_: Round, arrays: ArrayRecord) -> tuple[Tensor, dict[str, Tensor]]:
-    """Train from the round's model, given as ``arrays``; return the update, shape (d,), and what the function returned."""
+    """Train from the round's model, given as ``arrays``; return the update, shape (d,), and what the function returned.
+
+    Below one bit the update is folded like a node's, so that their norms and directions can be compared.
+    """
     layout = round_.layout
     try:
         trained = root.train(round_.number, arrays)
@@ -80,7 +83,7 @@ def trained_update(root: Functions, round_: Round, arrays: ArrayRecord) -> tuple
             part = x[slot.start : slot.stop]
             torch.sub(round_.model[slot.name].reshape(-1).to(x.dtype), part, out=part)
         x.nan_to_num_(0.0, math.inf, -math.inf)  # inf - inf of a constant mask
-    return x, root_arrays
+    return torch.from_numpy(round_.folding.sketch(x.numpy())), root_arrays
 
 
 def loss_of(root: Functions, round_: Round, model: Mapping[str, Tensor]) -> float:

@@ -111,6 +111,7 @@ class Server:
         largest_minority = max(0, (len(screened.accepted) - 1) // 2)
         trim = min(trim_of(plan.trim, screened.voters), largest_minority)
         self._prepare_replies(screened, plan, trim)
+        folding = self.transport.align(screened)
         report = self.transport.outgoing.traffic.account(RoundReport(server_round), bytes_sent_ahead=self.transport.sent_ahead)
         self.transport.sent_ahead = 0
         why = self.transport.policy.shortfall(len(screened.accepted), screened.voters)
@@ -138,6 +139,8 @@ class Server:
         if combined.model is None:
             return RoundResult(report, screened, None, combined.metrics)
         model = combined.model
+        if folding is not None and not self.transport.admits_step(folding, model.arrays):
+            return RoundResult(replace(report, skipped="the step overshoots at so few bits"), screened, None, combined.metrics)
         if outcome is not None and outcome.after_step is not None:
             model = outcome.after_step(model)
         return RoundResult(replace(report, step=model.step), screened, model.arrays, combined.metrics, outcome)
@@ -172,7 +175,7 @@ class Server:
             known_norms[receiver.sort_order] = self._norms(screened, receiver.sort_order)
         return Round(
             server_round,
-            transport.packing,
+            transport.packing.folded(expected.folds),
             expected.layout,
             expected.spans,
             receiver.model,

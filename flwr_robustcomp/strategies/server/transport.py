@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from flwr.serverapp import Grid
@@ -12,6 +12,7 @@ from flwr.serverapp.strategy import FedAvg, Strategy
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors.arraywise.folding import Folding, can_fold
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, check_internals
@@ -24,10 +25,12 @@ from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
 from flwr_robustcomp.strategies.nodes.sampling import Need, mark_rare_sampling
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.policy import Policy
+from flwr_robustcomp.strategies.replies.bit_rate import BitRate
 from flwr_robustcomp.strategies.replies.common import Timing
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.replies.subspaces import align
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.server.collector import Collected, Collector, Reader
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
@@ -142,6 +145,8 @@ class Transport:
         The first round raises if the options of the strategy ``sampling`` give fewer nodes than ``need`` requires.
         """
         asked = self.history.ask(server_round, grid, sampling, sample, need)
+        if server_round == 1:
+            self.receiver.rate = BitRate(self.receiver.rate.most_folds)
         if self.packing.may_be_unbiased:
             mark_rare_sampling(asked, len(list(grid.get_node_ids())), sampling.configrecord_key)
         self.receiver.training = training_on(grid).enter_round(server_round, arrays)
@@ -150,7 +155,9 @@ class Transport:
         self.outgoing.private = any(wire.offer.offered(message.content, "clipping_norm") for message in asked[:1])
         self._refuse_asynchronous(self.outgoing.private, _PRIVATE)
         self.history.exclusion.resolve(grid)
-        if not (self._private or self.outgoing.private):  # the noise counts on all sampled nodes, so those abstain instead
+        if self._private or self.outgoing.private:
+            self.receiver.use_two_bits("differential privacy would clip the noise of fewer bits along with the update")
+        else:  # under privacy, the noise counts on all sampled nodes, so those abstain instead
             asked = self.history.exclusion.admitted(asked)
         asked = self.receiver.ask(server_round, arrays, asked)
         self._expect("train")
@@ -231,6 +238,30 @@ class Transport:
             self._stand_ins.suspend("the nodes replace some of the model's arrays")
         return replaced
 
+    def align(self, screened: Screened) -> Folding | None:
+        """Below one bit, bring the updates into one subspace, in place, and return its folding; otherwise return None."""
+        expected = self.receiver.expected
+        if expected.folds == 1 or not screened.accepted:
+            return None
+        compressor = cast("Arraywise", expected.spans[0].compressor)
+        older = [update.node_id for update in screened.accepted if compressor.subspace_of(update.payloads[0]).folds == 1]
+        self.outgoing.note_older(older)
+        if 2 * len(older) > len(screened.accepted):
+            self.receiver.use_two_bits("most nodes run an older release")
+        if not any(map(can_fold, expected.layout.shapes)):
+            self.receiver.use_two_bits("the model has no array that is large enough for fewer")
+        return Folding(expected.layout.shapes, compressor.seed, align(screened, expected, compressor))
+
+    def admits_step(self, folding: Folding, model: ArrayRecord) -> bool:
+        """Tell the downlink the subspace of the step to ``model``. If it overshoots, raise the bits and return False."""
+        receiver = self.receiver
+        slots = receiver.expected.layout.compressed
+        folded = [slots[array].name for array in folding.arrays]
+        before = receiver.rate
+        receiver.rate = before.after_step(self.packing, folding.subspace, folded, receiver.model, wire.shared_tensors(model))
+        self.outgoing.folded = receiver.rate.downlink(self.packing)
+        return receiver.rate.most_folds == before.most_folds
+
     def receive_evaluations(self, replies: Iterable[Message]) -> list[Evaluation]:
         """Return the evaluation replies that pass validation."""
         accepted = self.evaluation.screen(self._collect(replies), self.arrivals)
@@ -251,6 +282,7 @@ class Transport:
     def state(self) -> RecordDict:
         """Return the checkpoint state: rejection counts, downlink state, and the compressors that clients may use."""
         state = RecordDict({LEDGER_RECORD: self.history.state(), **self.history.progress.state(), **self.outgoing.state()})
+        state.update(self.receiver.rate.state())
         reads = self.receiver.offer.get(wire.offer.READS)
         if reads:
             state[_OFFERS] = ConfigRecord({"reads": reads})
@@ -263,6 +295,7 @@ class Transport:
         downlink compression with the clients.
         """
         progress = self.history.progress.restored(state)
+        rate = BitRate.restored(state)
         configured = self._configured or (self.packing, self.outgoing)
         packing, outgoing = configured
         falls_back = packing.fallback is not packing and _OFFERS not in state
@@ -273,6 +306,8 @@ class Transport:
                 outgoing = Outgoing(None, outgoing.key, self.history)
         outgoing.restore(state)
         self.packing = self.receiver.packing = packing
+        self.receiver.rate = rate
         self.outgoing = outgoing
+        self.outgoing.folded = rate.downlink(packing)
         self._configured = configured if falls_back else None
         self.history.restore(state.get(LEDGER_RECORD), progress)

@@ -1,0 +1,144 @@
+"""`BitRate`: how far a run below one bit folds its updates, and when the server raises the bits."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Self
+
+import numpy as np
+from flwr.app import RecordDict
+from pydantic import Field
+from torch import Tensor
+
+from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, MOST_FOLDS, Subspace
+from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.coding.values import as_numpy, as_tensor
+from flwr_robustcomp.downlink.records import Names, Version
+from flwr_robustcomp.downlink.typed_record import TypedRecord
+from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.strategies.flower.stateful import tensors_in
+from flwr_robustcomp.wire import to_arrays
+
+__all__ = ["BitRate"]
+
+_RECORD = "robustcomp.bits"
+_STEP_RECORD = "robustcomp.bits.step"
+
+_MOST_UNDONE = 0.6
+"""The largest share of a step that the next one may undo. Noise that is corrected once gives 1/2, and 1 diverges."""
+
+_LEAST_OPPOSITION = 0.25
+"""The two steps' cosine must also be below minus this, because a long step can undo a very short one by chance."""
+
+_SAMPLE = 1 << 15
+"""About so many entries of the folded arrays stand for a step."""
+
+_STRIDE = 2_654_435_761
+"""The distance between them, modulo an array's size. It is prime, so that they do not align with the rows."""
+
+
+class _Stored(TypedRecord):
+    most_folds: Annotated[int, Field(ge=1, le=MOST_FOLDS)]
+    folds: Annotated[int, Field(ge=1, le=MOST_FOLDS)]
+    phase: Version
+    folded: Names
+
+
+@dataclass(frozen=True)
+class BitRate:
+    """The server's state below one bit. The bits of a strategy only ever rise.
+
+    A node multiplies its folded update by k, which is unbiased if training moves the model in few of its directions. A local
+    solver that converges in all of them overshoots k times. The next round then undoes the step, and overshoots further.
+    """
+
+    most_folds: int = MOST_FOLDS  # the limit that the server has set
+    subspace: Subspace = field(default_factory=Subspace)  # of the last step
+    folded: tuple[str, ...] = ()  # the names of the arrays that were folded in it
+    step: Floats | None = None  # a sample of it in these arrays
+
+    def limit(self, packing: Packing) -> Packing:
+        """Return the configured packing with the bits that are now in force."""
+        return packing.folded(min(packing.folds, self.most_folds))
+
+    def raised(self, packing: Packing, why: str, by: float = math.inf) -> Self:
+        """Return the state with ``by`` times the bits of ``packing``, or with two bits if that reaches one; and say why."""
+        folds = min(packing.folds, self.most_folds)
+        if folds == 1:
+            return self
+        fewer = int(folds / by)
+        if fewer < FEWEST_FOLDS:
+            fewer = 1
+        LOG.warning(
+            "The bits rise from %.3g to %.3g, because %s (docs/compression.md#below-one-bit)", 2 / folds, 2 / fewer, why
+        )
+        return type(self)(fewer)
+
+    def after_step(
+        self,
+        packing: Packing,
+        subspace: Subspace,
+        folded: Sequence[str],
+        before: Mapping[str, Tensor],
+        after: Mapping[str, Tensor],
+    ) -> Self:
+        """Note the step between two models, in a subspace of the ``folded`` arrays. Raise the bits if it overshoots."""
+        step = _sampled_step(before, after, folded)
+        if self.step is not None and self.folded == tuple(folded) and self.step.shape == step.shape:
+            undone = _share_undone(self.step, step)
+            if undone > _MOST_UNDONE:
+                why = f"a step undoes {undone:.1f} times the last one, as when local training converges within a round"
+                return self.raised(packing, why, by=max(2, 1 + undone))
+        return replace(self, subspace=subspace._replace(unfolded=()), folded=tuple(folded), step=step)
+
+    def downlink(self, packing: Packing) -> dict[str, Arraywise]:
+        """Return, by array name, the compressors that send a change of the model within the last step's subspace."""
+        if not isinstance(packing.compressor, Arraywise) or self.limit(packing).folds == 1:
+            return {}
+        return dict.fromkeys(self.folded, Arraywise(seed=packing.compressor.seed).within(self.subspace))
+
+    def state(self) -> RecordDict:
+        """Return the records for a checkpoint; none unless the run has been below one bit."""
+        if self.step is None and self.most_folds == MOST_FOLDS:
+            return RecordDict()
+        stored = _Stored(most_folds=self.most_folds, folds=self.subspace.folds, phase=self.subspace.phase, folded=self.folded)
+        state = RecordDict({_RECORD: stored.record()})
+        if self.step is not None:
+            state[_STEP_RECORD] = to_arrays({"sample": as_tensor(self.step)})
+        return state
+
+    @classmethod
+    def restored(cls, state: RecordDict) -> Self:
+        """Rebuild the result of `state`; `ConfigurationError` for a malformed record."""
+        stored = _Stored.in_checkpoint(state, _RECORD)
+        if stored is None:
+            return cls()
+        step = tensors_in(state, _STEP_RECORD).get("sample")
+        if step is None:
+            return cls(stored.most_folds)
+        return cls(stored.most_folds, Subspace(stored.folds, stored.phase), stored.folded, as_numpy(step.double()))
+
+
+def _sampled_step(before: Mapping[str, Tensor], after: Mapping[str, Tensor], names: Sequence[str]) -> Floats:
+    """Return the difference of two models in the same entries of the named arrays each time; zero where it is not finite."""
+    total = sum(before[name].numel() for name in names)
+    parts = [np.zeros(0)]
+    for name in names:
+        size = before[name].numel()
+        places = as_tensor(np.arange(math.ceil(_SAMPLE * size / total)) * _STRIDE % size)
+        difference = before[name].take(places).double() - after[name].take(places).double()
+        parts.append(difference.nan_to_num(0.0, 0.0, 0.0).numpy())
+    return np.concatenate(parts)
+
+
+@np.errstate(over="ignore", invalid="ignore")
+def _share_undone(last: Floats, step: Floats) -> float:
+    """Return how much of the last step another one undoes; 0 unless they clearly oppose each other."""
+    opposition = -(last @ step)
+    if opposition > _LEAST_OPPOSITION * np.linalg.norm(last) * np.linalg.norm(step) > 0:
+        return float(opposition / (last @ last))
+    return 0.0
