@@ -22,6 +22,7 @@ from torch.optim.swa_utils import update_bn
 
 from benchmarks.harness.defences import BYZFL, ROOTED, SEARCHES, VARIANTS
 from benchmarks.pretrained.apps import APPS, append_run, read_runs
+from benchmarks.pretrained.nncodec_peer import NNCodecAvg
 from benchmarks.pretrained.tasks import TASKS, Task
 from flwr_robustcomp import Settings, configured_mod
 from flwr_robustcomp.clients import GradientAscent, Zero
@@ -55,6 +56,7 @@ PLUGIN: dict[str, dict[str, Any]] = {
     "default": {},
     "strict": {"robustcomp.strategy.strict": True},
     **{f"bits-1/{n}": {"robustcomp.bits": 1 / n} for n in (2, 4, 8, 16, 32)},
+    "undefended-1/4": {"robustcomp.bits": 1 / 4, "robustcomp.strategy.trim": 0},
     **COMPRESSORS,
     **{
         name: {f"robustcomp.strategy.{key}": value for key, value in variant.items()}
@@ -90,6 +92,28 @@ def prepare_process() -> None:
     """Silence Flower, and hide torchvision: it is unused here, and transformers fails on a build that does not fit torch."""
     logging.getLogger("flwr").setLevel(logging.ERROR)
     sys.modules.setdefault("torchvision", None)  # type: ignore[arg-type]
+
+
+def _constructor(server: str, config: dict[str, Any], nodes: int) -> Callable[..., Any]:
+    """Return the constructor of a server of `PLUGIN` or `FLOWER`, or of one named nncodec-STEP-THRESHOLD."""
+    if server in PLUGIN:
+        return Settings.from_run_config(config).make_strategy
+    if server.startswith("nncodec-"):
+        return partial(NNCodecAvg, *map(float, server.split("-")[1:]))
+    return FLOWER[server](nodes)
+
+
+def _costs(strategy: Any) -> dict[str, Any]:
+    """Return how many times fewer bytes travelled in each round and, for NNCodec, how many times as long it took to code."""
+    if isinstance(strategy, NNCodecAvg):
+        return {
+            "fewer_bytes": strategy.fewer_bytes,
+            "slower": round(strategy.seconds["nncodec"] / strategy.seconds["arraywise"], 1),
+        }
+    reports = getattr(strategy, "reports", [])
+    return {
+        "fewer_bytes": [round(2 * report.bytes_dense / (report.bytes_sent + report.bytes_received), 2) for report in reports]
+    }
 
 
 def _mods(server: str, attack: str, attackers: range) -> list[Any]:
@@ -171,7 +195,7 @@ def measure(
     if task is None:
         config = APPS[app].run_config(data) | config | {"min-nodes": nodes, "evaluate-every": 1000}
         config["test-examples"] = test_examples
-    make_strategy = Settings.from_run_config(config).make_strategy if server in PLUGIN else FLOWER[server](nodes)
+    make_strategy = _constructor(server, config, nodes)
     root = {"root": _root(task, config)} if server in ROOTED else {}
     strategy = make_strategy(fraction_evaluate=0.0, **root)
     if server in PLUGIN:
@@ -196,17 +220,19 @@ def measure(
     return {
         **{name: round(100 * value, 2) for name, value in metrics.items()},
         "losses": [round(record["loss"], 4) for record in result.evaluate_metrics_serverapp.values()],
-        "fewer_bytes": [round(2 * report.bytes_dense / (report.bytes_sent + report.bytes_received), 2) for report in reports],
+        **_costs(strategy),
         "trimmed": [trimmed.count(partition) for partition in range(nodes)],
         "named": sorted({honest_grid.partition_of[finding.node] for finding in findings}),
         "rejected": sum(len(report.rejected) for report in reports),
     }
 
 
-def recorded(options: argparse.Namespace, app: str, server: str, attack: str, seed: int, steps: int = STEPS) -> dict[str, Any]:
+def recorded(
+    options: argparse.Namespace, app: str, server: str, attack: str, seed: int, steps: int = STEPS, **method: int
+) -> dict[str, Any]:
     """Return a run from the file of results, and measure it first if the file lacks it."""
     case: dict[str, Any] = {"app": app, "server": server, "attack": attack, "seed": seed, "steps": steps}
     if not read_runs(options.out, **case):
-        append_run(options.out, case | measure(options.data, **case))
+        append_run(options.out, case | measure(options.data, **case, **method))
         gc.collect()
     return read_runs(options.out, **case)[0]

@@ -95,7 +95,8 @@ _FORMAT = 9
 # 7 adds the best model, and the nodes that stay out, which a reader of 6 would let in.
 # 8 adds the first rounds' agreement, and the stage "leniency", which a reader of 7 would silently leave out.
 # It also adds the nodes' changes and evaluations, and to the record "rollback" the known nodes, branch and promised rounds.
-_READ = (1, 2, 3, 4, 5, 6, 7, 8)
+# 9 adds the bits that the server has raised, and folded payloads, which a reader of 8 would send to nodes that lack them.
+_READ = range(1, _FORMAT + 1)
 _MANIFEST = "manifest.json"
 
 

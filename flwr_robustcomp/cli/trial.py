@@ -65,7 +65,7 @@ def trial_command(
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.report import report
     from flwr_robustcomp.simulations.report.study import read_study
-    from flwr_robustcomp.simulations.report.trial import NOTES_FILE, SUITE, verdict_of
+    from flwr_robustcomp.simulations.report.trial import SUITE, verdict_of
     from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
     from flwr_robustcomp.simulations.trial.plan import plan
 
@@ -85,10 +85,7 @@ def trial_command(
         if facts.differences and "robustcomp.reply" not in trial.app.run_config:
             say("""The replies look like updates. If they are no weights, add --run-config "robustcomp.reply='update'".""")
         parallel = _announce(left, facts.rounds * facts.round_seconds, jobs, "round")
-        notes = trial.notes(requirement())
-        replace_file(out / NOTES_FILE, notes.model_dump_json(indent=1).encode())
-        for recipe, diff in notes.diffs.items():
-            replace_file(out / f"{recipe}.diff", diff.encode())
+        _write_notes(trial, out)
         run_seconds = facts.rounds * facts.round_seconds
         if left and left[0] == trial.suite.cells()[0].scenario:
             # Run the unmodified app alone first: a late failure then occurs once, and the timing includes its set-up.
@@ -102,6 +99,12 @@ def trial_command(
                 compare({SUITE: trial.suite}, out, jobs=parallel, ray_address=ray_address, advance=bar.advance)
         except SweepError as error:
             failure = error
+        try:
+            while (further := _with_fewer_bits(trial, out)) is not None:
+                trial = further
+                _run_last_recipe(trial, out, run_seconds, jobs, ray_address)
+        except SweepError as error:
+            failure = failure or error
         try:
             _repeat(trial, out, run_seconds, jobs, ray_address)
         except SweepError as error:
@@ -118,6 +121,49 @@ def trial_command(
         raise failure
     if root_partition is not None:
         _check_root(out)
+
+
+def _write_notes(trial: Trial, out: Path) -> None:
+    """Write each recipe's diff, and the notes from which a report takes them."""
+    from flwr_robustcomp.simulations.report.trial import NOTES_FILE
+
+    notes = trial.notes(requirement())
+    replace_file(out / NOTES_FILE, notes.model_dump_json(indent=1).encode())
+    for recipe, diff in notes.diffs.items():
+        replace_file(out / f"{recipe}.diff", diff.encode())
+
+
+def _with_fewer_bits(trial: Trial, out: Path) -> Trial | None:
+    """Return the plan with the best defence at the next fewer bits; None if the runs so far give no hope for these."""
+    from flwr_robustcomp.simulations.report.study import read_study
+    from flwr_robustcomp.simulations.report.trial_results import results_of
+    from flwr_robustcomp.simulations.trial.plan import FEWER_BITS
+
+    results = results_of(read_study(out))
+    if results is None or not results.learns or not trial.may_fold:
+        return None
+    recipe = results.best_defence(hoping=True)
+    if recipe.bits is None:  # further seeds may still favour the default
+        recipe = results.recipes[0]
+    untried = FEWER_BITS[len(results.with_fewer_bits(recipe)) :]
+    if recipe.bits is None or not untried or not results.invites_fewer_bits(recipe):
+        return None
+    return trial.with_bits(recipe.name, untried[0])
+
+
+def _run_last_recipe(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None) -> None:
+    """Run the first seed of the recipe that has just joined the plan."""
+    from flwr_robustcomp.simulations.records.provenance import note_start
+    from flwr_robustcomp.simulations.report.trial_results import SUITE
+    from flwr_robustcomp.simulations.runs.sweep import run_cells
+
+    note_start(out, sys.argv[1:], {SUITE: trial.suite})
+    _write_notes(trial, out)
+    label = str(trial.suite.strategies[-1].label)
+    scenarios = [cell.scenario for cell in trial.suite.cells() if cell.group.strategy == label]
+    with Bar(label, len(scenarios) * trial.facts.rounds) as bar:
+        parallel = _parallel(len(scenarios) * run_seconds, jobs)
+        run_cells(scenarios, out, jobs=parallel, ray_address=ray_address, advance=bar.advance)
 
 
 def _check_root(out: Path) -> None:
@@ -146,7 +192,8 @@ def _repeat(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_a
     repeated: set[str] = set()
     attack = None
     while trial.seeds > 1 and (results := results_of(read_study(out))) is not None and results.learns:
-        wanted = {recipe.name for recipe in (results.recipes[0], results.best(hoping=True), *results.rooted)} - repeated
+        finalists = (results.recipes[0], results.best_defence(hoping=True), results.best(hoping=True), *results.rooted)
+        wanted = {recipe.name for recipe in finalists} - repeated
         if not wanted:
             return
         attack = attack or results.worst_attack(results.recipes[0])

@@ -49,8 +49,10 @@ def _keras_like(dtype, width):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(("dtype", "width"), [("float32", 400), ("float16", 200), ("float64", 8)])
-def test_an_app_without_torch_trains_and_evaluates_without_it(dtype, width, tmp_path):
+@pytest.mark.parametrize(
+    ("dtype", "width", "bits"), [("float32", 400, 2), ("float32", 400, 0.25), ("float16", 200, 2), ("float64", 8, 2)]
+)
+def test_an_app_without_torch_trains_and_evaluates_without_it(dtype, width, bits, tmp_path):
     messages, replies, names = [], [], {}
     exec(APP, names)
 
@@ -63,7 +65,7 @@ def test_an_app_without_torch_trains_and_evaluates_without_it(dtype, width, tmp_
 
     app = ClientApp(mods=[record, configured_mod])
     app.train()(names["handle"]), app.evaluate()(names["handle"])
-    strategy = Settings().make_strategy()
+    strategy = Settings(bits=bits).make_strategy()
     strategy.start(InProcessGrid(app, 3), ArrayRecord(_keras_like(dtype, width)), 3)
     assert ("replica" in strategy.reports[-1].forms) == (width > 8)
 

@@ -27,7 +27,7 @@ else:
     import uneven
 
 NODES = 5
-SHAPES = {"a": (160, 120), "b": (20,), "c": (9, 9)}  # a smaller model would travel exactly
+SHAPES = {"a": (128, 256), "b": (20,), "c": (9, 9)}  # a smaller array would not be folded
 TARGET = {name: np.random.RandomState(0).normal(size=shape) for name, shape in SHAPES.items()}
 
 app = ClientApp(mods=[configured_mod])
@@ -102,6 +102,7 @@ class Peer:
 
     def reset(self):
         self._contexts.clear()
+        InProcessGrid(app, 1).close()  # it gives this process the identity that Flower needs to build a message
 
     def answer(self, table, node, kind, content):
         """Return a node's reply, or its error."""
@@ -111,7 +112,7 @@ class Peer:
         except Exception as error:  # noqa: BLE001 (the server's side raises it)
             return {"error": repr(error)}
 
-    def serve(self, table, remote, rounds):
+    def serve(self, table, remote, rounds, only_on_server=""):
         """Run a federation in which the first ``remote`` nodes belong to the other side."""
         relay, distances, errors, forms = ClientApp(), [], [], set()
 
@@ -134,7 +135,7 @@ class Peer:
         relay.evaluate()(pass_on)
         self.reset()
         self.call("reset")
-        strategy = Settings.from_run_config(stored.run_config(table)).make_strategy()
+        strategy = Settings.from_run_config(stored.run_config(table + only_on_server)).make_strategy()
         with DeployedGrid(relay, NODES) as grid:
             initial = ArrayRecord({name: torch.from_numpy(-0.01 * target).float() for name, target in TARGET.items()})
             model = strategy.start(grid, initial, rounds).arrays

@@ -40,3 +40,13 @@ def test_the_federation_trains_and_every_node_gets_the_model(running, other, nam
         older = [] if current.call("version") == __version__ else [run["ids"][:remote]]
         lines = [message for message in caplog.messages if __version__ in message]
         assert [[node for node in run["ids"] if str(node) in line] for line in lines] == older
+
+
+@pytest.mark.parametrize("remote", [peer.NODES, 2], ids=["other clients", "mixed clients"])
+@pytest.mark.parametrize("other", since(V2_TRIAL))
+def test_older_nodes_train_with_a_server_below_one_bit(running, other, remote):
+    run = running(other).serve("", remote, 4, only_on_server="bits = 0.25")
+    assert run["faults"] == []
+    assert run["server"] < 0.7  # these nodes train in all directions, and four rounds reach two thirds of them
+    assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
+    assert not any(run["resent"][1:])

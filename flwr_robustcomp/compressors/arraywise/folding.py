@@ -39,7 +39,7 @@ FEWEST_FOLDS = 3
 
 MOST_FOLDS = 64
 
-_FEWEST_ENTRIES = 8192
+_FEWEST_ENTRIES = 16_384
 """A folded array keeps at least so many entries. A smaller one has too few unimportant directions to take the noise."""
 
 _FEWEST_COLUMNS = 16
@@ -207,6 +207,14 @@ class Folding:
     def sketch(self, x: Floats) -> Floats:
         """Return k B^T B x, which is what a node would send for the update x, but for the quantisation."""
         return self.unfold(self.fold(x, unbiased=self.arrays))
+
+    def carry(self, x: Floats) -> Floats:
+        """Project a vector of the last round's subspace onto this one, and stretch it by what that loses in expectation."""
+        if not self.arrays:
+            return x
+        kept = 1 - (1 - 1 / self.gains) / LIFETIME
+        sizes = np.diff(blocks_of(self.folded_shapes).edges)
+        return self.unfold(self.fold(x) / np.repeat(kept.astype(x.dtype), sizes))
 
     def _side_by_side(self, x: Floats, y: Floats) -> Iterator[tuple[int, Floats, Floats]]:
         """Yield the index of each array, and its entries in the whole vector x and in the folded vector y."""

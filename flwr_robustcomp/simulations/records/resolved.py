@@ -75,7 +75,10 @@ def _compressors(text: str) -> tuple[Compressor, ...]:
     table = json.loads(text)
     if any(":" in str(value) for value in flatten(table).values()):
         return ()
-    return Packing(build_compressor("compressor", Component.model_validate(table)), "array").compressors
+    compressor = build_compressor("compressor", Component.model_validate(table))
+    if isinstance(compressor, Compressor) and not compressor.wants_matrices:
+        return (compressor,)
+    return Packing(compressor, "array").compressors
 
 
 def _with_filters(stored: Mapping[str, Any], *, rooted: bool) -> Mapping[str, Any]:

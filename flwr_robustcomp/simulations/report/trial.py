@@ -76,7 +76,7 @@ def verdict_of(study: Study) -> Verdict | None:
     findings = [_quality(results, best)]
     if best in results.sites:
         findings.append(_worst_site(results, best))
-    findings += [_defence(results, best), _traffic(best, stock), _processor(best, stock, notes)]
+    findings += [_defence(results, best), _traffic(results, best), _processor(best, stock, notes)]
     findings += [_trimmed(best), _timing(trade, faster, requests), *(_root(results, recipe) for recipe in results.rooted)]
     tables = [_results(results), _costs(results, notes)]
     if results.sites:
@@ -148,8 +148,8 @@ def _quality(results: Results, best: Recipe) -> Card:
         words += f" It also keeps {join(level)}."
     if (site := results.sites.get(best)) and site.loses:
         words += f" Node {site.node} is {difference(site.gap)}."
-    if skipped := sum(bool(record.get("skipped")) for record in best.runs[0].records):
-        words += f" It skipped {skipped} of {results.scenario.rounds} rounds."
+    if best.skipped_rounds:
+        words += f" It skipped {best.skipped_rounds} of {results.scenario.rounds} rounds."
     if unknown := results.unjudged(best):
         words += f" These differ, and their names do not say which way is better: {join(unknown)}."
     words += " This is one seed." if len(best.seeds) == 1 else f" These are {len(best.seeds)} seeds."
@@ -236,13 +236,31 @@ def _root(results: Results, root: Recipe) -> Card:
     return Card("With clean examples", headline, words, colour)
 
 
-def _traffic(best: Recipe, stock: Recipe) -> Card:
+def _traffic(results: Results, best: Recipe) -> Card:
+    stock = results.stock
     factor = (stock.up + stock.down) / max(1, best.up + best.down)
     down = "as before" if best.down == stock.down else f"instead of {_size(stock.down)}"
     words = f"Up {_size(best.up)} instead of {_size(stock.up)}, down {_size(best.down)} {down}."
+    for fewer in results.with_fewer_bits(best)[:1]:
+        words += f' "{fewer.name}" {_drawback(results, fewer, best)}.'
     if factor <= 1:
         return Card("Bytes", "no saving", words, "beaten")
     return Card("Bytes", f"{factor:.1f} times fewer", words, "holds")
+
+
+def _drawback(results: Results, fewer: Recipe, best: Recipe) -> str:
+    """Say why a recipe with ``fewer`` bits than the ``best`` one is not recommended."""
+    if fewer.skipped_rounds > best.skipped_rounds:
+        return "overshoots, so that the server raises the bits"
+    if not fewer.saves_over(best):
+        return "saves little more"
+    for gap in results.gaps(fewer):
+        if gap.finding != "level":
+            return f"ends {difference(gap)} in {gap.metric.name}"
+    weaker = results.weaker(fewer, results.best_defence())
+    if weaker:
+        return f"does worse under {join(weaker)}"
+    return "was not shown to keep the quality of every site on all seeds"
 
 
 def _processor(best: Recipe, stock: Recipe, notes: Notes) -> Card:

@@ -28,6 +28,9 @@ __all__ = ["REPEATS", "SUITE", "Recipe", "Results", "results_of"]
 SUITE, REPEATS = "trial", "repeats"
 """The two stages of `robustcomp trial`: run all plugin configurations on one seed, then the promising ones on more seeds."""
 
+_WORTHWHILE = 0.9
+"""Fewer bits must shrink the replies to this share. They do not where arrays are small, or the server raises them again."""
+
 
 class Recipe:
     """The runs of a user's app in one configuration, over all attacks and seeds of `robustcomp trial`.
@@ -47,6 +50,21 @@ class Recipe:
         rounds = [record for run in self.runs for record in run.records]
         self.trimmed = Counter(node for record in rounds for node in filtered(record))
         self.updates = max(1, self.trimmed.total() + sum(record.get("kept") or 0 for record in rounds))
+
+    @property
+    def bits(self) -> float | None:
+        """The configured bits of the default compressor; None with another one."""
+        compressor = self.cells[0].scenario.compressor
+        return compressor.params.get("bits", 2) if compressor.name == "arraywise" else None
+
+    @property
+    def skipped_rounds(self) -> int:
+        """The number of rounds that left the model unchanged on the first seed."""
+        return sum(bool(record.get("skipped")) for record in self.runs[0].records)
+
+    def saves_over(self, other: Recipe) -> bool:
+        """Whether this recipe sends clearly less than one with more bits, and skips no further round for overshooting."""
+        return self.up < _WORTHWHILE * other.up and self.skipped_rounds <= other.skipped_rounds
 
     def seeds_of(self, attack: str) -> list[int]:
         """Return the seeds that have finished under an attack."""
@@ -186,7 +204,40 @@ class Results:
         return "better" if _is_clearly_less(ours, theirs) else "worse" if _is_clearly_less(theirs, ours) else "level"
 
     def best(self, *, hoping: bool = False) -> Recipe:
-        """Return the plugin configuration to recommend: the default, unless another is clearly better.
+        """Return the plugin configuration to recommend: the `best_defence`, at the fewest bits that are as good.
+
+        Those keep the quality, withstand the same attacks, and do clearly worse under none.
+        """
+        best = defence = self.best_defence(hoping=hoping)
+        for recipe in self.with_fewer_bits(defence):
+            if recipe.saves_over(best) and self._keeps_quality(recipe, hoping=hoping) and not self.weaker(recipe, defence):
+                best = recipe
+        return best
+
+    def with_fewer_bits(self, recipe: Recipe) -> list[Recipe]:
+        """Return the recipes that differ from this one only in having fewer bits, in the order in which they were tried."""
+        strategy = recipe.cells[0].scenario.strategy
+        alike = [other for other in self.recipes if other.cells[0].scenario.strategy == strategy]
+        return [other for other in alike if recipe.bits and other.bits and other.bits < recipe.bits]
+
+    def weaker(self, recipe: Recipe, other: Recipe) -> list[str]:
+        """Return the attacks under which a recipe does clearly worse than another, or under which only the other holds."""
+        lost = set(self.lost(recipe)).difference(self.lost(other))
+        return [attack for attack in self.attacks if attack in lost or self.compared(recipe, other, attack) == "worse"]
+
+    def invites_fewer_bits(self, recipe: Recipe) -> bool:
+        """Whether the last bits that a recipe was tried with still saved bytes, and came near the quality on the first seed."""
+        *earlier, last = [recipe, *self.with_fewer_bits(recipe)]
+        main = self.gaps(last)[0]
+        return main.gains[0] >= -2 * main.metric.margin and all(map(last.saves_over, earlier))
+
+    def _keeps_quality(self, recipe: Recipe, *, hoping: bool) -> bool:
+        if recipe.seeds == self.stock.seeds:
+            return self.findings(recipe) == {"level"}
+        return hoping and self.gaps(recipe)[0].finding == "level"
+
+    def best_defence(self, *, hoping: bool = False) -> Recipe:
+        """Return the default, unless another configuration is clearly better. Those below one bit do not compete.
 
         Another configuration qualifies if, without attack, it does as well as the unchanged app. It replaces the default if its
         worst result under attack is clearly better, or if the default trains worse than the unchanged app. With ``hoping``,
@@ -194,14 +245,8 @@ class Results:
         """
         default, *others = self.recipes
         worst = {recipe.name: self.damage(recipe, self.worst_attack(recipe)) for recipe in self.recipes}
-        rivals = []
-        for recipe in others:
-            if recipe.seeds == self.stock.seeds:
-                qualifies = self.findings(recipe) == {"level"}
-            else:
-                qualifies = hoping and self.gaps(recipe)[0].finding == "level"
-            if qualifies:
-                rivals.append(recipe)
+        others = [recipe for recipe in others if recipe.bits is None or recipe.bits >= 1]
+        rivals = [recipe for recipe in others if self._keeps_quality(recipe, hoping=hoping)]
         if "worse" not in self.findings(default):
             rivals = [recipe for recipe in rivals if _is_clearly_less(worst[recipe.name], worst[default.name])]
         safest = min((worst[recipe.name] for recipe in rivals), default=0.0)

@@ -184,6 +184,10 @@ def app_settings(scenario: Scenario) -> RunConfig:
             value = value.model_dump() if value.params else value.name
         if value != default:
             table[field] = value
+    bits = scenario.compressor.params.get("bits", 2)
+    if table.get("compressor") == {"name": "arraywise", "bits": bits} and bits < 1:
+        del table["compressor"]
+        table["bits"] = bits
     if strategy["name"] == "robust-compressed":
         del strategy["name"]
     return flatten({TABLE: {**table, "strategy": strategy}})

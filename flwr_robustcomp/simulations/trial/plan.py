@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import subprocess
 import sys
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from flwr_robustcomp.component import Component
+from flwr_robustcomp.compressors.arraywise.folding import can_fold
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower.supernode import COMMAND_MODULE
 from flwr_robustcomp.simulations.apps.folder import read_manifest
@@ -20,7 +23,7 @@ from flwr_robustcomp.simulations.scenario.setup import app_settings
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.simulations.trial.diff import app_diff
 
-__all__ = ["Trial", "plan"]
+__all__ = ["FEWER_BITS", "Trial", "plan"]
 
 _ATTACKS: list[dict[str, Any]] = [
     {"name": "scaling", "factor": -4.0},
@@ -32,6 +35,9 @@ _ATTACKS: list[dict[str, Any]] = [
 The first sends -4 times the update, just within the server's default limit of 5 times the median norm. The second is gradient
 ascent, scaled to the norm of an honest update. The third also mimics the inner products of honest updates.
 """
+
+FEWER_BITS = (1 / 2, 1 / 4, 1 / 8, 1 / 16, 1 / 32)
+"""The bits that `robustcomp trial` tries, one after the other, while the app keeps its quality."""
 
 _EVEN = 1.25
 """Nodes count as equal in size if the largest has at most this many times the examples of the smallest.
@@ -64,6 +70,18 @@ class Trial:
     facts: Survey
     suite: Suite
     seeds: int
+
+    @property
+    def may_fold(self) -> bool:
+        """Whether the app could go below one bit."""
+        return not self.facts.private and can_fold((self.facts.dimension,))
+
+    def with_bits(self, recipe: str, bits: float) -> Trial:
+        """Return the plan with one more recipe: the named one at other bits."""
+        label = f"{recipe}-{bits:g}-bits".removeprefix("default-")
+        (original,) = (strategy for strategy in self.suite.strategies if strategy.label == recipe)
+        added = original.model_copy(update={"label": label, "compressor": Component(name="arraywise", bits=bits)})
+        return replace(self, suite=self.suite.model_copy(update={"strategies": [*self.suite.strategies, added]}))
 
     def repeats(self, recipes: Collection[str], attack: str) -> Suite:
         """Plan the runs on further seeds: the unchanged app and the named configurations, with and without ``attack``."""
@@ -167,6 +185,7 @@ def _recipes(facts: Survey, root_partition: int | None) -> list[dict[str, Any]]:
     ]
 
 
+@functools.cache
 def _import_seconds() -> float:
     """Return the processor time that the plugin adds to the start of a ClientApp's process."""
     command = [sys.executable, "-c", _TIME_IMPORT, COMMAND_MODULE]

@@ -111,8 +111,7 @@ class CatchUp(Stage):
                 opposed = last.opposed + 1
             overshot = opposed > (2 if survivors.context.sampled else 1)
             if progress > 0 and not overshot and _was_taken(last, survivors):
-                folding = round_.folding  # below one bit, the downlink carries only what lies in the round's subspace
-                momentum = (1 - 1 / gain) * folding.unfold(folding.fold(last.vector)) + (math.sqrt(lag) - 1) * mean
+                momentum = (1 - 1 / gain) * round_.folding.carry(last.vector) + (math.sqrt(lag) - 1) * mean
                 momentum[mean == 0] = 0  # frozen weights stay
                 radius = min(lag * _longest_update(survivors), survivors.limit)
                 momentum *= _share_within(radius, mean, momentum)

@@ -124,6 +124,14 @@ class InputWatch(Stage):
         evidence.from_stages = {} if named is None else named.symptoms
         return outcome
 
+    def round_notices(self, survivors: Survivors) -> Iterable[Notice]:
+        """Say if folding hides every layer's inputs."""
+        if survivors.directions is None or not survivors.round_.folding.arrays or watched_in(survivors):
+            return ()
+        return [
+            Notice("folded", f"{self.name} names no site in this run: fewer than one bit hide the layers' inputs", logging.INFO)
+        ]
+
     def _is_due(self, survivors: Survivors, state: _State) -> bool:
         cycle, phase = divmod(survivors.round_.number - 1, self.period)
         drawn = generator(survivors.context.seed, "input rounds", round_=cycle).integers(self.period)

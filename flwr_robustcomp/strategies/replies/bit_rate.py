@@ -15,18 +15,15 @@ from torch import Tensor
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, MOST_FOLDS, Subspace
 from flwr_robustcomp.compressors.coding.masks import Floats
-from flwr_robustcomp.compressors.coding.values import as_numpy, as_tensor
+from flwr_robustcomp.compressors.coding.values import as_tensor
 from flwr_robustcomp.downlink.records import Names, Version
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.strategies.flower.stateful import tensors_in
-from flwr_robustcomp.wire import to_arrays
 
 __all__ = ["BitRate"]
 
 _RECORD = "robustcomp.bits"
-_STEP_RECORD = "robustcomp.bits.step"
 
 _MOST_UNDONE = 0.6
 """The largest share of a step that the next one may undo. Noise that is corrected once gives 1/2, and 1 diverges."""
@@ -34,7 +31,7 @@ _MOST_UNDONE = 0.6
 _LEAST_OPPOSITION = 0.25
 """The two steps' cosine must also be below minus this, because a long step can undo a very short one by chance."""
 
-_SAMPLE = 1 << 15
+_SAMPLE = 1 << 14
 """About so many entries of the folded arrays stand for a step."""
 
 _STRIDE = 2_654_435_761
@@ -46,6 +43,7 @@ class _Stored(TypedRecord):
     folds: Annotated[int, Field(ge=1, le=MOST_FOLDS)]
     phase: Version
     folded: Names
+    step: Annotated[str, Field(pattern=r"^([0-9a-f]{8})*$")]  # little-endian float32, in hexadecimal
 
 
 @dataclass(frozen=True)
@@ -59,7 +57,7 @@ class BitRate:
     most_folds: int = MOST_FOLDS  # the limit that the server has set
     subspace: Subspace = field(default_factory=Subspace)  # of the last step
     folded: tuple[str, ...] = ()  # the names of the arrays that were folded in it
-    step: Floats | None = None  # a sample of it in these arrays
+    step: Floats = field(default_factory=lambda: np.zeros(0, "<f4"))  # a sample of it in these arrays
 
     def limit(self, packing: Packing) -> Packing:
         """Return the configured packing with the bits that are now in force."""
@@ -88,8 +86,8 @@ class BitRate:
     ) -> Self:
         """Note the step between two models, in a subspace of the ``folded`` arrays. Raise the bits if it overshoots."""
         step = _sampled_step(before, after, folded)
-        if self.step is not None and self.folded == tuple(folded) and self.step.shape == step.shape:
-            undone = _share_undone(self.step, step)
+        if self.folded == tuple(folded) and self.step.shape == step.shape:
+            undone = _share_undone(self.step.astype(float), step.astype(float))
             if undone > _MOST_UNDONE:
                 why = f"a step undoes {undone:.1f} times the last one, as when local training converges within a round"
                 return self.raised(packing, why, by=max(2, 1 + undone))
@@ -103,13 +101,13 @@ class BitRate:
 
     def state(self) -> RecordDict:
         """Return the records for a checkpoint; none unless the run has been below one bit."""
-        if self.step is None and self.most_folds == MOST_FOLDS:
+        if not self.folded and self.most_folds == MOST_FOLDS:
             return RecordDict()
-        stored = _Stored(most_folds=self.most_folds, folds=self.subspace.folds, phase=self.subspace.phase, folded=self.folded)
-        state = RecordDict({_RECORD: stored.record()})
-        if self.step is not None:
-            state[_STEP_RECORD] = to_arrays({"sample": as_tensor(self.step)})
-        return state
+        folds, phase, _ = self.subspace
+        stored = _Stored(
+            most_folds=self.most_folds, folds=folds, phase=phase, folded=self.folded, step=self.step.tobytes().hex()
+        )
+        return RecordDict({_RECORD: stored.record()})
 
     @classmethod
     def restored(cls, state: RecordDict) -> Self:
@@ -117,25 +115,22 @@ class BitRate:
         stored = _Stored.in_checkpoint(state, _RECORD)
         if stored is None:
             return cls()
-        step = tensors_in(state, _STEP_RECORD).get("sample")
-        if step is None:
-            return cls(stored.most_folds)
-        return cls(stored.most_folds, Subspace(stored.folds, stored.phase), stored.folded, as_numpy(step.double()))
+        step = np.frombuffer(bytes.fromhex(stored.step), "<f4")
+        return cls(stored.most_folds, Subspace(stored.folds, stored.phase), stored.folded, step)
 
 
 def _sampled_step(before: Mapping[str, Tensor], after: Mapping[str, Tensor], names: Sequence[str]) -> Floats:
     """Return the difference of two models in the same entries of the named arrays each time; zero where it is not finite."""
     total = sum(before[name].numel() for name in names)
-    parts = [np.zeros(0)]
+    parts = [np.zeros(0, "<f4")]
     for name in names:
         size = before[name].numel()
         places = as_tensor(np.arange(math.ceil(_SAMPLE * size / total)) * _STRIDE % size)
         difference = before[name].take(places).double() - after[name].take(places).double()
-        parts.append(difference.nan_to_num(0.0, 0.0, 0.0).numpy())
+        parts.append(difference.float().nan_to_num(0.0, 0.0, 0.0).numpy())
     return np.concatenate(parts)
 
 
-@np.errstate(over="ignore", invalid="ignore")
 def _share_undone(last: Floats, step: Floats) -> float:
     """Return how much of the last step another one undoes; 0 unless they clearly oppose each other."""
     opposition = -(last @ step)

@@ -21,7 +21,6 @@ from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.buffers import statistics_of
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spared import is_replaced
-from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.strategies.replies.bit_rate import BitRate
 from flwr_robustcomp.strategies.replies.common import MODELS
 from flwr_robustcomp.strategies.replies.padded import PaddedModel, apply_padding
@@ -139,8 +138,6 @@ class UpdateReceiver:
         validated against its node's model. A second call for a round replaces the first.
         """
         sent = list(messages)
-        if any(ESTIMATE in message.content for message in sent[:1]):
-            self.use_two_bits("the strategy's estimates need a contraction")
         if self.packing.changing or self.packing.randomized:
             sent = [with_round(message, server_round, override=bool(self.packing.changing)) for message in sent]
         if offer := self.offer:

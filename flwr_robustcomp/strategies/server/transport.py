@@ -241,7 +241,8 @@ class Transport:
     def align(self, screened: Screened) -> Folding | None:
         """Below one bit, bring the updates into one subspace, in place, and return its folding; otherwise return None."""
         expected = self.receiver.expected
-        if expected.folds == 1 or not screened.accepted:
+        if expected.folds == 1:
+            self.outgoing.folded = {}
             return None
         compressor = cast("Arraywise", expected.spans[0].compressor)
         older = [update.node_id for update in screened.accepted if compressor.subspace_of(update.payloads[0]).folds == 1]

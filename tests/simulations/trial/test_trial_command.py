@@ -40,6 +40,24 @@ def test_a_recipe_that_fails_costs_no_other_its_verdict(tmp_path, monkeypatch, c
     assert "uncompressed" in result.stdout and result.stdout.count("norm-threshold") == 1  # as left out
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("columns", "tried", "setting"), [(4, 3, "robustcomp.bits = 0.25"), (1024, 1, None)])
+def test_a_trial_finds_the_fewest_bits_that_keep_the_quality(columns, tried, setting, tmp_path, monkeypatch, capsys):
+    wide = {  # the loss depends on some of the columns; an array of this size folds at most eight times
+        'np.loadtxt("data/target.txt")': "np.random.default_rng(99).normal(size=(128, 1024)).astype('f')",
+        "(optimum - weights[0]) /": f"(optimum - weights[0]).astype('f') * (np.arange(1024) < {columns}) /",
+        "np.mean((weights[0] - TARGET) ** 2)": f"1 + np.mean((weights[0] - TARGET)[:, :{columns}] ** 2)",
+        "0 * task.TARGET": "task.TARGET[::-1] / 2",
+    }
+    monkeypatch.setattr("flwr_robustcomp.simulations.report.page.STILLS", 0)
+    monkeypatch.setattr("flwr_robustcomp.simulations.trial.plan._ATTACKS", [{"name": "scaling", "factor": -4.0}])
+    options = ("--nodes", "5", "--seeds", "2", "--jobs", "1", "--out", "out")
+    result = caller(tmp_path, monkeypatch, capsys)("trial", str(write_app(tmp_path, wide)), *options)
+    assert result.returncode == 0, result.stderr
+    assert len([*tmp_path.glob("out/*-bits.diff")]) == tried
+    assert [line[1:] for line in result.stdout.splitlines() if "robustcomp.bits" in line] == ([setting] if setting else [])
+
+
 def test_an_attacker_is_among_the_nodes_that_the_strategy_chooses(tmp_path):
     odd = "lambda *args: [m for m in FedAvg.configure_train(*args) if m.metadata.dst_node_id % 2]"
     picky = f"type('Picky', (FedAvg,), {{'configure_train': {odd}}})()"
