@@ -150,7 +150,7 @@ def test_other_parameters_and_impossible_numbers_are_refused():
     for norm in (-1.0, -0.0, 0.0, math.nan, 3e38):
         with pytest.raises(WireError, match="norm"):
             Arraywise().check(replace(payload, body=np.float32(norm).tobytes() + payload.body[4:]))
-    for bits in (0, 5, True, 2.0):
+    for bits in (0, 5, True, 1.5, 1 / 64):
         with pytest.raises(ConfigurationError, match="bits"):
             Arraywise(bits)
     for place in (0, 7001):

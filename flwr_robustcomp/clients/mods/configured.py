@@ -101,7 +101,7 @@ class ClientSettings(BaseModel):
             allowed = f"left out with the compressor {compressor.name!r}"
             require(compressor.name == Arraywise.name, f"{TABLE}.bits", self.bits, allowed)
             require("bits" not in compressor.params, f"{TABLE}.bits", self.bits, f"left out beside {TABLE}.compressor.bits")
-            compressor = Component(name=compressor.name, bits=self.bits, **compressor.params)
+            compressor = Component(name=compressor.name, **compressor.params | {"bits": self.bits})
         return Packing(build_compressor(f"{TABLE}.compressor", compressor), self.granularity, patterns)
 
     def make_compressor(self) -> Compressor | Choice:

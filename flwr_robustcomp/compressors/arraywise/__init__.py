@@ -15,7 +15,7 @@ from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.arraywise import queries
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
 from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, LIFETIME, MOST_FOLDS, Folding, Subspace, can_fold
-from flwr_robustcomp.compressors.arraywise.form import QUIET, Coded, Form, exact_numbers
+from flwr_robustcomp.compressors.arraywise.form import QUIET, Coded, Form, exact_numbers, read_subspace, subspace_size
 from flwr_robustcomp.compressors.arraywise.planes import STEPS, Doubles, worst_error
 from flwr_robustcomp.compressors.base import Compressor, Scalars, ShapeAware
 from flwr_robustcomp.compressors.coding.bits import packed_size
@@ -139,7 +139,7 @@ class Arraywise(ShapeAware):
     def from_payload(cls, scalars: Scalars, body: bytes, inner: Sequence[type[Compressor]]) -> Self:
         """Reconstruct the compressor that wrote a payload, including the set of arrays that it sent unquantised."""
         subspace = _subspace_in(scalars, body)
-        exact = exact_numbers(int(scalars[4]), body, subspace.size).tolist()
+        exact = exact_numbers(int(scalars[4]), body, subspace_size(subspace)).tolist()
         return super().from_payload(scalars, body, inner).within(subspace).sparing(exact)
 
     @classmethod
@@ -178,14 +178,14 @@ class Arraywise(ShapeAware):
         shapes = self._shapes(shape)
         rows = sum(sides[0] if len(sides) > 1 else 1 for sides in shapes)
         largest_subspace = Subspace(self.folds, unfolded=tuple(range(len(shapes))))
-        return largest_subspace.size + math.prod(shape) * dtype.itemsize + 4 * len(shapes) + packed_size(rows)
+        return subspace_size(largest_subspace) + math.prod(shape) * dtype.itemsize + 4 * len(shapes) + packed_size(rows)
 
     def quantised_size(self, shape: Sequence[int], dtype: torch.dtype) -> int:
         """Return the body size in bytes if no row is omitted and every large array is quantised."""
         subspace = Subspace(self.folds)
         blocks = self._form(shape, dtype_name(dtype), subspace).blocks
         levels = packed_size(blocks.bodies.size, self.planes)
-        return subspace.size + blocks.tails.size * dtype.itemsize + 4 * blocks.sizes.size + levels
+        return subspace_size(subspace) + blocks.tails.size * dtype.itemsize + 4 * blocks.sizes.size + levels
 
     # -- below one bit ----------------------------------------------------------------------------------------------------
 
@@ -254,6 +254,8 @@ class Arraywise(ShapeAware):
         return Subspace(self.folds, self.phase, tuple(unfolded))
 
     def _check_subspace(self, subspace: Subspace, shape: Sequence[int]) -> None:
+        if subspace.folds == 1:
+            return
         phases = (self.round_, self.round_ * LIFETIME % 2**32)
         if subspace != self.subspace and (subspace.folds != self.folds or subspace.phase not in phases):
             raise WireError(f"(folds, phase) must be {(self.folds, self.phase)}, as offered, got {subspace[:2]}")
@@ -275,12 +277,13 @@ class Arraywise(ShapeAware):
 
     def _serialise(self, form: Form, x: Floats, exact: Collection[int], unbiased: Collection[int]) -> tuple[Scalars, bytes]:
         *lengths, body = form.write(form.encode(form.fold(x, unbiased), exact, least_error=self.least_error))
-        return (*self._parameters(len(form.folding.shapes), form.folding.subspace), *lengths), body
+        return (*self._parameters(len(form.folding.shapes), folded=form.folding.subspace.folds > 1), *lengths), body
 
     def decode_values(self, scalars: Scalars, body: bytes, shape: tuple[int, ...], dtype: str) -> Floats:
         """Validate and decode a header and body into a NumPy array. A half-precision ``dtype`` is decoded as float32."""
+        self._check_header(scalars, shape)
         subspace = _subspace_in(scalars, body)
-        self._check_header(scalars, shape, subspace)
+        self._check_subspace(subspace, shape)
         form = self._form(shape, dtype, subspace)
         return queries.decode(form, _finite(form.read(int(scalars[4]), int(scalars[5]), body))).reshape(shape)
 
@@ -289,15 +292,14 @@ class Arraywise(ShapeAware):
         if _is_drive(payload):
             self._drive.check(payload)
             return
-        self._check_header(payload.scalars, payload.shape, self.subspace_of(payload))
+        self._check_header(payload.scalars, payload.shape)
+        self._check_subspace(self.subspace_of(payload), payload.shape)
         _finite(self.coded(payload))
 
-    def _check_header(self, scalars: Scalars, shape: Sequence[int], subspace: Subspace) -> None:
-        wanted = self._parameters(len(self._shapes(shape)), subspace)
+    def _check_header(self, scalars: Scalars, shape: Sequence[int]) -> None:
+        wanted = self._parameters(len(self._shapes(shape)), folded=self.bits < 1 and scalars[2] == _FOLDED)
         if scalars[:4] != wanted:
             raise WireError(f"(seed, round, bits, arrays) must be {wanted}, as configured, got {scalars[:4]}")
-        if subspace.folds > 1:
-            self._check_subspace(subspace, shape)
 
     def decode(self, payload: Payload) -> Tensor:
         """Return Q(x) as a flat vector, bit-identical on every machine."""
@@ -378,7 +380,7 @@ class Arraywise(ShapeAware):
 
     def adopted(self, payload: Payload) -> Payload:
         """Return a payload that came in one of the `other_forms`, which are never folded."""
-        if self.subspace_of(payload).folds > 1:
+        if not _is_drive(payload) and payload.scalars[2] == _FOLDED:
             raise WireError(f"a folded payload must have the version {_FOLDED_VERSION}")
         return payload
 
@@ -428,8 +430,8 @@ class Arraywise(ShapeAware):
     def _shapes(self, shape: Sequence[int]) -> tuple[tuple[int, ...], ...]:
         return self.shapes if tuple(shape) == (_total_size(self.shapes),) else (tuple(shape),)
 
-    def _parameters(self, arrays: int, subspace: Subspace) -> Scalars:
-        return self.seed, self.round_, self.planes if subspace.folds == 1 else _FOLDED, arrays
+    def _parameters(self, arrays: int, *, folded: bool) -> Scalars:
+        return self.seed, self.round_, _FOLDED if folded else self.planes, arrays
 
 
 @functools.lru_cache(maxsize=256)
@@ -462,4 +464,4 @@ def _is_drive(payload: Payload) -> bool:
 
 
 def _subspace_in(scalars: Scalars, body: bytes) -> Subspace:
-    return Subspace.read(body) if scalars[2] == _FOLDED else Subspace()
+    return read_subspace(body, int(scalars[3])) if scalars[2] == _FOLDED else Subspace()

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import functools
 import math
-import struct
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple, Self
@@ -22,7 +21,6 @@ import numpy.typing as npt
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, blocks_of
 from flwr_robustcomp.compressors.coding.masks import Floats
-from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.randomness import random_signs, signs_seed
 
 __all__ = ["FEWEST_FOLDS", "LIFETIME", "MOST_FOLDS", "Folding", "Subspace", "can_fold"]
@@ -48,8 +46,6 @@ _FEWEST_COLUMNS = 16
 _FIRST_DRAW = 2**32
 """The signs are drawn as those of rounds from this one on, so they are independent of every rotation."""
 
-_FIELDS = struct.Struct("<BII")
-
 Shapes = tuple[tuple[int, ...], ...]
 
 
@@ -59,31 +55,6 @@ class Subspace(NamedTuple):
     folds: int = 1  # k, the most strips of a row
     phase: int = 0  # each step of it draws one sign in `LIFETIME` anew
     unfolded: tuple[int, ...] = ()  # the ascending indices of the arrays that could fold, but do not
-
-    def to_bytes(self) -> bytes:
-        """Serialise the parameters, which begin the body of a folded payload."""
-        if self.folds == 1:
-            return b""
-        return _FIELDS.pack(self.folds, self.phase, len(self.unfolded)) + np.array(self.unfolded, "<u4").tobytes()
-
-    @property
-    def size(self) -> int:
-        """The length of `to_bytes`."""
-        if self.folds == 1:
-            return 0
-        return _FIELDS.size + 4 * len(self.unfolded)
-
-    @classmethod
-    def read(cls, body: bytes) -> Self:
-        """Parse the start of a folded payload's body; raise `WireError` if it is too short or out of range."""
-        try:
-            folds, phase, count = _FIELDS.unpack_from(body)
-            unfolded = struct.unpack_from(f"<{count}I", body, _FIELDS.size)
-        except struct.error:
-            raise WireError(f"the body must begin with its subspace, got {len(body)} bytes") from None
-        if not FEWEST_FOLDS <= folds <= MOST_FOLDS:
-            raise WireError(f"folds must be in [{FEWEST_FOLDS}, {MOST_FOLDS}], got {folds}")
-        return cls(folds, phase, unfolded)
 
 
 class _Rows(NamedTuple):

@@ -19,14 +19,14 @@ import numpy.typing as npt
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, Blocks, Piece, blocks_of
-from flwr_robustcomp.compressors.arraywise.folding import Folding
+from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, MOST_FOLDS, Folding, Subspace
 from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes, level_norms, quantise
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask, read_mask, write_mask
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, rotate
 from flwr_robustcomp.compressors.ops.norms import array_norm, total, wide_squares
 from flwr_robustcomp.errors import WireError, require
 
-__all__ = ["QUIET", "Coded", "Form", "exact_numbers"]
+__all__ = ["QUIET", "Coded", "Form", "exact_numbers", "read_subspace", "subspace_size"]
 
 QUIET = 1e-4
 """A row of an update is sent as zero if its mean square is below this fraction of its neighbouring rows'."""
@@ -197,7 +197,7 @@ class Form:
         return (
             len(coded.exact),
             len(mask),
-            b"".join([self.folding.subspace.to_bytes(), numbers, mask, *cast("list[bytes]", fields)]),
+            b"".join([_subspace_bytes(self.folding.subspace), numbers, mask, *cast("list[bytes]", fields)]),
         )
 
     def read(self, exact_count: int, mask_size: int, body: bytes) -> Coded:
@@ -206,7 +206,7 @@ class Form:
         Two header fields are needed: the count of large unquantised arrays, and the byte length of the mask of non-zero rows.
         """
         blocks = self.blocks
-        cursor = _Cursor(body, self.folding.subspace.size)
+        cursor = _Cursor(body, subspace_size(self.folding.subspace))
         numbers = cursor.take(exact_count, "<u4")
         rows = None
         if mask_size:
@@ -264,6 +264,31 @@ class Form:
             return entries.copy()
         with np.errstate(invalid="ignore"):  # a signalling NaN
             return entries.astype(np.float32)
+
+
+def subspace_size(subspace: Subspace) -> int:
+    """Return the bytes that a subspace takes at the start of a payload body; none for the whole space."""
+    if subspace.folds == 1:
+        return 0
+    return 1 + 4 * (2 + len(subspace.unfolded))
+
+
+def _subspace_bytes(subspace: Subspace) -> bytes:
+    if subspace.folds == 1:
+        return b""
+    return bytes([subspace.folds]) + np.array([subspace.phase, len(subspace.unfolded), *subspace.unfolded], "<u4").tobytes()
+
+
+def read_subspace(body: bytes, arrays: int) -> Subspace:
+    """Parse the start of a folded payload's body, for so many ``arrays``. Raise `WireError` if it is out of range."""
+    cursor = _Cursor(body)
+    folds = cursor.take(1, "u1").item()
+    phase, count = cursor.take(2, "<u4").tolist()
+    if not FEWEST_FOLDS <= folds <= MOST_FOLDS:
+        raise WireError(f"folds must be in [{FEWEST_FOLDS}, {MOST_FOLDS}], got {folds}")
+    if count > arrays:
+        raise WireError(f"unfolded arrays must be at most {arrays}, got {count}")
+    return Subspace(folds, phase, tuple(cursor.take(count, "<u4").tolist()))
 
 
 def exact_numbers(count: int, body: bytes, offset: int) -> npt.NDArray[np.uint32]:

@@ -80,7 +80,9 @@ class Trial:
         """Return the plan with one more recipe: the named one at other bits."""
         label = f"{recipe}-{bits:g}-bits".removeprefix("default-")
         (original,) = (strategy for strategy in self.suite.strategies if strategy.label == recipe)
-        added = original.model_copy(update={"label": label, "compressor": Component(name="arraywise", bits=bits)})
+        added = original.model_copy(
+            update={"label": label, "compressor": Component.model_validate({"name": "arraywise", "bits": bits})}
+        )
         return replace(self, suite=self.suite.model_copy(update={"strategies": [*self.suite.strategies, added]}))
 
     def repeats(self, recipes: Collection[str], attack: str) -> Suite:

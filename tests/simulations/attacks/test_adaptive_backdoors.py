@@ -50,7 +50,7 @@ def test_a_boxed_update_keeps_the_honest_ranges_and_norms(seed):
     honest = torch.from_numpy(rng.normal(rng.normal(0, 2, sum(sizes)), 1, (rng.integers(1, 9), sum(sizes))))
     oracle = SimpleNamespace(moved=lambda update: update, gradient=lambda update: update + torch.from_numpy(rng.normal(size=1)))
     update, _ = BoxedBackdoor().craft(
-        SimpleNamespace(honest=honest, mean=honest.mean(0), array_sizes=sizes, oracle=oracle), None
+        SimpleNamespace(honest=honest, mean=honest.mean(0), array_sizes=sizes, oracle=oracle, sketch=lambda x: x), None
     )
     assert ((honest.amin(0) - 1e-9 <= update) & (update <= honest.amax(0) + 1e-9)).all()
     for array, others in zip(update.split(sizes), honest.split(sizes, 1), strict=True):
