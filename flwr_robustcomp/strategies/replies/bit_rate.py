@@ -9,7 +9,7 @@ from typing import Annotated, Self
 
 import numpy as np
 from flwr.app import RecordDict
-from pydantic import Field
+from pydantic import Field, FiniteFloat
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Arraywise
@@ -31,7 +31,7 @@ _MOST_UNDONE = 0.6
 _LEAST_OPPOSITION = 0.25
 """The two steps' cosine must also be below minus this, because a long step can undo a very short one by chance."""
 
-_SAMPLE = 1 << 14
+_SAMPLE = 1 << 13
 """About so many entries of the folded arrays stand for a step."""
 
 _STRIDE = 2_654_435_761
@@ -43,7 +43,7 @@ class _Stored(TypedRecord):
     folds: Annotated[int, Field(ge=1, le=MOST_FOLDS)]
     phase: Version
     folded: Names
-    step: Annotated[str, Field(pattern=r"^([0-9a-f]{8})*$")]  # little-endian float32, in hexadecimal
+    step: list[FiniteFloat]
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ class BitRate:
     most_folds: int = MOST_FOLDS  # the limit that the server has set
     subspace: Subspace = field(default_factory=Subspace)  # of the last step
     folded: tuple[str, ...] = ()  # the names of the arrays that were folded in it
-    step: Floats = field(default_factory=lambda: np.zeros(0, "<f4"))  # a sample of it in these arrays
+    step: Floats = field(default_factory=lambda: np.zeros(0))  # a sample of it in these arrays
 
     def limit(self, packing: Packing) -> Packing:
         """Return the configured packing with the bits that are now in force."""
@@ -87,7 +87,7 @@ class BitRate:
         """Note the step between two models, in a subspace of the ``folded`` arrays. Raise the bits if it overshoots."""
         step = _sampled_step(before, after, folded)
         if self.folded == tuple(folded) and self.step.shape == step.shape:
-            undone = _share_undone(self.step.astype(float), step.astype(float))
+            undone = _share_undone(self.step, step)
             if undone > _MOST_UNDONE:
                 why = f"a step undoes {undone:.1f} times the last one, as when local training converges within a round"
                 return self.raised(packing, why, by=max(2, 1 + undone))
@@ -105,7 +105,7 @@ class BitRate:
             return RecordDict()
         folds, phase, _ = self.subspace
         stored = _Stored(
-            most_folds=self.most_folds, folds=folds, phase=phase, folded=self.folded, step=self.step.tobytes().hex()
+            most_folds=self.most_folds, folds=folds, phase=phase, folded=self.folded, step=self.step.tolist()
         )
         return RecordDict({_RECORD: stored.record()})
 
@@ -115,19 +115,18 @@ class BitRate:
         stored = _Stored.in_checkpoint(state, _RECORD)
         if stored is None:
             return cls()
-        step = np.frombuffer(bytes.fromhex(stored.step), "<f4")
-        return cls(stored.most_folds, Subspace(stored.folds, stored.phase), stored.folded, step)
+        return cls(stored.most_folds, Subspace(stored.folds, stored.phase), stored.folded, np.array(stored.step))
 
 
 def _sampled_step(before: Mapping[str, Tensor], after: Mapping[str, Tensor], names: Sequence[str]) -> Floats:
     """Return the difference of two models in the same entries of the named arrays each time; zero where it is not finite."""
     total = sum(before[name].numel() for name in names)
-    parts = [np.zeros(0, "<f4")]
+    parts = [np.zeros(0)]
     for name in names:
         size = before[name].numel()
         places = as_tensor(np.arange(math.ceil(_SAMPLE * size / total)) * _STRIDE % size)
-        difference = before[name].take(places).double() - after[name].take(places).double()
-        parts.append(difference.float().nan_to_num(0.0, 0.0, 0.0).numpy())
+        difference = before[name].take(places).float() - after[name].take(places).float()
+        parts.append(difference.nan_to_num(0.0, 0.0, 0.0).numpy())
     return np.concatenate(parts)
 
 
