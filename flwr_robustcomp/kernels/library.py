@@ -48,7 +48,7 @@ VARIABLE = "ROBUSTCOMP_KERNELS"
 _TYPES = {"p": ctypes.c_void_p, "n": ctypes.c_size_t, "u": ctypes.c_uint64}
 _ARGUMENTS = {
     "add_entries": "pppnp",
-    "add_folded": "pppnnnnn",
+    "add_folded": "pppnnnnnn",
     "add_signs": "pnnpnppn",
     "add_uncut": "pnnppnppppnp",
     "add_words": "pnnnppppnn",

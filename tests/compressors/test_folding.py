@@ -17,7 +17,7 @@ from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.randomness import integer_gaussians
 from tests.support.effort import effort
 
-SHAPES = ((150, 1001), (7,), (40, 50), (70_001,), (64, 64, 3, 3))
+SHAPES = ((150, 1001), (7,), (1100, 66), (70_001,), (64, 64, 3, 3))
 D = sum(map(math.prod, SHAPES))
 Q = Arraywise(0.25, seed=3).for_round(5).for_shapes(SHAPES)
 SQUARE = (512, 512)
@@ -73,8 +73,14 @@ def test_one_sign_in_eight_is_drawn_anew_in_each_round(age):
     assert np.square(now.fold(x)).sum() / np.square(x).sum() == pytest.approx(1 - age / LIFETIME * 7 / 8, abs=0.01)
 
 
+def test_what_the_rows_of_a_vocabulary_share_stays_common_to_them():
+    shift = gaussian(0, 128).expand(4000, -1).numpy()
+    sketched = Folding((shift.shape,), 0, Subspace(8, 3)).sketch(shift.ravel()).reshape(shift.shape)
+    assert (sketched == sketched[0]).all()
+
+
 @pytest.mark.parametrize("target", kernels.available())
-@pytest.mark.parametrize(("dtype", "digest"), [(torch.float32, "7794eee902ec69da"), (torch.float64, "13fa7dd81732e2a9")])
+@pytest.mark.parametrize(("dtype", "digest"), [(torch.float32, "e2b4c4d67260f1c8"), (torch.float64, "fa4707ec1866f07a")])
 def test_the_bytes_and_the_decoded_values_are_the_same_everywhere(target, dtype, digest):
     x = torch.from_numpy(integer_gaussians(0, D)).to(dtype) / 2**16
     x[1001:9009] = 0
@@ -140,7 +146,7 @@ def test_a_vector_gets_its_gain_once():
 
 
 @pytest.mark.parametrize(
-    "subspace", [Subspace(4, 5), Subspace(8, 6), Subspace(8, 5, (2,)), Subspace(8, 5, (3, 0)), Subspace(8, 5, (9,))]
+    "subspace", [Subspace(4, 5), Subspace(8, 6), Subspace(8, 5, (1,)), Subspace(8, 5, (3, 0)), Subspace(8, 5, (9,))]
 )
 def test_a_node_cannot_choose_its_subspace(subspace):
     with pytest.raises(WireError, match="fold"):

@@ -43,6 +43,13 @@ _FEWEST_ENTRIES = 16_384
 _FEWEST_COLUMNS = 16
 """The same for a folded row."""
 
+_TALL = 16
+"""In an array with so many times more rows than columns, as for a vocabulary, all rows have the same signs.
+
+A softmax over the rows ignores what they have in common, which is most of their update. With signs of its own, each row would
+turn that into another error of its logit. Elsewhere the rows' errors add up, so independent ones do less harm.
+"""
+
 _FIRST_DRAW = 2**32
 """The signs are drawn as those of rounds from this one on, so they are independent of every rotation."""
 
@@ -72,6 +79,11 @@ class _Rows(NamedTuple):
         if 2 * folded_width > width:
             folded_width = width
         return cls(number, width, folded_width)
+
+    @property
+    def patterns(self) -> int:
+        """The number of rows that have signs of their own."""
+        return 1 if self.number >= _TALL * self.width else self.number
 
     def roots(self, dtype: np.dtype[np.floating]) -> Floats:
         """Return the root of the number of strips that reach each folded column. The last strip may be short."""
@@ -205,7 +217,7 @@ class Folding:
         kernel = kernels.kernel(f"add_folded_f{8 * x.itemsize}")
         if kernel is not None:
             seeds = np.array([signs_seed(self.seed, draw) for draw in self._draws], np.uint64)
-            kernel(*map(kernels.address, (matrix, folded, seeds)), LIFETIME, *rows, unfolds)
+            kernel(*map(kernels.address, (matrix, folded, seeds)), LIFETIME, *rows, rows.patterns, unfolds)
             return
         for start, signs in zip(range(0, rows.width, rows.folded_width), self._signs(rows), strict=True):
             strip = matrix[:, start : start + rows.folded_width]
@@ -216,13 +228,13 @@ class Folding:
                 folded[:, reached] += signs[:, reached] * strip
 
     def _signs(self, rows: _Rows) -> npt.NDArray[np.int8]:
-        """Return an array's signs, shape (strips, rows, folded columns padded to whole runs)."""
+        """Return an array's signs, shape (strips, patterns, folded columns padded to whole runs)."""
         strips = math.ceil(rows.width / rows.folded_width)
         runs = math.ceil(rows.folded_width / WORD)
-        shape = (rows.number, strips, runs, WORD)
+        shape = (rows.patterns, strips, runs, WORD)
         first = self._draws[0]
         older, newer = (random_signs(self.seed, draw, math.prod(shape)).reshape(shape) for draw in (first, first + 1))
-        turns = np.add.outer(np.arange(rows.number), np.arange(runs)) % LIFETIME
+        turns = np.add.outer(np.arange(rows.patterns), np.arange(runs)) % LIFETIME
         is_renewed = np.array(self._draws)[turns] > first
         signs = np.where(is_renewed[:, None, :, None], newer, older)
-        return signs.reshape(rows.number, strips, -1).swapaxes(0, 1)
+        return signs.reshape(rows.patterns, strips, -1).swapaxes(0, 1)
