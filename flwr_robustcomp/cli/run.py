@@ -160,11 +160,11 @@ def _findings(records: list[RoundRecord]) -> list[str]:
 
 def _notes(scenario: Scenario) -> list[str]:
     """Return the warnings to print before a run: unused settings, too few trimmed updates, or no convergence guarantee."""
-    from flwr_robustcomp.simulations.scenario.setup import outside_theory, too_small_a_trim
+    from flwr_robustcomp.simulations.scenario.setup import outside_theory, too_small_a_trim, too_small_to_fold
     from flwr_robustcomp.simulations.scenario.unused import unused_settings
 
     low, outside = too_small_a_trim(scenario), outside_theory(scenario)
-    lines = [f"warning: {line}" for line in (*unused_settings([scenario]), low) if line]
+    lines = [f"warning: {line}" for line in (*unused_settings([scenario]), low, too_small_to_fold(scenario)) if line]
     return [*lines, f"note: {outside}"] if outside else lines
 
 

@@ -67,7 +67,7 @@ def trial_command(
     from flwr_robustcomp.simulations.report.study import read_study
     from flwr_robustcomp.simulations.report.trial import SUITE, verdict_of
     from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
-    from flwr_robustcomp.simulations.trial.plan import plan
+    from flwr_robustcomp.simulations.trial.plan import FEWER_BITS, plan
 
     folder = path.resolve()
     out = out or (folder.parent if Path("out").resolve().is_relative_to(folder) else Path("out")) / f"{folder.name}-trial"
@@ -94,6 +94,8 @@ def trial_command(
                 run_cells(left[:1], out, advance=bar.advance)
             run_seconds = time.monotonic() - began
             parallel = _announce(left[1:], run_seconds, jobs, "run")
+            if trial.may_fold:
+                say(f"Then come up to {len(FEWER_BITS) * (1 + len(trial.suite.attacks))} runs with fewer bits.")
         try:
             with Bar("all recipes", trial.suite.size * facts.rounds) as bar:
                 compare({SUITE: trial.suite}, out, jobs=parallel, ray_address=ray_address, advance=bar.advance)
@@ -140,7 +142,7 @@ def _with_fewer_bits(trial: Trial, out: Path) -> Trial | None:
     from flwr_robustcomp.simulations.trial.plan import FEWER_BITS
 
     results = results_of(read_study(out))
-    if results is None or not results.learns or not trial.may_fold:
+    if results is None or results.unfinished or not results.learns or not trial.may_fold:
         return None
     recipe = results.best_defence(hoping=True)
     if recipe.bits is None:  # further seeds may still favour the default
@@ -153,17 +155,16 @@ def _with_fewer_bits(trial: Trial, out: Path) -> Trial | None:
 
 def _run_last_recipe(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None) -> None:
     """Run the first seed of the recipe that has just joined the plan."""
+    from flwr_robustcomp.simulations.comparison.compare import compare
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.report.trial_results import SUITE
-    from flwr_robustcomp.simulations.runs.sweep import run_cells
 
     note_start(out, sys.argv[1:], {SUITE: trial.suite})
     _write_notes(trial, out)
     label = str(trial.suite.strategies[-1].label)
-    scenarios = [cell.scenario for cell in trial.suite.cells() if cell.group.strategy == label]
-    with Bar(label, len(scenarios) * trial.facts.rounds) as bar:
-        parallel = _parallel(len(scenarios) * run_seconds, jobs)
-        run_cells(scenarios, out, jobs=parallel, ray_address=ray_address, advance=bar.advance)
+    parallel = _parallel((1 + len(trial.suite.attacks)) * run_seconds, jobs)
+    with Bar(label, trial.suite.size * trial.facts.rounds) as bar:
+        compare({SUITE: trial.suite}, out, jobs=parallel, ray_address=ray_address, advance=bar.advance)
 
 
 def _check_root(out: Path) -> None:

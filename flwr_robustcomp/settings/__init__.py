@@ -48,8 +48,8 @@ class Settings(ClientSettings):
     Attributes
     ----------
     bits : int or float, optional
-        Bits per weight in both directions: 1 to 4, or a fraction down to 1/32 (docs/compression.md#below-one-bit). Without it,
-        ``arraywise`` sends two.
+        Bits per weight in both directions: 1, 2, 3, 4, or a fraction down to 1/32 (docs/compression.md#below-one-bit).
+        Without it, ``arraywise`` sends two.
     compressor : Component
         The uplink compressor; "sign" by default with ``majority-vote``.
     strategy : Component

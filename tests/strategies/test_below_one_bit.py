@@ -205,6 +205,36 @@ def test_a_solver_that_converges_within_a_round_never_diverges_silently(seed, ca
     assert not rises or rank > 16
 
 
+def test_the_bits_rise_where_the_noise_only_stalls_training():
+    federation = Federation(regression(200, 1.0), nodes=3, bits=0.5)
+    assert error(federation.run(START, 12), 200) < 0.06
+
+
+def test_they_also_rise_if_the_nodes_answer_an_overshoot_with_exact_arrays():
+    federation = Federation(lambda model, node, round_: {"w": OPTIMUM}, nodes=3, bits=0.25)
+    federation.run({"w": 0.01 * OPTIMUM}, 12)
+    assert bits(federation, 2)[0] > 30
+    assert bits(federation, 12)[0] == pytest.approx(2, rel=0.03)
+
+
+def test_and_if_each_node_overshoots_in_rows_of_its_own():
+    def fit(model, node, round_):
+        model["w"][node::2] = OPTIMUM[node::2]
+        return model
+
+    assert error(Federation(fit, nodes=2, bits=0.25).run(START, 25), 1024) < 0.3
+
+
+def test_they_stay_where_sampled_nodes_only_undo_each_others_differences():
+    def fit(model, node, round_):
+        inputs = BASIS[:, :4]
+        return {"w": model["w"] - (model["w"] @ inputs - noise(node, shape=(128, 4))) @ inputs.T}
+
+    federation = Federation(fit, nodes=30, bits=0.25)
+    federation.run(START, 20, fraction_train=0.17)
+    assert bits(federation, 20)[0] < 0.26
+
+
 @pytest.mark.parametrize("feature", ["strict", "privacy", "large enough"])
 def test_what_needs_two_bits_gets_them_with_one_line(feature, caplog):
     strategy = {"strict": feature == "strict"}

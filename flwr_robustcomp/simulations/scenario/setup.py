@@ -38,6 +38,7 @@ from flwr_robustcomp.clients import (
 )
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.component import Component, build, flatten, resolve
+from flwr_robustcomp.compressors.arraywise.folding import can_fold
 from flwr_robustcomp.downlink import DOWNLINKS
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, require
 from flwr_robustcomp.filters.base import trim_of
@@ -558,6 +559,13 @@ def outside_theory(scenario: Scenario) -> str | None:
     layout = Layout.of(make_problem(scenario).initial())
     line = make_strategy(scenario).outside_theory(layout, scenario.asked, scenario.adversary)
     return None if line is None else line[1]
+
+
+def too_small_to_fold(scenario: Scenario) -> str | None:
+    """Return a warning if the scenario is below one bit, but has no array that can go there; otherwise None."""
+    if make_packing(scenario).folds == 1 or any(map(can_fold, Layout.of(make_problem(scenario).initial()).shapes)):
+        return None
+    return "compressor.bits has no effect below one, because no array is large enough (docs/compression.md#folding)"
 
 
 def too_small_a_trim(scenario: Scenario) -> str | None:

@@ -128,9 +128,8 @@ class InputWatch(Stage):
         """Say if folding hides every layer's inputs."""
         if survivors.directions is None or not survivors.round_.folding.arrays or watched_in(survivors):
             return ()
-        return [
-            Notice("folded", f"{self.name} names no site in this run: fewer than one bit hide the layers' inputs", logging.INFO)
-        ]
+        text = f"{self.name} cannot name a backdoor's sites: below one bit, it sees no layer's inputs"
+        return [Notice("folded", text, logging.INFO)]
 
     def _is_due(self, survivors: Survivors, state: _State) -> bool:
         cycle, phase = divmod(survivors.round_.number - 1, self.period)

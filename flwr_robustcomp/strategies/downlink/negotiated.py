@@ -45,6 +45,11 @@ diffs have corrected most of the previous rounding error.
 _CHECKSUMS = "robustcomp.downlink.checksums"
 """Name of the checkpoint record with the default downlink's array checksums and rounding state."""
 
+_UNFOLDED = (
+    "\t> this change of the model travels at %g bits, because fewer would leave the nodes too far behind. Later ones may too "
+    "(docs/compression.md#when-the-server-uses-more-bits)"
+)
+
 
 class _Checksums(TypedRecord):
     """The default downlink's state: each model array's CRC-32, which arrays may be compressed, and when it last rounded."""
@@ -173,7 +178,7 @@ class NegotiatedRing(Ring):
         if self.folded:
             yield {name: self.folded.get(name, rungs[0]) for name in lossy}
             if not self._has_unfolded:
-                LOG.info("\t> a change of the model takes %g bits whenever fewer leave the nodes too far behind", rungs[0].bits)
+                LOG.info(_UNFOLDED, rungs[0].bits)
             self._has_unfolded = True
         for rung in rungs:
             yield dict.fromkeys(lossy, rung)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Self
 
@@ -13,7 +13,7 @@ from pydantic import Field, FiniteFloat
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, MOST_FOLDS, Subspace
+from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, MOST_FOLDS, Folding, Subspace, can_fold
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_tensor
 from flwr_robustcomp.downlink.records import Names, Version
@@ -25,14 +25,17 @@ __all__ = ["BitRate"]
 
 _RECORD = "robustcomp.bits"
 
-_MOST_UNDONE = 0.6
-"""The largest share of a step that the next one may undo. Noise that is corrected once gives 1/2, and 1 diverges."""
+_MOST_UNDONE = 0.3
+"""The largest share of a step that the next one may undo, on an average in which the latest counts half.
+
+At a lasting share of about 1/2, each round adds as much noise as it corrects, and training stalls. Beyond that it diverges.
+"""
 
 _LEAST_OPPOSITION = 0.25
 """The two steps' cosine must also be below minus this, because a long step can undo a very short one by chance."""
 
 _SAMPLE = 1 << 13
-"""About so many entries of the folded arrays stand for a step."""
+"""About so many entries of the large arrays stand for a step."""
 
 _STRIDE = 2_654_435_761
 """The distance between them, modulo an array's size. It is prime, so that they do not align with the rows."""
@@ -44,6 +47,7 @@ class _Stored(TypedRecord):
     phase: Version
     folded: Names
     step: list[FiniteFloat]
+    undone: FiniteFloat
 
 
 @dataclass(frozen=True)
@@ -57,7 +61,8 @@ class BitRate:
     most_folds: int = MOST_FOLDS  # the limit that the server has set
     subspace: Subspace = field(default_factory=Subspace)  # of the last step
     folded: tuple[str, ...] = ()  # the names of the arrays that were folded in it
-    step: Floats = field(default_factory=lambda: np.zeros(0))  # a sample of it in these arrays
+    step: Floats = field(default_factory=lambda: np.zeros(0))  # a sample of it
+    undone: float = 0.0  # the average that `_MOST_UNDONE` limits
 
     def limit(self, packing: Packing) -> Packing:
         """Return the configured packing with the bits that are now in force."""
@@ -79,19 +84,32 @@ class BitRate:
     def after_step(
         self,
         packing: Packing,
-        subspace: Subspace,
-        folded: Sequence[str],
+        folding: Folding,
         before: Mapping[str, Tensor],
         after: Mapping[str, Tensor],
+        agreement: Callable[[], float],
     ) -> Self:
-        """Note the step between two models, in a subspace of the ``folded`` arrays. Raise the bits if it overshoots."""
-        step = _sampled_step(before, after, folded)
-        if self.folded == tuple(folded) and self.step.shape == step.shape:
-            undone = _share_undone(self.step, step)
-            if undone > _MOST_UNDONE:
-                why = f"a step undoes {undone:.1f} times the last one, as when local training converges within a round"
-                return self.raised(packing, why, by=max(2, 1 + undone))
-        return replace(self, subspace=subspace._replace(unfolded=()), folded=tuple(folded), step=step)
+        """Note the step between two models, and raise the bits if it undoes too much. ``before`` has the folding's arrays.
+
+        The sample includes the large arrays that came exactly, because a node sends a ruined one that way.
+
+        Steps also undo each other where the nodes differ and are sampled. But only amplified noise is the same for all nodes,
+        so a share counts in proportion to the ``agreement`` of the round's updates, unless it is far more than all.
+        """
+        names = [*before]
+        large = [name for name, shape in zip(names, folding.shapes, strict=True) if can_fold(shape)]
+        step = _sampled_step(before, after, large)
+        share = 0.0
+        if self.folded and self.step.shape == step.shape:
+            share = _share_undone(self.step, step)
+        undone = self.undone / 2
+        if share > 0:
+            undone += share * max(0.0, agreement(), share - 1) / 2
+        if undone > _MOST_UNDONE:
+            why = f"a step undoes {share:.0%} of the last one, as when local training converges within a round"
+            return self.raised(packing, why, by=max(2, 1 + share))
+        folded = tuple(names[array] for array in folding.arrays)
+        return replace(self, subspace=folding.subspace._replace(unfolded=()), folded=folded, step=step, undone=undone)
 
     def downlink(self, packing: Packing) -> dict[str, Arraywise]:
         """Return, by array name, the compressors that send a change of the model within the last step's subspace."""
@@ -104,8 +122,14 @@ class BitRate:
         if not self.folded and self.most_folds == MOST_FOLDS:
             return RecordDict()
         folds, phase, _ = self.subspace
+        step = self.step.tolist()
         stored = _Stored(
-            most_folds=self.most_folds, folds=folds, phase=phase, folded=self.folded, step=self.step.tolist()
+            most_folds=self.most_folds,
+            folds=folds,
+            phase=phase,
+            folded=self.folded,
+            step=step,
+            undone=self.undone,
         )
         return RecordDict({_RECORD: stored.record()})
 
@@ -115,7 +139,7 @@ class BitRate:
         stored = _Stored.in_checkpoint(state, _RECORD)
         if stored is None:
             return cls()
-        return cls(stored.most_folds, Subspace(stored.folds, stored.phase), stored.folded, np.array(stored.step))
+        return cls(stored.most_folds, Subspace(stored.folds, stored.phase), stored.folded, np.array(stored.step), stored.undone)
 
 
 def _sampled_step(before: Mapping[str, Tensor], after: Mapping[str, Tensor], names: Sequence[str]) -> Floats:

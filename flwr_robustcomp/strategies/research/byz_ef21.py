@@ -74,6 +74,7 @@ class ByzEF21(NodeVectors):
 
     def __init__(self, *, most_absent: int = 100, **options: Any) -> None:
         super().__init__(most_absent=most_absent, **options)
+        require(self.packing.folds == 1, "bits", getattr(self.packing.compressor, "bits", None), "at least 1 for EF21")
         for compressor in self.packing.compressors:
             sound = mended(compressor, _LARGE) is not None
             require(sound, "compressor", compressor, "one with a delta, as top-k and drive have, or an unbiased one")

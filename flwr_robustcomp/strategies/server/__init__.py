@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+import numpy as np
 from flwr.app import ArrayRecord, Message, MetricRecord
 from flwr.serverapp.strategy import Bulyan, FedTrimmedAvg, MultiKrum
 from torch import Tensor
@@ -19,6 +21,7 @@ from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.moves import measure_moves
 from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
+from flwr_robustcomp.strategies.core.order import by_content
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
 from flwr_robustcomp.strategies.flower.builtin import has_rule, is_optimiser
 from flwr_robustcomp.strategies.hosting import Combined, Host
@@ -29,6 +32,8 @@ from flwr_robustcomp.strategies.report import NO_GARBAGE, RoundReport
 from flwr_robustcomp.strategies.server.transport import Transport
 
 __all__ = ["AggregationPlan", "RoundResult", "Server"]
+
+_COMPARED = 32
 
 
 @dataclass(frozen=True)
@@ -139,7 +144,7 @@ class Server:
         if combined.model is None:
             return RoundResult(report, screened, None, combined.metrics)
         model = combined.model
-        if folding is not None and not self.transport.admits_step(folding, model.arrays):
+        if folding is not None and not self.transport.admits_step(folding, model.arrays, lambda: _agreement(round_)):
             return RoundResult(replace(report, skipped="the step overshoots at so few bits"), screened, None, combined.metrics)
         if outcome is not None and outcome.after_step is not None:
             model = outcome.after_step(model)
@@ -306,6 +311,17 @@ def _defend(
     if not is_finite_model(outcome.state):
         return None, replace(report, kept=(), skipped="what the step carries overflows")
     return outcome, report
+
+
+def _agreement(round_: Round) -> float:
+    """Return the median cosine among up to `_COMPARED` updates of the round's model; 1 if there is no pair."""
+    size = round_.layout.dim
+    updates = by_content([update for update in round_.updates if update.payloads[0].size == size])
+    compared = updates[:: max(1, math.ceil(len(updates) / _COMPARED))]
+    gram = replace(round_, updates=compared).gram()
+    norms = np.sqrt(gram.diagonal())
+    cosines = [gram[i, j] / norms[i] / norms[j] for i, j in itertools.combinations(np.flatnonzero(norms), 2)]
+    return float(np.median(cosines)) if cosines else 1.0
 
 
 def _trims_of(host: Host | None) -> tuple[int | float, ...]:

@@ -253,13 +253,12 @@ class Transport:
             self.receiver.use_two_bits("the model has no array that is large enough for fewer")
         return Folding(expected.layout.shapes, compressor.seed, align(screened, expected, compressor))
 
-    def admits_step(self, folding: Folding, model: ArrayRecord) -> bool:
+    def admits_step(self, folding: Folding, model: ArrayRecord, agreement: Callable[[], float]) -> bool:
         """Tell the downlink the subspace of the step to ``model``. If it overshoots, raise the bits and return False."""
         receiver = self.receiver
-        slots = receiver.expected.layout.compressed
-        folded = [slots[array].name for array in folding.arrays]
+        start = {slot.name: receiver.model[slot.name] for slot in receiver.expected.layout.compressed}
         before = receiver.rate
-        receiver.rate = before.after_step(self.packing, folding.subspace, folded, receiver.model, wire.shared_tensors(model))
+        receiver.rate = before.after_step(self.packing, folding, start, wire.shared_tensors(model), agreement)
         self.outgoing.folded = receiver.rate.downlink(self.packing)
         return receiver.rate.most_folds == before.most_folds
 
