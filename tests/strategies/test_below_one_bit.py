@@ -130,6 +130,27 @@ def test_the_apps_own_strategy_trains(make):
     assert bits(federation, 12)[0] < 0.26
 
 
+def test_a_strategy_may_change_the_form_of_the_model():
+    class Pruning(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            return record({"w": values(arrays)["w"][: 128 - 50 * (server_round > 1)]}), metrics
+
+    federation = Federation(lambda model, node, round_: {"w": 0.99 * model["w"]}, bits=0.25)
+    assert federation.run(START, 4, strategy=configured_strategy(Pruning(), federation.config))["w"].shape == (78, 1024)
+    assert not federation.faults
+
+
+@pytest.mark.parametrize("size", [1e30, 3e38])
+def test_a_huge_update_that_is_not_folded_costs_only_its_node(size):
+    def fit(model, node, round_):
+        return regression()(model, node, round_) if node else {"w": np.full(SHAPE, size, "f4")}
+
+    federation = Federation(fit, bits=0.25)
+    assert error(federation.run(START, 3)) < 0.5
+    assert [len(report.kept) for report in federation.strategy.reports] == [4, 4, 4]
+
+
 def test_an_app_of_the_old_api_folds_its_updates():
     class Client(NumPyClient):
         def fit(self, parameters, config):

@@ -115,7 +115,7 @@ class PackedUpdates:
 
 def folding_of(layout: Layout, spans: Sequence[Span], payloads: Sequence[Payload]) -> Folding:
     """Return the folding of one update. It changes nothing unless the round is below one bit."""
-    if len(spans) > 1:
+    if len(payloads) != 1:  # only a whole model is folded
         return Folding(layout.shapes, 0, Subspace())
     return PackedArrays(spans[0].compressor, payloads, layout.shapes).folding
 

@@ -130,7 +130,7 @@ class Round:
     @property
     def folding(self) -> Folding:
         """The map onto the subspace in which all updates lie; the identity unless the round is below one bit."""
-        return folding_of(self.layout, self.spans, self.updates[0].payloads)
+        return folding_of(self.layout, self.spans, self.updates[0].payloads if self.updates else ())
 
     def without(self, nodes: Container[int]) -> Round:
         """Return the same round without the updates of some nodes."""

@@ -144,7 +144,8 @@ class Server:
         if combined.model is None:
             return RoundResult(report, screened, None, combined.metrics)
         model = combined.model
-        if folding is not None and not self.transport.admits_step(folding, model.arrays, lambda: _agreement(round_)):
+        is_step = model.step is not None  # the app's strategy may also return a model of another form
+        if folding and is_step and not self.transport.admits_step(folding, model.arrays, lambda: _agreement(round_)):
             return RoundResult(replace(report, skipped="the step overshoots at so few bits"), screened, None, combined.metrics)
         if outcome is not None and outcome.after_step is not None:
             model = outcome.after_step(model)
@@ -317,7 +318,9 @@ def _agreement(round_: Round) -> float:
     """Return the median cosine among up to `_COMPARED` updates of the round's model; 1 if there is no pair."""
     size = round_.layout.dim
     updates = by_content([update for update in round_.updates if update.payloads[0].size == size])
-    compared = updates[:: max(1, math.ceil(len(updates) / _COMPARED))]
+    if not updates:
+        return 1.0
+    compared = updates[:: math.ceil(len(updates) / _COMPARED)]
     gram = replace(round_, updates=compared).gram()
     norms = np.sqrt(gram.diagonal())
     cosines = [gram[i, j] / norms[i] / norms[j] for i, j in itertools.combinations(np.flatnonzero(norms), 2)]
