@@ -23,10 +23,12 @@ SERVERS = {
     "resnet18": ("default", "bits-1/8"),
     "minilm": ("default", "bits-1/4"),
     "distilgpt2": ("fedavg", "bits-1/4"),
-    "mlp": ("fedavg", "fed-trimmed-avg", "default", "bits-1/4", "bits-1/32", "undefended-1/4"),
-    "cnn": ("default", "bits-1/4"),
+    "mlp": ("fedavg", "fed-trimmed-avg", "default", "bits-1/4", "bits-1/32", "undefended-1/4", "nncodec-3-0", "nncodec-12-0"),
     "from-scratch": ("default", "bits-1/4"),
 }
+
+NNCODEC_SETTINGS = ("3-0", "4-0", "12-0", "3-2", "2-2.5", "1-3")
+"""The steps and thresholds among which NNCodec's are chosen, on seed 0."""
 
 ATTACKED = ("cnn", "resnet18")
 
@@ -68,6 +70,9 @@ def main() -> None:
         for server in servers:
             if re.search(options.only, f"{app}/{server}"):
                 _show(options, app, server)
+    if re.search(options.only, "mlp/nncodec-tuning"):
+        for setting in NNCODEC_SETTINGS:
+            _show(options, "mlp", f"nncodec-{setting}", seeds=[0])
     for app in ATTACKED:
         if re.search(options.only, f"{app}/attacks"):
             _show_attacked(options, app)

@@ -8,7 +8,7 @@ from flwr.app import Array, Message, RecordDict
 from flwr_robustcomp import QSGD, TernGrad, WireError, wire
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5, CHAIN_OF_0_6
 from tests.releases import stored
-from tests.releases.conftest import V6
+from tests.releases.conftest import V6, since
 
 pytestmark = pytest.mark.filterwarnings("ignore:LowRank.vectors:DeprecationWarning")
 
@@ -94,7 +94,7 @@ def test_a_new_server_makes_the_same_model_of_old_clients(release):
         table = federation["table"]
         if "strategy" not in table and release.name == V6:
             table += f'\nstrategy.filters = "{CHAIN_OF_0_6}"'
-        elif "strategy" not in table:
+        elif "strategy" not in table and release.name not in since(V6):
             table += f'\nstrategy.filters = "{CHAIN_OF_0_5}"'
         model, reports = stored.federate(table, replay(federation, range(stored.NODES)))
         assert not any(report.rejected or report.skipped for report in reports), name

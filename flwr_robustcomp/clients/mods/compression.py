@@ -159,9 +159,9 @@ class CompressionMod(TrainingMod):
         They differ from the configured ones in three cases. The server says how far `Arraywise` goes below one bit. If it does
         not announce support for that compressor, `Drive` replaces it.
 
-        If the server samples each node rarely and ``error_feedback`` is unset, `Drive` runs
-        unbiased and without error feedback. The reason is that biased `Drive` sends only 2/pi of an update, and leaves the rest
-        in a residual that such a node would never get to send.
+        If the server samples each node rarely and ``error_feedback`` is unset, `Drive` runs unbiased and without error
+        feedback. The reason is that biased `Drive` sends only 2/pi of an update, and leaves the rest in a residual that such a
+        node would never get to send.
         """
         content = message.content
         packing = self.packing.folded(offer.folds(content))
