@@ -77,6 +77,7 @@ __all__ = [
     "scenario_root",
     "setup_of",
     "too_small_a_trim",
+    "too_small_to_fold",
 ]
 
 
