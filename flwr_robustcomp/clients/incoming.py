@@ -10,6 +10,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Error, Message, RecordD
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.device import on_cpu
 from flwr_robustcomp._internal.one_slot import OneSlot
+from flwr_robustcomp.clients import initial_arrays
 from flwr_robustcomp.downlink.config import Form
 from flwr_robustcomp.downlink.records import (
     HEADER,
@@ -29,6 +30,7 @@ from flwr_robustcomp.downlink.records import (
     read_changes,
     read_model,
     read_snapshot,
+    references_in,
     snapshot_record,
 )
 from flwr_robustcomp.downlink.replica import Replica
@@ -118,13 +120,17 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
 
     If the model cannot be decoded, ``handle`` is not called and the reply asks the server to resend it.
     """
+    refers = bool(references_in(message.content))
+    if not refers and HELD not in context.state:
+        initial_arrays.warn_if_unused(context)
     try:
         with on_cpu():
-            received = receive(message.content, context.state)
+            received = receive(_resolved(message.content, context) if refers else message.content, context.state)
+    except initial_arrays.Lacking as error:
+        return _ask_again(message, _held_version(context.state), error, error.digests)
     except Unreadable as error:
         LOG.warning("The model cannot be read, and is asked for again: %s", error)
-        resend = Resend(version=error.held.version, digest=error.held.digest, why=str(error)[:200])
-        return Message(RecordDict({RESEND: resend.record()}), reply_to=message)
+        return _ask_again(message, error.held, error, () if refers else None)
     wire.offer.withdraw(message.content, wire.offer.KEEP)
     if received is None:
         return handle(message)
@@ -135,6 +141,16 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
         context.state.update(received.kept)
         answer.content[HELD] = received.held.record()
     return answer
+
+
+def _resolved(content: RecordDict, context: Context) -> RecordDict:
+    arrays = {key: initial_arrays.resolved(record, context) for key, record in content.array_records.items()}
+    return RecordDict({**content, **arrays})
+
+
+def _ask_again(message: Message, held: Held, why: Exception, lacks: tuple[str, ...] | None) -> Message:
+    resend = Resend(version=held.version, digest=held.digest, why=str(why)[:200], lacks=lacks)
+    return Message(RecordDict({RESEND: resend.record()}), reply_to=message)
 
 
 def receive(content: RecordDict, state: RecordDict) -> Received | None:

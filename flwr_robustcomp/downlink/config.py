@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -98,6 +99,9 @@ class Downlink:
         (`buffers`) and the strategy's ``uncompressed`` arrays are added.
     exact : bool
         With `Arraywise`, whether a node without a replica gets the dense model instead of the rounded one.
+    initial_arrays : bool
+        With `Arraywise`, whether nodes may already have arrays of the first model. The server then sends their digests, and a
+        node asks for those that it lacks (docs/compression.md#weights-that-the-nodes-already-have).
 
     Raises
     ------
@@ -136,6 +140,7 @@ class Downlink:
     resends: int = 1
     uncompressed: tuple[str, ...] = ("*running_mean", "*running_var")
     exact: bool = False
+    initial_arrays: bool = False
 
     def __post_init__(self) -> None:
         rungs = () if self.replica is None else self.replica
@@ -159,8 +164,9 @@ class Downlink:
         real = isinstance(self.lag, int | float) and not isinstance(self.lag, bool)
         require(real and 0 < self.lag < math.inf, "downlink.lag", self.lag, "positive and finite")
         require(self.keep is None or _is_count(self.keep, 1), "downlink.keep", self.keep, "an integer from 1, or None")
-        require(isinstance(self.exact, bool), "downlink.exact", self.exact, "True or False")
-        require(self.negotiates or not self.exact, "downlink.exact", self.exact, "False unless the replica is arraywise")
+        for name, flag in (("downlink.exact", self.exact), ("downlink.initial_arrays", self.initial_arrays)):
+            require(isinstance(flag, bool), name, flag, "True or False")
+            require(self.negotiates or not flag, name, flag, "False unless the replica is arraywise")
         require(_is_count(self.resends, 0), "downlink.resends", self.resends, "an integer from 0")
 
     def sparing(self, patterns: Sequence[str]) -> Downlink:
@@ -193,15 +199,21 @@ def _check(name: str, compressor: Compressor) -> None:
         require(compressor.folds == 1, f"bits of {name}", compressor.bits, "at least 1: it goes below that with the uplink")
 
 
-def negotiated_replica(exact: bool = False) -> Downlink:
+def negotiated_replica(exact: bool = False, initial_arrays: bool | str = False) -> Downlink:
     """Return the default downlink: the rounded model once, then two bits per coordinate of each model difference.
 
     Parameters
     ----------
     exact : bool
         Whether a node's first model is dense and exact, in place of about ten bits per coordinate.
+    initial_arrays : bool or str
+        Whether nodes start from arrays that they already have. True uses the files in their node configs, and
+        ``"package.module:function"`` also uses the arrays that this function returns for a node's Context.
     """
-    return Downlink(Arraywise(), model=None, exact=exact)
+    if isinstance(initial_arrays, str):
+        allowed = "true, false or package.module:function (a path belongs in a SuperNode's --node-config)"
+        require(bool(re.fullmatch(r"[\w.]+:[\w.]+", initial_arrays)), "initial_arrays", initial_arrays, allowed)
+    return Downlink(Arraywise(), model=None, exact=exact, initial_arrays=bool(initial_arrays))
 
 
 def shared_replica(bits: int = 0, model_bits: int = 4, lag: float = 0.6, keep: int = 0, resends: int = 1) -> Downlink:

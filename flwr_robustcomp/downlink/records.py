@@ -49,6 +49,7 @@ __all__ = [
     "read_changes",
     "read_model",
     "read_snapshot",
+    "references_in",
     "shares_data",
     "snapshot_record",
 ]
@@ -105,6 +106,7 @@ class Resend(Held):
     """A node's request for a resend: the model version that it holds, and why it could not decode the message."""
 
     why: Annotated[str, Field(max_length=200)] = ""
+    lacks: Names | None = None  # the digests that it could not find; None unless it has understood references in the message
 
 
 class Kept(Held):
@@ -199,6 +201,12 @@ def objects_of(content: RecordDict) -> int:
     for record in content.array_records.values():
         sizes += [array_bytes(record)] if isinstance(record, SentAs) else [len(array.data) for array in record.values()]
     return sum(1 - size // -(5 << 20) for size in sizes)
+
+
+def references_in(content: RecordDict) -> frozenset[str]:
+    """Return the digests of the arrays that a message only refers to."""
+    records = content.array_records.values()
+    return frozenset(digest for record in records for digest in wire.reference.named_in(record).values())
 
 
 def shares_data(one: ArrayRecord, other: ArrayRecord) -> bool:

@@ -7,7 +7,7 @@ allocate memory for it.
 
 from __future__ import annotations
 
-from flwr_robustcomp.wire import bundle, exact, npy, offer, padding, release, rounded
+from flwr_robustcomp.wire import bundle, exact, npy, offer, padding, reference, release, rounded
 from flwr_robustcomp.wire.dense import (
     LazyArray,
     dense_values,
@@ -56,6 +56,7 @@ __all__ = [
     "padding",
     "read_dense",
     "read_packed",
+    "reference",
     "release",
     "rounded",
     "same_bytes",

@@ -50,3 +50,12 @@ def test_older_nodes_train_with_a_server_below_one_bit(running, other, remote):
     assert run["server"] < 0.7  # these nodes train in all directions, and four rounds reach two thirds of them
     assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
     assert not any(run["resent"][1:])
+
+
+@pytest.mark.parametrize("other", since(V2_TRIAL))
+def test_older_nodes_get_the_model_in_the_place_of_references(running, other):
+    run = running(other).serve("", 2, 4, only_on_server="downlink.initial_arrays = true")
+    assert run["faults"] == []
+    assert run["server"] < 0.4
+    assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
+    assert not any(run["resent"][1:])

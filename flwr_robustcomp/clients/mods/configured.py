@@ -139,6 +139,8 @@ def _unknown_setting(key: str, settings: Collection[str]) -> UnknownKeyError:
     hint = did_you_mean(key, settings)
     if key in ("roster", "weighting", "trim", "filters"):
         hint = f", did you mean {TABLE}.strategy.{key}?"
+    elif key == "initial_arrays":
+        hint = f", did you mean {TABLE}.downlink.{key}? A path belongs in a SuperNode's --node-config"
     elif key == "state_folder":
         hint += "; it belongs in a SuperNode's --node-config"
     return UnknownKeyError(f"{TABLE}.{key} is no setting, allowed: {allowed}{hint}")

@@ -23,11 +23,11 @@ from flwr.app import Array, ArrayRecord, Context, RecordDict
 from pydantic import Field
 
 from flwr_robustcomp._internal.files import open_regular, replacing
-from flwr_robustcomp._internal.user_files import user_path
+from flwr_robustcomp.clients.node_config import STATE_FOLDER, node_paths
 from flwr_robustcomp.clients.state.default_folder import SMALLEST, clean_up, count_loss, default_folder
 from flwr_robustcomp.downlink.records import array_bytes, shares_data
 from flwr_robustcomp.downlink.typed_record import TypedRecord
-from flwr_robustcomp.errors import UnknownKeyError, WireError, did_you_mean, require
+from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.flower import LOG
 
 __all__ = ["OPEN_FOLDER", "SETTING", "Filed", "hollow", "in_memory", "state_folder", "with_vectors"]
@@ -131,7 +131,7 @@ def _padding(length: int) -> int:
     return -length % _ALIGNED
 
 
-SETTING = "robustcomp.state_folder"
+SETTING = STATE_FOLDER
 """The key in a SuperNode's ``--node-config`` that sets the state folder. An app should not choose where a node writes."""
 
 OPEN_FOLDER: ContextVar[Path | None] = ContextVar("state_folder", default=None)
@@ -166,13 +166,7 @@ def state_folder(node_config: Mapping[str, object]) -> Path | None:
     >>> state_folder({"robustcomp.state-folder": "/var/lib/flower-state"}).name
     'flower-state'
     """
-    entries = {key: value for key, value in node_config.items() if key.startswith("robustcomp")}
-    for key, value in entries.items():
-        if key.replace("-", "_") != SETTING:
-            raise UnknownKeyError(f"{key} is no setting of a node, allowed: {SETTING}{did_you_mean(key, [SETTING])}")
-        # Flower chooses the folder in which a ClientApp runs, so that a relative path would lead anywhere.
-        require(isinstance(value, str) and user_path(value).is_absolute(), SETTING, value, "an absolute path")
-    return next((user_path(str(value)) for value in entries.values()), None)
+    return node_paths(node_config).get(SETTING)
 
 
 def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:
@@ -204,7 +198,7 @@ def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:
             count_loss(context.state, lost=not vectors)
             files = replace(files, folder=default_folder(context.state))
     loaded = copy.copy(context)
-    loaded.node_config = {key: value for key, value in context.node_config.items() if not key.startswith("robustcomp")}
+    loaded.node_config = {key: value for key, value in context.node_config.items() if key.replace("-", "_") != SETTING}
     emptied = names | {name + _FILED for name in names}
     loaded.state = RecordDict({**{name: record for name, record in context.state.items() if name not in emptied}, **vectors})
     opened, inside = OPEN_FOLDER.set(named), _INSIDE.set(True)

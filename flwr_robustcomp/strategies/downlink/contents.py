@@ -105,7 +105,7 @@ class Contents:
 
     def _sizes(self, version: int) -> dict[Form, int | None]:
         """Return the bytes of each encoding for a node that holds this model version; None for an unavailable encoding."""
-        chain = None if self.ring is None else self.ring.chain(self.held(version))
+        chain = self._chain(version)
         changes = None if chain is None else array_bytes(chain)
         return {Form.REPLICA: changes, Form.QUANTISED: self._shot.size, Form.DENSE: self._dense_size}
 
@@ -138,9 +138,13 @@ class Contents:
             return self._with_model(content, Header(form=form, key=self.key), self._shot.record, node)
         if self.ring is None or not self.ring.held.version:
             return content
-        if form is Form.REPLICA and (chain := self.ring.chain(base := self.held(node.version))) is not None:
-            return self._with_model(content, Header.between(self.key, base, self.ring.held), chain, node)
+        if form is Form.REPLICA and (chain := self._chain(node.version, node.lacks)) is not None:
+            return self._with_model(content, Header.between(self.key, self.held(node.version), self.ring.held), chain, node)
         return self._dense(content, self.ring, node)
+
+    def _chain(self, version: int, lacks: Collection[str] = ()) -> ArrayRecord | None:
+        """Return the changes since a version, for a node that lacks some initial arrays; None if they are not kept."""
+        return None if self.ring is None else self.ring.chain(self.held(version))
 
     def _with_model(self, content: RecordDict, header: Header, arrays: ArrayRecord, node: Node) -> RecordDict:
         return RecordDict({**content, self.key: arrays, HEADER: header.record()})

@@ -2,6 +2,9 @@
 
 All nodes must hold bit-identical copies (the replica), but the diffs gradually restore full precision. So when a new node gets
 a rounded model, the server tells all others to round their copies too. That instruction costs one byte per array.
+
+With ``initial_arrays``, the first model is itself the first change. A new node then gets all changes, with references in the
+place of the arrays that it has. What a node has decides only how its own messages are written, and never the replica.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Annotated, Any, cast
 
 import numpy as np
-from flwr.app import ArrayRecord, RecordDict
+from flwr.app import Array, ArrayRecord, RecordDict
 from pydantic import Field
 from torch import Tensor
 
@@ -19,7 +22,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.values import Values, as_numpy, as_tensor, values_in_bytes
 from flwr_robustcomp.downlink import Form, cheapest
-from flwr_robustcomp.downlink.records import Header, Names, Version, array_bytes, change_record
+from flwr_robustcomp.downlink.records import NOTHING, Header, Names, Version, array_bytes, change_record
 from flwr_robustcomp.downlink.replica import Change, Replaced, Replica, change_of, lossy_arrays
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.flower import LOG
@@ -28,6 +31,8 @@ from flwr_robustcomp.packing.spared import size_beyond
 from flwr_robustcomp.strategies.downlink.contents import Contents, Shot
 from flwr_robustcomp.strategies.downlink.nodes import Node, Nodes
 from flwr_robustcomp.strategies.downlink.ring import Ring, distance
+from flwr_robustcomp.strategies.flower.stateful import arrays_in
+from flwr_robustcomp.wire.dense import record_of
 from flwr_robustcomp.wire.rounded import Kind, nearest
 
 __all__ = ["NegotiatedContents", "NegotiatedRing"]
@@ -35,12 +40,18 @@ __all__ = ["NegotiatedContents", "NegotiatedRing"]
 _EXACT_SHARE = 1 / 32
 """When the model is rounded for sending, its smallest arrays stay exact, up to this fraction of all weights in total."""
 
+_SENT_SHARE = 1 / 256
+"""The smallest initial arrays are always sent, up to this fraction of all weights, so that a new head costs no exchange."""
+
 _ROUNDS_AFTER = 8
 """Minimum number of versions between two roundings of the nodes' shared model copy, if only a minority needs the rounding.
 
 A node that lost its copy is sent a rounded model, and all others must round theirs to match. After this many versions, the
 diffs have corrected most of the previous rounding error.
 """
+
+_REFERENCES = "robustcomp.downlink.references"
+"""Name of the checkpoint record with the references that can stand for Arrays of the kept changes."""
 
 _CHECKSUMS = "robustcomp.downlink.checksums"
 """Name of the checkpoint record with the default downlink's array checksums and rounding state."""
@@ -72,6 +83,7 @@ class NegotiatedRing(Ring):
 
     folded: Mapping[str, Arraywise] = {}  # see `Outgoing`
     _checksums = _Checksums()
+    _references: Mapping[str, Array] = {}  # by the label of the Array that each can stand for, ``<version>:<name>``
     _has_unfolded = False  # whether a change has not fitted into the subspace
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -109,8 +121,8 @@ class NegotiatedRing(Ring):
         """Move the shared model copy towards ``model`` if that changed, and drop the diffs that no node needs.
 
         ``in_use`` lists the versions that nodes hold. ``step`` is the largest recent step norm, which scales the allowed error.
-        ``whole`` is the dense model's size in bytes, which bounds the buffer of diffs. Rounded frozen arrays become exact
-        only if the federation has ``settled``, because the next newcomer would have them rounded again.
+        ``whole`` bounds the buffer of diffs, in bytes. Rounded frozen arrays become exact only if the federation has
+        ``settled``, because the next newcomer would have them rounded again.
         """
         checksums = tuple(zlib.crc32(values_in_bytes(tensor.reshape(-1))) for tensor in model.values())
         if checksums == self._checksums.arrays:
@@ -137,8 +149,44 @@ class NegotiatedRing(Ring):
             model = {**model, **{name: tensor.to(model[name].dtype) for name, tensor in kept.items()}}
             self._note(frozen_rounded=bool(kept))
         self.advance(model, step, whole)
+        self._refer_to_frozen()
         for version in [version for version in self._changes if version < min(usable)]:  # one spare, for unsaved states
             del self._changes[version], self._digests[version - 1]
+
+    def begin_with_model(self, model: Mapping[str, Tensor]) -> None:
+        """Keep the first model as the change from version 0, with references to its large arrays.
+
+        That change holds rounded values, and a reference stands for exact ones. The next change rounds both to the same.
+        """
+        names = self.roundable()
+        self._changes = {1: self.whole(names, version=1)}
+        self._digests = {0: "", **self._digests}
+        sizes = {name: values.size for name, values in self.replica.values.items()}
+        large = size_beyond(sizes.values(), _SENT_SHARE)
+        self._references = {f"1:{name}": self._reference_to(name) for name in sizes if sizes[name] >= large}
+        if names:
+            self.round(names, model)
+
+    def _reference_to(self, name: str) -> Array:
+        return wire.reference.write(wire.npy.Stored.of(self.replica.values[name], self.replica.dtypes[name]))
+
+    def _refer_to_frozen(self) -> None:
+        """Add references for the frozen arrays to which the last change gives their initial values back."""
+        version = self.replica.version
+        for name in self._checksums.frozen:
+            initial = self._references.get(f"1:{name}")
+            label = f"{version}:{name}"
+            if initial is None or label not in self._changes.get(version, ()):
+                continue
+            if self._reference_to(name).data == initial.data:
+                self._references = {**self._references, label: initial}
+
+    def referring(self, chain: ArrayRecord, lacks: Collection[str]) -> ArrayRecord:
+        """Return changes with references in the place of initial arrays, except for the digests that a node ``lacks``."""
+        usable = {label: a for label, a in self._references.items() if label in chain and wire.reference.read(a) not in lacks}
+        if not usable:
+            return chain
+        return record_of({**chain, **usable}.items())
 
     def _change(self, model: Mapping[str, Tensor], step: float | None) -> tuple[Change, Replica]:
         old = self.replica.values
@@ -204,11 +252,11 @@ class NegotiatedRing(Ring):
         large = size_beyond([values[name].size for name in lossy], _EXACT_SHARE)
         return [name for name in lossy if values[name].size >= large and _is_roundable(values[name], dtypes[name])]
 
-    def whole(self, names: Collection[str]) -> ArrayRecord:
+    def whole(self, names: Collection[str], version: int | None = None) -> ArrayRecord:
         """Serialise all arrays of the shared model copy: those in ``names`` rounded to about ten bits, the rest exact."""
         values = self.replica.values
         dtypes = self.replica.dtypes
-        return change_record({n: Replaced(values[n], dtypes[n], Kind.VALUES if n in names else None) for n in values})
+        return change_record({n: Replaced(values[n], dtypes[n], Kind.VALUES if n in names else None) for n in values}, version)
 
     def round(self, names: Collection[str], model: Mapping[str, Tensor]) -> None:
         """Round the named arrays of the nodes' model copy, as a new version, and store that copy's distance to ``model``."""
@@ -220,13 +268,19 @@ class NegotiatedRing(Ring):
 
     def state(self) -> RecordDict:
         """Return the shared model copy, its recent diffs and its rounding state as records for a checkpoint."""
-        return RecordDict({**super().state(), _CHECKSUMS: self._checksums.record()})
+        state = RecordDict({**super().state(), _CHECKSUMS: self._checksums.record()})
+        if self._references:
+            state[_REFERENCES] = record_of(self._references.items())
+        return state
 
     def restore(self, state: RecordDict) -> None:
         """Restore the result of `state`; start empty if the checkpoint used another downlink."""
         checksums = _Checksums.in_checkpoint(state, _CHECKSUMS)
         super().restore(RecordDict() if checksums is None else state)
         self._checksums = checksums or _Checksums()
+        self._references = {}
+        if self.downlink.initial_arrays and _REFERENCES in state:
+            self._references = dict(arrays_in(state, _REFERENCES))
 
 
 def _moved_rows(tensor: Tensor, old: Values) -> Tensor:
@@ -278,8 +332,7 @@ class NegotiatedContents(Contents):
         model = self._begin(arrays, nodes)
         ring = self.ring
         known = nodes.by_id
-        versions_in_use = {node.version for node in known.values()}
-        ring.follow(model, step, self._dense_size, versions_in_use, settled=self._is_settled(nodes, asked))
+        self._follow(model, nodes, asked, step)
         names = ring.roundable()
         if names:  # the size is an estimate, because most rounds send no whole model
             dense_bytes = array_bytes(ArrayRecord({name: arrays[name] for name in names}))
@@ -293,6 +346,22 @@ class NegotiatedContents(Contents):
             forms[id_] = self._cheapest(known[id_], whole=known[id_].pause > 0)
             known[id_].pause = max(known[id_].pause - 1, 0)
         return forms
+
+    def _follow(self, model: Mapping[str, Tensor], nodes: Nodes, asked: Collection[int], step: float | None) -> None:
+        ring = self.ring
+        begins = not ring.replica.version
+        in_use = {node.version for node in nodes.by_id.values()}
+        bound = self._dense_size
+        if ring.downlink.initial_arrays and ring.chain(NOTHING) is not None:
+            in_use.add(1)  # by the nodes that are still to come
+            bound += self._dense_size
+        ring.follow(model, step, bound, in_use, settled=self._is_settled(nodes, asked))
+        if begins and ring.downlink.initial_arrays:
+            ring.begin_with_model(model)
+
+    def _chain(self, version: int, lacks: Collection[str] = ()) -> ArrayRecord | None:
+        chain = super()._chain(version)
+        return None if chain is None else self.ring.referring(chain, lacks)
 
     def _is_settled(self, nodes: Nodes, asked: Collection[int]) -> bool:
         """Whether most nodes seen so far hold the current model copy, and none of the ``asked`` is a newcomer."""
@@ -325,7 +394,11 @@ class NegotiatedContents(Contents):
         elif sizes[Form.REPLICA] is not None and size is not None:
             # A whole model would round the frozen arrays, so it also costs the bytes that make them exact again.
             sizes[Form.QUANTISED] = size + sum(self.ring.replica.values[name].nbytes for name in self.ring.exact_frozen)
-        return cheapest(sizes)
+        form = cheapest(sizes)
+        if form is Form.REPLICA and node.lacks:  # not the rounded model, for which all other nodes would have to round
+            changes = array_bytes(self._chain(node.version, node.lacks) or ArrayRecord())
+            return cheapest({Form.REPLICA: changes, Form.DENSE: self._dense_size})
+        return form
 
     def second_form(self, node: Node) -> Form:
         """Return the smallest usable encoding in which to resend the model to a node that could not decode it."""

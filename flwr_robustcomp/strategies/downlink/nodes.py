@@ -71,6 +71,7 @@ class Node:
     asked: int = 0  # the server's version when it last got a message
     debt: int = 0  # extra bytes spent on whole models instead of changes
     handlers: defaultdict[str, Handler] = field(default_factory=lambda: defaultdict(Handler))  # by the kind of message
+    lacks: frozenset[str] = frozenset()  # the digests of the initial arrays that it has asked for
 
     def built_on_replica(self, *, could: bool) -> None:
         """Record whether the node ``could`` apply model diffs. Each further failure suspends its diffs for longer."""

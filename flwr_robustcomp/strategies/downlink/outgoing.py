@@ -19,7 +19,18 @@ from flwr.serverapp import Grid
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.downlink import Downlink, Form
-from flwr_robustcomp.downlink.records import HEADER, HELD, RESEND, UNPACKED, Header, Held, Resend, array_bytes, shares_data
+from flwr_robustcomp.downlink.records import (
+    HEADER,
+    HELD,
+    RESEND,
+    UNPACKED,
+    Header,
+    Held,
+    Resend,
+    array_bytes,
+    references_in,
+    shares_data,
+)
 from flwr_robustcomp.errors import WorkerError, printable, require
 from flwr_robustcomp.flower import LOG, Metadata, addressed, answering, sent_again
 from flwr_robustcomp.packing.spared import is_small_model
@@ -45,6 +56,8 @@ class Sent:
     base: Held | None = None  # the version that the changes in the message build on, if it has any
     again: int = 0  # how many times the model was sent again
     bundled: bool = False  # whether the last message travels in bundles
+    references: frozenset[str] = frozenset()  # the digests of the initial arrays that the last message only refers to
+    lacked: bool = False  # whether the node has asked for some of these, which gives it one more resend
 
     @property
     def node(self) -> int:
@@ -298,6 +311,8 @@ class Outgoing:
             return False
         if not self.negotiates:
             return isinstance(self._grid, Grid)
+        if self.downlink.initial_arrays:
+            require(isinstance(self._grid, Grid), "downlink.initial_arrays", True, "false with Flower's old API")
         small = is_small_model(stored.shape for stored in wire.npy.shared_model(arrays).stored.values())
         return not small and (isinstance(self._grid, Grid) or not self.downlink.exact)
 
@@ -311,14 +326,17 @@ class Outgoing:
         if isinstance(self.contents, NegotiatedContents):
             self.contents.ring.folded = self.folded
         forms = self.contents.take(arrays, self._nodes, asked, step)
-        shared: dict[object, RecordDict] = {}
+        shared: dict[object, tuple[RecordDict, frozenset[str]]] = {}
         for id_, form in forms.items():
             sent, node = self._sent[id_], self._nodes.by_id[id_]
             sent.base = self.contents.held(node.version) if form is Form.REPLICA else None
-            if (encoding := (id(sent.plain), form, sent.base, node.older)) not in shared:
-                shared[encoding] = self.contents.of(sent.plain, form, node)
+            encoding = (id(sent.plain), form, sent.base, node.older, node.lacks)
+            if encoding not in shared:
+                content = self.contents.of(sent.plain, form, node)
+                shared[encoding] = content, references_in(content)
+            content, sent.references = shared[encoding]
             if form is Form.QUANTISED or isinstance(self._grid, Grid):
-                sent.message = addressed(shared[encoding], sent.message.metadata)
+                sent.message = addressed(content, sent.message.metadata)
         self._log_missed(forms)
         return [*forms.values()]
 
@@ -372,14 +390,17 @@ class Outgoing:
         self._handler(sent).answered(packed=sent.packed, bundles=reads_bundles)
         if self.downlink is None:
             return None
-        if self.negotiates and sent.base is not None:
+        if RESEND in content and (why := self._read_lacks(Resend.read(content[RESEND]), sent)) is not None:
+            return why
+        needs_replica = sent.base is not None and sent.base.version > 0
+        if self.negotiates and needs_replica:
             node.built_on_replica(could=RESEND not in content)
             if node.losses == _REPORTED_LOSSES:
                 LOG.warning(_LOSES_STATE, sent.node)
         if RESEND in content:
             asks = Resend.read(content[RESEND])
             node.version, why = self._known(asks), printable(asks.why, 200)
-            if (sent.bundled and not reads_bundles) or (self.negotiates and sent.compressed and sent.base is None):
+            if (sent.bundled and not reads_bundles) or (self.negotiates and sent.compressed and not needs_replica):
                 node.older = True
                 return _OLDER % why
             return why
@@ -391,6 +412,20 @@ class Outgoing:
                 )
         return None
 
+    def _read_lacks(self, asks: Resend, sent: Sent) -> str | None:
+        """Note the initial arrays that a node asks for, and return its reason; None if it asks for none."""
+        if asks.lacks is None:
+            lacks, why = sent.references, "it runs an older release, which has no initial arrays"
+        else:
+            lacks, why = sent.references.intersection(asks.lacks), printable(asks.why, 200)
+        if not lacks:
+            return None
+        node = self._nodes.by_id[sent.node]
+        node.lacks |= lacks
+        node.version = self._known(asks)
+        sent.lacked = True
+        return why
+
     def _known(self, said: Held) -> int:
         return 0 if self.contents.ring is None else self.contents.ring.known(said)
 
@@ -399,10 +434,10 @@ class Outgoing:
     def _now(self, asking: Iterable[tuple[Sent, str]]) -> list[Sent]:
         """Log each (message, reason) for which a node could not decode the model; return the messages to resend this round."""
         in_time = self._deadline is None or time.monotonic() < self._deadline
-        most = (1 if self.downlink is None else self.downlink.resends) if in_time else 0
+        most = 1 if self.downlink is None else self.downlink.resends
         now: list[Sent] = []
         for sent, why in asking:
-            if at_once := sent.packed and sent.again < most:
+            if at_once := in_time and sent.packed and sent.again < most + sent.lacked:
                 self.traffic.again[sent.node] = why
                 now.append(sent)
             when = "" if at_once else "when it is next asked "
@@ -432,13 +467,18 @@ class Outgoing:
     def _second(self, sent: Sent) -> RecordDict:
         """Return the content to resend to a node that could not decode its message."""
         node, failed, sent.base = self._nodes.by_id[sent.node], sent.base, None
+        if sent.references & node.lacks:
+            failed = None  # the changes were not at fault
+        sent.references = frozenset()
         if self._handler(sent).blind or not sent.compressed:
             return sent.plain
         form, held = self.contents.second_form(node), self.contents.held(node.version)
         if form is Form.REPLICA and held == failed:
             form = Form.DENSE
         sent.base = held if form is Form.REPLICA else None
-        return self.contents.of(sent.plain, form, node)
+        content = self.contents.of(sent.plain, form, node)
+        sent.references = references_in(content)
+        return content
 
     # -- checkpoints ------------------------------------------------------------------------------------------------------
 
