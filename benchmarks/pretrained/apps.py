@@ -30,11 +30,13 @@ class App:
             return importlib.import_module(f"{self.package}.{name}")
 
     def run_config(self, data: Path) -> dict[str, Any]:
-        """Return the app's defaults with its data set."""
+        """Return the app's defaults with its data set, and without the plugin's settings."""
         if not (dataset := data.resolve() / self.dataset).is_dir():
             raise SystemExit(f"--data must hold the folder {self.dataset}, got {data}")
         manifest = tomllib.loads((self.folder / "pyproject.toml").read_text(encoding="utf-8"))
-        return {**manifest["tool"]["flwr"]["app"]["config"], "data": str(dataset), "learning-rate": self.learning_rate}
+        defaults = manifest["tool"]["flwr"]["app"]["config"]
+        del defaults["robustcomp"]
+        return {**defaults, "data": str(dataset), "learning-rate": self.learning_rate}
 
 
 _EXAMPLES = Path(__file__).parents[2] / "examples" / "pretrained"

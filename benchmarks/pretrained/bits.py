@@ -17,14 +17,15 @@ from benchmarks.pretrained.training import FIRST_SEED, prepare_process, recorded
 
 TEST_EXAMPLES = 3000
 
-SEEDS = {"resnet18": 2, "minilm": 2, "distilgpt2": 1, "mlp": 3, "cnn": 3, "from-scratch": 3}
+SEEDS = {"resnet18": 2, "minilm": 2, "distilgpt2": 1, "mlp": 3, "cnn": 3, "from-scratch": 3, "devices": 3}
 
 SERVERS = {
-    "resnet18": ("default", "bits-1/8"),
+    "resnet18": ("default", "bits-1/8", "nncodec-5-0"),
     "minilm": ("default", "bits-1/4"),
     "distilgpt2": ("fedavg", "bits-1/4"),
     "mlp": ("fedavg", "fed-trimmed-avg", "default", "bits-1/4", "bits-1/32", "undefended-1/4", "nncodec-3-0", "nncodec-12-0"),
-    "from-scratch": ("default", "bits-1/4"),
+    "from-scratch": ("default", "bits-1/8"),
+    "devices": ("fedavg", "fed-trimmed-avg", "default", "bits-1/8", "held-1/8"),
 }
 
 NNCODEC_SETTINGS = ("3-0", "4-0", "12-0", "3-2", "2-2.5", "1-3")
@@ -41,13 +42,14 @@ def _run(options: argparse.Namespace, app: str, server: str, attack: str, seed: 
 
 
 def _show(options: argparse.Namespace, app: str, server: str, attack: str = "none", seeds: Iterable[int] = ()) -> None:
-    """Print a server's accuracy, and how many times fewer bytes travel in the rounds after the first."""
+    """Print a server's accuracy, and how many times fewer bytes travel in the rounds after the first, and in all."""
     runs = [_run(options, app, server, attack, seed) for seed in seeds or range(FIRST_SEED, FIRST_SEED + SEEDS[app])]
     accuracies = [run["accuracy"] for run in runs]
     later = [ratio for run in runs for ratio in run["fewer_bytes"][1:]]
     line = f"{app:14}{server:18}{attack:15}{fmean(accuracies):.1f} {accuracies}"
     if later:
-        line += f", {harmonic_mean(later):.0f} times fewer bytes"
+        in_all = harmonic_mean([ratio for run in runs for ratio in run["fewer_bytes"]])
+        line += f", {harmonic_mean(later):.0f} times fewer bytes, {in_all:.1f} with the first round"
     if app == "distilgpt2":
         line += f", first and last loss {runs[0]['losses']}"
     if "slower" in runs[0]:

@@ -15,6 +15,7 @@ import re
 import shutil
 import tempfile
 import time
+from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
@@ -27,7 +28,7 @@ from benchmarks.harness.deployment.superlink import SUPERNODES, Deployment, wait
 from benchmarks.harness.machine import describe
 from benchmarks.harness.run_config import run_config_toml
 from benchmarks.harness.tcp_counter import TcpCounter
-from benchmarks.harness.two_lines import edit
+from benchmarks.harness.two_lines import Edit, edit
 from benchmarks.harness.usage import Usage
 from benchmarks.pretrained.apps import APPS, RESULTS, append_run, read_runs
 from benchmarks.pretrained.training import FIRST_SEED
@@ -36,7 +37,7 @@ from flwr_robustcomp.simulations.report.link_time import Saving, saving
 from flwr_robustcomp.simulations.trial.plan import plan
 
 APP, NODES = APPS["resnet18"], 3
-_SCHEDULE = {"num-server-rounds": 8, "local-steps": 12, "min-nodes": NODES, "root-examples": 0}
+SCHEDULE = {"num-server-rounds": 8, "local-steps": 12, "min-nodes": NODES, "root-examples": 0}
 _LAST, _SHORTFALL = 3, 0.01
 """The level is FedAvg's mean accuracy in so many last rounds, less so much."""
 
@@ -69,10 +70,10 @@ _STOPWATCH = (
 )
 
 
-def _copy_app(folder: Path, config: dict[str, Any], *, plugin: bool) -> Path:
-    """Copy the app with a run config and a stopwatch, with or without the plugin."""
+def _copy_app(folder: Path, config: dict[str, Any], edits: Iterable[Edit]) -> Path:
+    """Copy the app with another run config, and edit its code."""
     shutil.copytree(APP.folder, folder)
-    edit(folder, (() if plugin else _WITHOUT_PLUGIN) + _STOPWATCH)
+    edit(folder, edits)
     manifest = folder / "pyproject.toml"
     head, table, _ = manifest.read_text(encoding="utf-8").partition("[tool.flwr.app.config]\n")
     manifest.write_text(head + table + run_config_toml(config), encoding="utf-8")
@@ -80,7 +81,7 @@ def _copy_app(folder: Path, config: dict[str, Any], *, plugin: bool) -> Path:
 
 
 def measure(config: dict[str, Any], recipe: str, supernode: str, mbit: float) -> dict[str, Any]:
-    """Run a deployment; return the bytes of memory of an idle node after the run, and the rounds.
+    """Run a deployment; return an idle node's bytes of memory, all bytes on a node's socket, and the rounds.
 
     A round has its accuracy, its seconds, the bytes of a node, and processor seconds by command.
     """
@@ -88,7 +89,8 @@ def measure(config: dict[str, Any], recipe: str, supernode: str, mbit: float) ->
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="links-")))
         times = folder / "times.json"
-        app = _copy_app(folder / "app", config | {"model": str(weights), "times": str(times)}, plugin=recipe != "fedavg")
+        edits = (_WITHOUT_PLUGIN if recipe == "fedavg" else ()) + _STOPWATCH
+        app = _copy_app(folder / "app", config | {"model": str(weights), "times": str(times)}, edits)
         deployment = stack.enter_context(Deployment(folder / "deployment"))
         links = {f"node-{index}": stack.enter_context(TcpCounter(deployment.port, mbit, LATENCY)) for index in range(NODES)}
         deployment.register(*links)
@@ -111,6 +113,7 @@ def measure(config: dict[str, Any], recipe: str, supernode: str, mbit: float) ->
         wait_for(is_over, "the run", patience=7200)
         if not times.exists() or len(_COMPLETE.findall(run.log)) != config["timed-rounds"]:
             raise RuntimeError(f"the run failed or lacks replies:\n{run.log[-3000:]}")
+        socket_bytes = sum(link.down + link.up for link in links.values()) // NODES
         deployment.status()  # meanwhile the last message's process ends
         idle_bytes = deployment.memory("node-0")
         rounds = json.loads(times.read_text(encoding="utf-8"))
@@ -120,14 +123,14 @@ def measure(config: dict[str, Any], recipe: str, supernode: str, mbit: float) ->
         record | {field: round(after[field] - before[field], 2) for field in after}
         for record, (before, after) in zip(rounds[1:], itertools.pairwise(totals), strict=True)
     ]
-    return {"idle_bytes": idle_bytes, "rounds": records}
+    return {"idle_bytes": idle_bytes, "socket_bytes": socket_bytes, "rounds": records}
 
 
 def estimate(data: Path, rounds: int) -> dict[str, Any]:
     """Simulate both recipes on seed 0, as `robustcomp trial` does; return its estimate of the saving, and the accuracies."""
-    config = APP.run_config(data) | _SCHEDULE | {"num-server-rounds": rounds}
+    config = APP.run_config(data) | SCHEDULE | {"num-server-rounds": rounds}
     with tempfile.TemporaryDirectory(prefix="links-") as folder:
-        edit(app := shutil.copytree(APP.folder, Path(folder, "app")), _WITHOUT_PLUGIN)
+        app = _copy_app(Path(folder, "app"), config, _WITHOUT_PLUGIN)
         trial = plan({"path": str(app), "run_config": config}, NODES, seeds=1)
         scenarios = {cell.group.strategy: cell.scenario for cell in trial.suite.cells() if not cell.scenario.byzantine}
         dense, packed = (run_scenario(scenarios[label]) for label in ("your FedAvg", "default"))
@@ -148,7 +151,7 @@ def level_of(file: Path, mbit: float) -> float:
     All of its runs count, because even two runs on one seed can end over a point apart.
     """
     runs = [run["rounds"] for run in read_runs(file, recipe="fedavg", mbit=mbit)]
-    whole_runs = [rounds for rounds in runs if len(rounds) == _SCHEDULE["num-server-rounds"]]
+    whole_runs = [rounds for rounds in runs if len(rounds) == SCHEDULE["num-server-rounds"]]
     last = [record["accuracy"] for rounds in whole_runs for record in rounds[-_LAST:]]
     return fmean(last) - _SHORTFALL if last else math.nan
 
@@ -220,19 +223,19 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=RESULTS / "links.jsonl")
     parser.add_argument("--mbit", type=float, nargs="+", default=[10], help="of each node, in each direction")
     parser.add_argument("--seeds", type=int, nargs="+", default=range(FIRST_SEED, FIRST_SEED + 3))
-    parser.add_argument("--rounds", type=int, default=_SCHEDULE["num-server-rounds"], help="stop the schedule early")
+    parser.add_argument("--rounds", type=int, default=SCHEDULE["num-server-rounds"], help="stop the schedule early")
     parser.add_argument("--only", nargs="+", choices=COMBINATIONS, default=COMBINATIONS, help="the combinations to run")
     parser.add_argument("--trial", action="store_true", help="also check the estimate of robustcomp trial")
     options = parser.parse_args()
-    if not 2 <= options.rounds <= _SCHEDULE["num-server-rounds"]:
-        parser.error(f"--rounds must be from 2 to {_SCHEDULE['num-server-rounds']}, got {options.rounds}")
+    if not 2 <= options.rounds <= SCHEDULE["num-server-rounds"]:
+        parser.error(f"--rounds must be from 2 to {SCHEDULE['num-server-rounds']}, got {options.rounds}")
     if options.trial and not {STOCK, "default/flower"} <= set(options.only):
         parser.error(f"--only must include {STOCK} and default/flower for --trial, got {' '.join(options.only)}")
     chosen = [fields for name, fields in COMBINATIONS.items() if name in options.only]
     for seed, mbit, fields in itertools.product(options.seeds, options.mbit, chosen):
         case = fields | {"mbit": mbit, "seed": seed}
         if not read_runs(options.out, **case):
-            config = APP.run_config(options.data) | _SCHEDULE | {"seed": seed, "timed-rounds": options.rounds}
+            config = APP.run_config(options.data) | SCHEDULE | {"seed": seed, "timed-rounds": options.rounds}
             machine = {"machine": describe(), "load": round(os.getloadavg()[0], 1)}
             append_run(options.out, case | machine | measure(config, **fields, mbit=mbit))
         show(read_runs(options.out, **case)[0])

@@ -41,6 +41,7 @@ class Task:
     clean: Any = None
     optimiser: Callable[..., torch.optim.Optimizer] = torch.optim.AdamW
     batch: int = _BATCH
+    fraction: float = 1.0  # of the nodes, which trains in a round
 
     def arrays(self) -> ArrayRecord:
         """Return what travels: everything but frozen parameters."""
@@ -92,14 +93,14 @@ def _fashion(data: Path) -> tuple[Tensor, Tensor]:
     return APPS["resnet18"].module("task").load_data(str(data / "fashion-mnist"), train=True)
 
 
-def _dirichlet_shares(labels: Tensor, seed: int, alpha: float = 0.5) -> list[Any]:
-    """Divide each class among ten nodes by a Dirichlet distribution."""
+def _dirichlet_shares(labels: Tensor, seed: int, alpha: float = 0.5, nodes: int = 10) -> list[Any]:
+    """Divide each class among the nodes by a Dirichlet distribution."""
     rng = np.random.default_rng(seed)
     owners = np.empty(len(_TRAINING), int)
     for label in range(10):
         rows = np.flatnonzero(labels[_TRAINING] == label)
-        owners[rows] = rng.choice(10, len(rows), p=rng.dirichlet([alpha] * 10))
-    return [np.flatnonzero(owners == node) for node in range(10)]
+        owners[rows] = rng.choice(nodes, len(rows), p=rng.dirichlet([alpha] * nodes))
+    return [np.flatnonzero(owners == node) for node in range(nodes)]
 
 
 def cnn(data: Path, seed: int) -> Task:
@@ -108,16 +109,32 @@ def cnn(data: Path, seed: int) -> Task:
     return _cnn_task(images, labels, _dirichlet_shares(labels, seed), seed)
 
 
+def _mlp() -> nn.Module:
+    return nn.Sequential(nn.Flatten(), nn.Linear(784, 640), nn.ReLU(), nn.Linear(640, 10))
+
+
+def initial_mlp(context: Context) -> dict[str, Tensor]:
+    """Draw the first model of `mlp` and `devices` from the run's seed, as the server does."""
+    torch.manual_seed(context.run_config["seed"])
+    return _mlp().state_dict()
+
+
 def mlp(data: Path, seed: int) -> Task:
     """Fashion-MNIST on ten very non-IID nodes, which train 508,810 weights with SGD. The default adds its momentum."""
     images, labels = _fashion(data)
-    model = nn.Sequential(nn.Flatten(), nn.Linear(784, 640), nn.ReLU(), nn.Linear(640, 10))
+    model = _mlp()
 
     def predict(rows: Any) -> tuple[Tensor, Tensor]:
         return model(images[rows] / 255), labels[rows]
 
     shares = _dirichlet_shares(labels, seed, alpha=0.2)
     return Task(model, predict, shares, np.arange(50_000, 60_000), _decaying(0.05, 20), seed, optimiser=torch.optim.SGD)
+
+
+def devices(data: Path, seed: int) -> Task:
+    """As `mlp`, but on 100 non-IID devices, of which ten train in each of 100 rounds."""
+    shares = _dirichlet_shares(_fashion(data)[1], seed, nodes=100)
+    return replace(mlp(data, seed), shares=shares, rates=_decaying(0.05, 100), fraction=0.1)
 
 
 def _decaying(rate: float, rounds: int) -> list[float]:
@@ -185,8 +202,8 @@ def transformer(data: Path, seed: int, width: int = _WIDTH, hidden: int = 2 * _W
 
 
 def from_scratch(data: Path, seed: int) -> Task:
-    """As `transformer`, but with 433,536 weights, which three nodes train for 60 rounds."""
-    task = transformer(data, seed, width=128, hidden=512)
+    """As `transformer`, but with 1,653,376 weights, which three nodes train for 60 rounds."""
+    task = transformer(data, seed, width=256, hidden=1024)
     return replace(task, shares=np.array_split(np.concatenate(task.shares), 3), rates=_decaying(0.002, 60), batch=8)
 
 
@@ -237,6 +254,7 @@ TASKS = {
     "scanner": scanner,
     "backdoor": backdoor,
     "mlp": mlp,
+    "devices": devices,
     "from-scratch": from_scratch,
     "distilgpt2": distilgpt2,
 }

@@ -27,6 +27,7 @@ from benchmarks.pretrained.tasks import TASKS, Task
 from flwr_robustcomp import Settings, configured_mod
 from flwr_robustcomp.clients import GradientAscent, Zero
 from flwr_robustcomp.component import Component, build
+from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.attacks import ATTACKS, AttackerData, Collusion, HiddenAscent
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
@@ -56,6 +57,7 @@ PLUGIN: dict[str, dict[str, Any]] = {
     "default": {},
     "strict": {"robustcomp.strategy.strict": True},
     **{f"bits-1/{n}": {"robustcomp.bits": 1 / n} for n in (2, 4, 8, 16, 32)},
+    "held-1/8": {"robustcomp.bits": 1 / 8, "robustcomp.downlink.initial_arrays": "benchmarks.pretrained.tasks:initial_mlp"},
     "undefended-1/4": {"robustcomp.bits": 1 / 4, "robustcomp.strategy.trim": 0},
     **COMPRESSORS,
     **{
@@ -165,8 +167,7 @@ def _start_app(app: str, strategy: Any, grid: Any, config: dict[str, Any]) -> tu
         return runs[0][0]
 
     server_app = APPS[app].module("server_app")
-    replaced = "configured_strategy" if app == "resnet18" else "FedAvg"
-    with mock.patch.object(server_app, replaced, return_value=mock.Mock(start=start)):
+    with mock.patch.object(server_app, "configured_strategy", return_value=mock.Mock(start=start)):
         server_app.main(grid, Context(grid.run.run_id, 0, {}, RecordDict(), config))
     return runs[0]
 
@@ -178,7 +179,8 @@ def _start_task(task: Task, strategy: Any, grid: Any) -> tuple[Result, Evaluate]
     def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
         return task.evaluate(server_round, arrays) if server_round in (0, rounds) else None
 
-    return strategy.start(grid, task.arrays(), rounds, evaluate_fn=evaluate), evaluate
+    with seeded_python(task.seed, "sample"):
+        return strategy.start(grid, task.arrays(), rounds, evaluate_fn=evaluate), evaluate
 
 
 def measure(
@@ -197,7 +199,7 @@ def measure(
         config["test-examples"] = test_examples
     make_strategy = _constructor(server, config, nodes)
     root = {"root": _root(task, config)} if server in ROOTED else {}
-    strategy = make_strategy(fraction_evaluate=0.0, **root)
+    strategy = make_strategy(fraction_train=1.0 if task is None else task.fraction, fraction_evaluate=0.0, **root)
     if server in PLUGIN:
         strategy.draw_from(seed)
     client_app = ClientApp(mods=_mods(server, attack, attackers=range(nodes // 5)))

@@ -6,11 +6,18 @@ import numpy as np
 import torch
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
+from transformers import AutoModel
 
+from flwr_robustcomp import configured_mod
 from minilm_app import task
 
-app = ClientApp()
+app = ClientApp(mods=[configured_mod])
 load_model = cache(task.Classifier)
+
+
+def initial_arrays(context: Context) -> dict[str, torch.Tensor]:
+    """Return the pretrained weights, which this node loads in any case."""
+    return AutoModel.from_pretrained(context.run_config["model"]).state_dict()
 
 
 @app.train()

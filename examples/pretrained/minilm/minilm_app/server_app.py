@@ -5,6 +5,7 @@ from flwr.app import ArrayRecord, Context, MetricRecord
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 
+from flwr_robustcomp import configured_strategy
 from minilm_app import task
 
 app = ServerApp()
@@ -29,5 +30,6 @@ def main(grid: Grid, context: Context) -> None:
         return MetricRecord({"loss": loss, "accuracy": accuracy})
 
     strategy = FedAvg(fraction_evaluate=0.0, min_train_nodes=nodes, min_available_nodes=nodes)
+    strategy = configured_strategy(strategy, config)
     result = strategy.start(grid=grid, initial_arrays=ArrayRecord(model.state_dict()), num_rounds=rounds, evaluate_fn=evaluate)
     print(f"accuracy after the last round: {result.evaluate_metrics_serverapp[rounds]['accuracy']:.3f}")

@@ -9,9 +9,14 @@ from flwr.clientapp import ClientApp
 
 from flwr_robustcomp import configured_mod
 from resnet_app import task
-from resnet_app.model import resnet18
+from resnet_app.model import pretrained_weights, resnet18
 
 app = ClientApp(mods=[configured_mod])
+
+
+def initial_arrays(context: Context) -> dict[str, torch.Tensor]:
+    """Return the pretrained weights. If this node does not have them, the server sends them."""
+    return pretrained_weights(context.run_config["model"], download=False)
 
 
 @app.train()

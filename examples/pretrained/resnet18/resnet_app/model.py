@@ -3,6 +3,7 @@
 from functools import partial
 from pathlib import Path
 
+from safetensors.torch import load_file
 from torch import Tensor, nn
 
 CLASSES = 10
@@ -36,13 +37,17 @@ def resnet18() -> nn.Module:
     return model
 
 
-def pretrained(name: str) -> nn.Module:
-    """Return the network with a new head and the weights of a folder or of a model on Hugging Face."""
-    # Only the server needs these, and a SuperNode imports the app anew for every message.
-    from huggingface_hub import hf_hub_download  # noqa: PLC0415
-    from safetensors.torch import load_file  # noqa: PLC0415
+def pretrained_weights(name: str, *, download: bool = True) -> dict[str, Tensor]:
+    """Return the weights of a folder or of a model on Hugging Face."""
+    if Path(name).is_dir():
+        return load_file(Path(name, "model.safetensors"))
+    from huggingface_hub import hf_hub_download  # noqa: PLC0415 - a SuperNode imports the app anew for every message
 
-    file = Path(name, "model.safetensors") if Path(name).is_dir() else hf_hub_download(name, "model.safetensors")
+    return load_file(hf_hub_download(name, "model.safetensors", local_files_only=not download))
+
+
+def pretrained(name: str) -> nn.Module:
+    """Return the network with pretrained weights and a new head."""
     model = resnet18()
-    model.load_state_dict(load_file(file) | model.fc.state_dict(prefix="fc."))
+    model.load_state_dict(pretrained_weights(name) | model.fc.state_dict(prefix="fc."))
     return model
