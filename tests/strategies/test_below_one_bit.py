@@ -12,6 +12,7 @@ from flwr_robustcomp.simulations.attacks import Collusion
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
+from tests.integration.test_ordinary_training import summed
 from tests.support import old_apps
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise, record, values
@@ -128,6 +129,25 @@ def test_the_apps_own_strategy_trains(make):
     assert error(federation.run(START, 12, strategy=configured_strategy(make(), federation.config))) < 0.25
     assert not federation.faults
     assert bits(federation, 12)[0] < 0.26
+
+
+def test_control_variates_that_the_nodes_replace_do_not_drift(caplog):
+    ours, theirs = summed(shape=SHAPE, bits=0.25)["c"], summed(shape=SHAPE, mod=None)["c"]
+    assert np.linalg.norm(ours - theirs) < 0.02 * np.linalg.norm(theirs)
+    assert caplog.text.count("The bits rise") == 1
+
+
+def test_replies_that_are_padded_with_zeros_stay_small_and_train():
+    held = np.arange(128)[:, None] < np.array([64, 64, 96, 128, 128])[:, None, None]
+
+    class ByRank(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            mean, metrics = super().aggregate_train(server_round, replies)
+            return record({"w": values(mean)["w"] / held.mean(axis=0, dtype="f")}), metrics
+
+    federation = Federation(lambda model, node, round_: {"w": regression()(model, node, round_)["w"] * held[node]}, bits=0.25)
+    final = federation.run(START, 6, strategy=configured_strategy(ByRank(fraction_evaluate=0.0), federation.config))
+    assert error(final) < 0.25 and max(bits(federation, 6)) < 0.3
 
 
 def test_a_strategy_may_change_the_form_of_the_model():

@@ -54,6 +54,7 @@ def test_no_vector_moves_the_model_far(kind: str, name: str) -> None:
 
 READ = {
     "FedAvg": ("exact array: huge", "buffer: negative", "tie: of arrays that only begin equal", "size: large"),
+    "FedAvg, half a bit": ("update: times -1000", "update: partly in frozen", "exact array: huge"),
     "FedAvg, qsgd": ("update: partly in frozen",),
     "FedMedian, updates": ("update: times 1e+30",),
     "QFedAvg": ("loss: 0", "loss: huge", "records: metrics under the model's key"),

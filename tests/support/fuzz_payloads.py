@@ -30,6 +30,7 @@ __all__ = ["Finding", "Subject", "fuzz", "subjects"]
 
 _SIZES = (1, 7, 23, 64, 150)
 _SHAPES = ((130, 33), (1, 5), (33, 33))
+_FOLDED_SHAPES = ((130, 381), *_SHAPES[1:])
 _OF_MODELS = (Arraywise(1), Arraywise(), Arraywise(4), MaskedDrive(), MaskedDrive(either_scale=True))
 
 
@@ -88,14 +89,15 @@ def subjects(seed: int = 0) -> list[Subject]:
                     own = wire.stype_of(compressor)  # some send vectors without zeros under another name
                     honest = tuple(array.data for array in arrays if array.stype == own)
                     found.append(Subject(compressor, shape, dtype, honest))
+    found += [_on_a_model(Arraywise(0.5), dtype, rng, _FOLDED_SHAPES) for dtype in DTYPES.values()] * 2
     return found + [_on_a_model(compressor, dtype, rng) for compressor in _OF_MODELS for dtype in DTYPES.values()] * 8
 
 
-def _on_a_model(compressor: Compressor, dtype: torch.dtype, rng: np.random.Generator) -> Subject:
+def _on_a_model(compressor: Compressor, dtype: torch.dtype, rng: np.random.Generator, shapes=_SHAPES) -> Subject:
     """Return a form that knows the arrays, on updates with frozen arrays and untouched rows."""
-    reader, arrays = compressor.for_shapes(_SHAPES), []
+    reader, arrays = compressor.for_shapes(shapes), []
     for share in (0.0, 0.02, 0.1, 0.5, 0.99, 1.0):
-        parts = [rng.standard_normal(shape) * (rng.random((shape[0], 1)) < share) for shape in _SHAPES]
+        parts = [rng.standard_normal(shape) * (rng.random((shape[0], 1)) < share) for shape in shapes]
         x = torch.from_numpy(np.concatenate([part.ravel() for part in parts])).to(dtype)
         senders = [reader, reader.sparing([2])] if isinstance(reader, Arraywise) else [reader]
         arrays += [wire.pack(sender.compress(x), sender) for sender in senders]

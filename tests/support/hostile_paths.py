@@ -47,8 +47,8 @@ class Path:
         Those that follow the compression.
     control : bool
         Whether every node sends a control variate in a further ArrayRecord.
-    large : bool
-        Whether the model is large enough for the default compressor to round it.
+    shape : tuple of int
+        Of the model's largest array. The default compressor rounds and folds only large ones.
     counter : bool
         Whether the model may hold an integer. Flower's QFedAvg takes none, and nor does its clipping.
     """
@@ -58,7 +58,7 @@ class Path:
     settings: Mapping[str, Any] = field(default_factory=dict)
     mods: tuple[Any, ...] = ()
     control: bool = False
-    large: bool = False
+    shape: tuple[int, int] = (8, 4)
     counter: bool = True
 
 
@@ -143,7 +143,8 @@ _UPDATE, _QSGD = {"reply": "update"}, {"compressor.name": "qsgd"}
 
 PATHS: dict[str, Path] = {
     "FedAvg": Path(new.FedAvg),
-    "FedAvg, large model": Path(new.FedAvg, large=True),
+    "FedAvg, large model": Path(new.FedAvg, shape=(128, 130)),
+    "FedAvg, half a bit": Path(new.FedAvg, settings={"bits": 0.5}, shape=(128, 512)),
     "FedAvg, control variates": Path(new.FedAvg, control=True),
     "FedAvg, qsgd": Path(new.FedAvg, settings=_QSGD),
     "FedAvg, updates": Path(new.FedAvg, settings=_UPDATE),
@@ -156,7 +157,7 @@ PATHS: dict[str, Path] = {
     "empty FedAvg subclass, updates": Path(Empty, settings=_UPDATE),
     "empty FedAdam subclass": Path(lambda: EmptyAdam(**_ADAM)),
     "aggregate_arrayrecords": Path(FlowersMean),
-    "aggregate_arrayrecords, large model": Path(FlowersMean, large=True),
+    "aggregate_arrayrecords, large model": Path(FlowersMean, shape=(128, 130)),
     "aggregate_arrayrecords, top-k": Path(FlowersMean, settings={"compressor.name": "top-k", "compressor.ratio": 0.5}),
     "weights from metrics": Path(Weighted, _CHOSEN),
     "FedNova": Path(Nova, _CHOSEN),

@@ -36,7 +36,7 @@ _ROUNDING = 1e-3
 """Relative to a bound. Weights near 1 are rounded to 1e-7, which is 1e-5 of the smallest bound."""
 
 
-def _model(*, large: bool, counter: bool) -> Model:
+def _model(shape: tuple[int, int], *, counter: bool) -> Model:
     """Return a model with tied, frozen and non-negative arrays, PyTorch's buffers, and statistics that travel exactly."""
     rng = np.random.default_rng(0)
     embedding, frozen = rng.standard_normal((2, 6, 4))
@@ -45,7 +45,7 @@ def _model(*, large: bool, counter: bool) -> Model:
         "frozen": frozen,
         "twin": frozen,
         "counts": np.full((2, 4), 1e-4),
-        "w": rng.standard_normal((128, 130) if large else (8, 4)),
+        "w": rng.standard_normal(shape),
         "bn.running_mean": -np.ones(4),
         "bn.running_var": np.full(4, 1e-4),
         **({_COUNTER: np.asarray(7)} if counter else {}),
@@ -102,7 +102,7 @@ class Trial:
         self.path = path = PATHS[name]
         self.is_old, self.private = isinstance(path.strategy(), OldApiStrategy), path.bound is None
         self.attackers = 1 if self.private else ATTACKERS
-        self.model = _model(large=path.large, counter=path.counter and not self.private)
+        self.model = _model(path.shape, counter=path.counter and not self.private)
         self._config = {f"robustcomp.{key}": value for key, value in path.settings.items()}
         self._grid = InProcessGrid(ClientApp(), NODES)
         strategy, requests, _ = self._ask()
