@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, cast
 
-__all__ = ["foreign_link", "open_own", "open_regular", "replace_file", "replacing", "sync_folder"]
+__all__ = ["files_below", "foreign_link", "open_own", "open_regular", "replace_file", "replacing", "sync_folder"]
 
 # Flags that a platform lacks become 0: Windows has neither of the first two, and only Windows has the third.
 _NO_FOLLOW: int = getattr(os, "O_NOFOLLOW", 0)
@@ -47,6 +47,18 @@ def replace_file(path: Path, data: bytes) -> None:
     """Atomically replace a file's content with ``data``; see `replacing`."""
     with replacing(path) as file:
         file.write(data)
+
+
+def files_below(top: Path, *, skip_beside: str = "") -> Iterator[Path]:
+    """Yield the visible files in a folder at any depth, in order and through links; skip folders with a file of some name."""
+    visited = set()
+    for folder, below, names in os.walk(top, followlinks=True):
+        if skip_beside in names or os.path.realpath(folder) in visited:
+            below.clear()
+            continue
+        visited.add(os.path.realpath(folder))
+        below[:] = sorted(name for name in below if not name.startswith("."))
+        yield from filter(os.path.isfile, (Path(folder, name) for name in sorted(names) if not name.startswith(".")))
 
 
 def sync_folder(path: Path) -> None:

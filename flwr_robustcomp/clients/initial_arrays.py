@@ -5,6 +5,7 @@ An array is used only if it has the digest that the server names. A wrong or dam
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import Any
 import numpy as np
 from flwr.app import Array, ArrayRecord, Context
 
+from flwr_robustcomp._internal.files import files_below
 from flwr_robustcomp.clients.node_config import INITIAL_ARRAYS, node_paths
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.compressors.coding.values import Values, rounded
@@ -47,10 +49,13 @@ def resolved(arrays: ArrayRecord, context: Context) -> ArrayRecord:
         if search.missing:
             search.read(name, source)
     if search.missing:
-        why = f"lacks {len(search.missing)} of {len(search.missing) + len(search.found)} initial arrays"
+        lacking = [label.partition(":")[2] for label, digest in digests.items() if digest in search.missing]
+        why = f"lacks {len(search.missing)} of {len(set(digests.values()))} initial arrays, such as {lacking[0][:64]!r}"
         detail = "; ".join(search.notes) or f"its node config has no {INITIAL_ARRAYS}"
         LOG.warning("This node %s, and asks the server for them: %s", why, printable(detail, 600))
-        raise Lacking(f"it {why}", search.missing)  # the server is not told of the node's files
+        raise Lacking(
+            f"it {why}, and gets only these; its log says why", search.missing
+        )  # the server is not told of the node's files
     own = {name: search.found[digest] for name, digest in digests.items()}
     return record_of({**arrays, **own}.items())
 
@@ -75,7 +80,7 @@ class _Search:
         try:
             for array in source():
                 self._compare(_values_of(array))
-        except Exception as error:  # noqa: BLE001 (whatever a file or the app's function does, the server has the arrays)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 (whatever goes wrong, the server has the arrays)
             self.notes.insert(0, f"{name} cannot be read ({type(error).__name__}: {error})")
         else:
             self.notes.append(f"{name} has {len(self.found) - before}")
@@ -116,7 +121,8 @@ def _sources(context: Context) -> dict[str, _Source]:
 
 def _call(function: str, context: Context) -> Iterable[Any]:
     arrays: Iterable[Any] = resolve(_RUN_SETTING, {}, function, base=object)(context)
-    require(not isinstance(arrays, str | Path), "its result", arrays, "a mapping or a list of arrays")
+    is_collection = isinstance(arrays, Iterable) and not isinstance(arrays, str)
+    require(is_collection, "its result", type(arrays).__name__, "a mapping or a list of arrays, such as a state_dict()")
     if isinstance(arrays, Mapping):
         return arrays.values()
     return arrays
@@ -126,10 +132,7 @@ def _files_in(path: Path) -> list[Path]:
     """Return the files of weights in a folder and below it, or beside the index of a sharded model."""
     if path.name.endswith(".safetensors.index.json"):
         path = path.parent
-    try:
-        return sorted(file for file in path.rglob("*") if file.suffix.lower() in _READERS)
-    except OSError:  # reading the path then says why
-        return []
+    return [file for file in files_below(path) if file.suffix.lower() in _READERS]
 
 
 def _read_file(file: Path) -> Iterable[Any]:
@@ -141,7 +144,9 @@ def _read_file(file: Path) -> Iterable[Any]:
 
 def _read_npz(file: Path) -> Iterator[Any]:
     with file.open("rb") as stream, np.lib.npyio.NpzFile(stream, allow_pickle=False) as arrays:
-        yield from arrays.values()
+        for name in arrays:
+            with contextlib.suppress(ValueError):  # pickled objects, beside which there may be weights
+                yield arrays[name]
 
 
 def _read_safetensors(file: Path) -> Iterator[Any]:

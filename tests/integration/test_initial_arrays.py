@@ -174,7 +174,7 @@ def write_shards(folder):
     [
         (".", write_shards),
         ("part/model.safetensors.index.json", write_shards),
-        ("a.npz", lambda folder: np.savez_compressed(folder / "a.npz", "a text", *PRETRAINED.values())),
+        ("a.npz", lambda folder: np.savez_compressed(folder / "a.npz", "a text", {"pickled": 1}, *PRETRAINED.values())),
         ("a.npz", lambda folder: np.savez(folder / "a.npz", *(np.asfortranarray(x, ">f4") for x in PRETRAINED.values()))),
     ],
 )

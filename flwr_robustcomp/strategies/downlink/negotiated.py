@@ -391,7 +391,7 @@ class NegotiatedContents(Contents):
         size = sizes[Form.QUANTISED]
         if node.older:
             sizes[Form.QUANTISED] = None
-        elif sizes[Form.REPLICA] is not None and size is not None:
+        elif node.version and sizes[Form.REPLICA] is not None and size is not None:
             # A whole model would round the frozen arrays, so it also costs the bytes that make them exact again.
             sizes[Form.QUANTISED] = size + sum(self.ring.replica.values[name].nbytes for name in self.ring.exact_frozen)
         form = cheapest(sizes)
