@@ -19,6 +19,7 @@ from flwr_robustcomp.errors import ConfigurationError, MissingParameterError, Un
 __all__ = [
     "Base",
     "Component",
+    "beside",
     "build",
     "described",
     "find_subclass",
@@ -343,6 +344,12 @@ def flatten(tables: Mapping[str, Any]) -> dict[str, Any]:
         else:
             flat[key] = value
     return flat
+
+
+def beside(config: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return flat settings in a form that can join a config: where that has parameters of a component, as ``KEY.name``."""
+    tables = {key.rpartition(".")[0] for key in config}
+    return {f"{key}.name" if key in tables else key: value for key, value in settings.items()}
 
 
 def described(component: Component) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable
 __all__ = [
     "ConfigurationError",
     "MissingParameterError",
+    "NodeError",
     "QuorumError",
     "UnknownKeyError",
     "WireError",
@@ -106,6 +107,14 @@ class QuorumError(RuntimeError):
     ...     except QuorumError:
     ...         print(strategy.ledger.total())
     """
+
+
+class NodeError(RuntimeError):
+    """The code of a scenario's simulated node raised an exception, whose traceback is in ``details``."""
+
+    def __init__(self, message: str, details: str = "") -> None:
+        super().__init__(message)
+        self.details = details
 
 
 class WorkerError(RuntimeError):

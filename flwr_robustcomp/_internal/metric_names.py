@@ -19,16 +19,22 @@ __all__ = ["KINDS", "SIGNS", "better_of", "is_loss", "kind_of", "main_metrics", 
 
 SIGNS = {"higher": 1, "lower": -1}
 
-_SCORES = "auc|auroc|f 1|dice|m?io ?u|m ?ap|r 2|bleu|rouge( ?l| ?lsum)?|precision|recall|precision at recall"
+_SCORES = (
+    "auc( ?(roc|prc?))?|(roc|pr)auc|au ?roc|f 1|dice|m?io ?u|m ?ap|r 2|bleu|rouge( ?l| ?lsum)?|precision|recall|"
+    "precision at recall"
+)
 _RARER_SCORES = (
     "auprc|aupr|f ?beta|f measure|jaccard|specificity|sensitivity at specificity|specificity at sensitivity|kappa|mcc|"
     "corrcoef|(pearson|spearman|concordance) correlation|cosine similarity|explained variance|n?dcg|psnr|ssim|v measure|"
+    "sensitivity|tpr|tnr|ppv|npv|true (positive|negative) rate|(positive|negative) predictive value|(c|concordance) index|"
+    "dsc|ap|mrr|hit (rate|ratio)|exact match|meteor|chrf|"
     "positive likelihood ratio|d 2 (absolute error|brier|log loss|pinball|tweedie) score|"
     "(rand|mutual info|completeness|homogeneity|fowlkes mallows|silhouette|calinski harabasz|consensus) score"
 )
 _RARER_LOSSES = (
     "cross ?entropy|nll|neg(ative)? log ?likelihood|negative likelihood ratio|kld|kl ?divergence|deviance|poisson|hinge|huber|"
-    "log ?cosh|s?mape|r?msle|brier( score)?|davies bouldin( score)?"
+    "log ?cosh|s?mape|r?msle|brier( score)?|davies bouldin( score)?|"
+    "fpr|fnr|false (positive|negative) rate|eer|ece|bce|nrmse|fid|lpips|hausdorff( distance)?|hd 95"
 )
 KINDS = (
     ("(acc|accuracy)( score)?", "higher"),
@@ -62,8 +68,8 @@ _DERIVED = re.compile(
 _FORMULA = re.compile(r"[+*^~\N{MINUS SIGN}\N{EN DASH}]|[<>]=? ?[\d.]|(^|[^a-z\d])-|(^|[^a-z\d-])\d+-\D|(^|[^\w-])1 ?/")
 """Arithmetic, as in "-loss", "1-accuracy", "1/loss" and "error<0.1", but not "top-1-accuracy"."""
 
-_AMBIGUOUS = re.compile(r"(?<!neg )\bmax error")
-"""Before version 1.6, scikit-learn's scorer "max_error" is the negative of its function of that name."""
+_AMBIGUOUS = re.compile(r"(?<!neg )\bmax error|\b(dp|privacy|l \d|clip\w*|noise|grad\w*) sensitivity")
+"""Before version 1.6, scikit-learn's scorer "max_error" is the negative of that function. A sensitivity may be of privacy."""
 
 _WORD = re.compile(rf"(?i:(?:{_SPLITS})(?=loss|acc))|[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+|[^\W_]+")
 

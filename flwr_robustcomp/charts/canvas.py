@@ -80,6 +80,10 @@ def scale(of: Axis) -> Spec:
 
 def axis(of: Axis) -> Spec:
     """Return the Vega-Lite axis (title, ticks and number format) for an `Axis`."""
+    if of.ticks:
+        places = [number(place) for place, _ in of.ticks]
+        labels = json.dumps([printable(label, 40) for _, label in of.ticks])
+        return {"title": of.label, "values": places, "labelExpr": f"{labels}[indexof({json.dumps(places)}, datum.value)]"}
     form = {"format": ".0%"} if of.percent else {"format": ".4~g"} if of.log else {}
     return {"title": of.label, "tickCount": 5, **form}
 

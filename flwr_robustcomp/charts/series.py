@@ -41,6 +41,7 @@ class Axis:
     high: float
     log: bool = False
     percent: bool = False
+    ticks: Sequence[tuple[float, str]] = ()  # the only places that have values, with their labels
 
     def place(self, value: float) -> float:
         """Return a value's relative position on the axis, clamped to [0, 1]."""

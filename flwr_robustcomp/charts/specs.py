@@ -16,6 +16,7 @@ Examples
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable
 
 from flwr_robustcomp.charts.canvas import (
@@ -68,9 +69,10 @@ def lines(chart: Chart) -> Spec:
     """
     labels = [series.label for series in chart.series]
     looks = [look(series.look) for series in chart.series]
-    across = chart.x.label.replace(",", "")  # also a field name in the tooltip
+    across = re.sub(r"[^\w ]", " ", chart.x.label.replace(",", ""))  # also a field name in the tooltip
     value = {"field": "y", "type": "quantitative", "scale": scale(chart.y), "axis": axis(chart.y)}
     shown = "format(datum.y, '.1%')" if chart.y.percent else "format(datum.y, '.3~g')"
+    points = {"mark": {"type": "point", "filled": True, "opacity": 1, "clip": True}, "encoding": {"y": value}}
     return {
         **frame(chart.description),
         "data": {"values": [_columns(series, across) for series in chart.series]},
@@ -107,6 +109,7 @@ def lines(chart: Chart) -> Spec:
                 "encoding": {"color": {"value": "var(--soft)"}, "opacity": _POINTED},
                 "params": [_pointer(across)],
             },
+            *([points] if chart.x.ticks else []),
             *_marks(chart, across),
             _names(chart),
         ],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import pkgutil
+import sys
 from collections import UserDict
 from typing import Annotated, Any, NamedTuple, NoReturn
 
@@ -13,7 +14,7 @@ from typer.core import TyperGroup
 
 from flwr_robustcomp import __version__
 from flwr_robustcomp.cli.console import CONFIGURATION, FAILED, Command, fail
-from flwr_robustcomp.errors import ConfigurationError, QuorumError, WorkerError
+from flwr_robustcomp.errors import ConfigurationError, NodeError, QuorumError, WorkerError, printable
 
 __all__ = ["app", "main"]
 
@@ -136,6 +137,9 @@ def _exit_with(error: Exception) -> NoReturn:
     from flwr_robustcomp.records.record import RecordError
     from flwr_robustcomp.simulations.runs.sweep import SweepError
 
-    if isinstance(error, QuorumError | RecordError | SweepError | WorkerError):
+    if isinstance(error, NodeError | SweepError):
+        for line in error.details.splitlines():
+            print(printable(line, 2000), file=sys.stderr)
+    if isinstance(error, NodeError | QuorumError | RecordError | SweepError | WorkerError):
         fail(f"error: {error}", FAILED)
     raise error

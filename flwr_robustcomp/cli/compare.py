@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib.util
 import shlex
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -34,7 +34,7 @@ from flwr_robustcomp.errors import require
 
 if TYPE_CHECKING:
     from flwr_robustcomp.simulations.comparison.compare import Finding
-    from flwr_robustcomp.simulations.scenario.suite import SuiteCell
+    from flwr_robustcomp.simulations.scenario.suite import Group, SuiteCell
 
 __all__ = ["compare_command"]
 
@@ -58,6 +58,7 @@ def compare_command(
     from flwr_robustcomp.simulations.comparison.compare import compare, load_suite
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.runs.run import quiet_flower
+    from flwr_robustcomp.simulations.runs.sweep import SweepError
 
     speak(quiet=quiet, verbose=verbose)
     import_from_here()
@@ -66,68 +67,86 @@ def compare_command(
         loaded = {path.stem: load_suite(or_example(path), values) for path in suites}
         cells = {name: suite.cells() for name, suite in loaded.items()}
     require(len(loaded) == len(suites), "suites", [p.stem for p in suites], "files of different names")
-    total = sum(cell.scenario.rounds for members in cells.values() for cell in members)
+    total = sum({cell.scenario.key: cell.scenario.rounds for members in cells.values() for cell in members}.values())
     say(*(f"warning: {name}: {line}" for name, suite in loaded.items() for line in suite.unused_settings()))
     if dry_run:
         _say_what_would_run(cells, out)
         return
     names = {cell.scenario.key: f"{name}/{cell.name}" for name, members in cells.items() for cell in members}
-    with quiet_flower(), interruptible(out), tensorboard(board, names) as write, Bar("comparing", total) as bar:
-        note_start(out, sys.argv[1:], loaded)
-        findings = compare(
-            loaded,
-            out,
-            jobs=jobs or (cores() if importlib.util.find_spec("ray") else 1),
-            ray_address=ray_address,
-            advance=bar.advance,
-            observe=write,
-            finished=telling(lambda scenario: names[scenario.key], verbose=verbose),
-        )
-    for finding in findings:
-        for table in _suite_tables(finding):
-            console.out.print()
-            console.out.print(table)
-    for finding in findings:
-        say("", finding.sentence, *(f"  {line}" for line in finding.worst), f"  picture: {finding.picture}")
+    try:
+        with quiet_flower(), interruptible(out), tensorboard(board, names) as write, Bar("comparing", total) as bar:
+            note_start(out, sys.argv[1:], loaded)
+            findings = compare(
+                loaded,
+                out,
+                jobs=jobs or (cores() if importlib.util.find_spec("ray") else 1),
+                ray_address=ray_address,
+                advance=bar.advance,
+                observe=write,
+                finished=telling(lambda scenario: names[scenario.key], verbose=verbose),
+            )
+    except SweepError as error:
+        _print_findings(error.findings)
+        raise
+    _print_findings(findings)
     say("", f"For an HTML report: robustcomp report {shlex.quote(str(out))}", f"Every round of every run: {out / ROUNDS_FILE}")
+
+
+def _print_findings(findings: Sequence[Finding]) -> None:
+    """Print a table for each pair of Byzantine count and attack, with its footnotes, and then each comparison's summary."""
+    from flwr_robustcomp.simulations.records.caveats import footnotes
+
+    for finding in findings:
+        for setting in sorted({_setting(cell.group) for cell in finding.caveats}):
+            console.out.print()
+            console.out.print(_table(finding, *setting))
+            say(*footnotes({cell: texts for cell, texts in finding.caveats.items() if _setting(cell.group) == setting}))
+    for finding in findings:
+        if finding.rows:
+            say("", finding.sentence, *(f"  {line}" for line in finding.worst), f"  picture: {finding.picture}")
+
+
+def _setting(group: Group) -> tuple[int, str]:
+    return group.byzantine, group.attack
 
 
 def _say_what_would_run(cells: Mapping[str, Sequence[SuiteCell]], out: Path) -> None:
     """Print how many runs of each suite remain, and how many are complete in ``out``; ``cells`` lists the runs by suite."""
     from flwr_robustcomp.records.curves import read_curves
+    from flwr_robustcomp.simulations.records.run_index import RunIndex
 
     known = read_curves(out)
     for name, members in cells.items():
         runs = {cell.scenario.key: cell.scenario.rounds for cell in members}
-        done = sum(len(known.get(key, ())) == rounds + 1 for key, rounds in runs.items())
+        index = RunIndex(out, {cell.scenario.key: cell.scenario for cell in members})
+        done = sum(index.is_done(key, known) for key in runs)
         say(f"{name}: would run {len(runs) - done} of {len(runs)} runs of {max(runs.values()):,} rounds; {done} are in {out}")
 
 
-def _suite_tables(finding: Finding) -> Iterator[Table]:
-    """Yield a comparison's result tables, one for each pair of Byzantine count and attack."""
+def _table(finding: Finding, byzantine: int, attack: str) -> Table:
     from flwr_robustcomp.simulations.comparison.summary import format_metric, format_seconds
+    from flwr_robustcomp.simulations.records.caveats import MARK
 
     nodes, timed = finding.nodes, any(row.seconds is not None for row in finding.rows)
-    settings = sorted({(row.group.byzantine, row.group.attack) for row in finding.rows})
-    for byzantine, attack in settings:
-        where = f"{byzantine} of {nodes} nodes Byzantine: {attack}" if byzantine else f"{nodes} honest nodes"
-        metric = finding.rows[0].metric
-        table = Table(title=f"{finding.suite.title}, {where}", title_justify="left", title_style="bold")
-        table.add_column("strategy")
-        table.add_column("compressor")
-        for name in (f"final {metric}", "Byzantine trimmed", "bytes/update", "MB both ways"):
-            table.add_column(name, justify="right")
-        if timed:
-            table.add_column("virtual seconds", justify="right")
-        for row in finding.rows:
-            if (row.group.byzantine, row.group.attack) == (byzantine, attack):
-                total = "" if row.megabytes is None else f"{row.megabytes:,.3g}"
-                value = format_metric(metric, row.final)
-                if len(finding.suite.seeds) > 1:
-                    value += f" ±{format_metric(metric, row.spread / 2)}"
-                if row.backdoor is not None:
-                    value += f", backdoor success {row.backdoor:.0%}"
-                caught = "-" if row.found is None else f"{row.found:.0%}"
-                costs = [f"{row.bytes_per_update:,.0f}", total, *([format_seconds(row.seconds)] if timed else [])]
-                table.add_row(row.group.strategy, row.group.compressor, value, caught, *costs)
-        yield table
+    where = f"{byzantine} of {nodes} nodes Byzantine: {attack}" if byzantine else f"{nodes} honest nodes"
+    metric = finding.rows[0].metric if finding.rows else "result"
+    table = Table("strategy", "compressor", title=f"{finding.suite.heading}, {where}", title_justify="left", title_style="bold")
+    for name in (f"final {metric}", "Byzantine trimmed", "bytes/update", "MB both ways"):
+        table.add_column(name, justify="right")
+    if timed:
+        table.add_column("virtual seconds", justify="right")
+    for row in finding.rows:
+        if _setting(row.group) == (byzantine, attack):
+            total = "" if row.megabytes is None else f"{row.megabytes:,.3g}"
+            value = format_metric(metric, row.final)
+            if len(finding.suite.seeds) > 1:
+                value += f" ±{format_metric(metric, row.spread / 2)}"
+            if row.backdoor is not None:
+                value += f", backdoor success {row.backdoor:.0%}"
+            caught = "-" if row.found is None else f"{row.found:.0%}"
+            costs = [f"{row.bytes_per_update:,.0f}", total, *([format_seconds(row.seconds)] if timed else [])]
+            table.add_row(row.group.strategy, row.group.compressor, value + row.mark, caught, *costs)
+    for group in finding.failed:
+        if _setting(group) == (byzantine, attack):
+            table.add_row(group.strategy, group.compressor, f"failed{MARK}")
+    return table

@@ -59,6 +59,9 @@ VERBOSE = typer.Option("-v", "--verbose", help="Also print a line for every fini
 CONFIGURATION, FAILED, INTERRUPTED = 2, 1, 130
 """Exit statuses for an invalid setting, a failed run, and Ctrl-C."""
 
+_KEPT = 990
+"""A long error line keeps so many characters of its start, which names the field, and of its end, which has the remedy."""
+
 _LOG_SECONDS = 5.0
 """Seconds between progress lines when the output is not a terminal and cannot show a bar."""
 
@@ -109,8 +112,10 @@ def say(*lines: str) -> None:
 
 def fail(line: str, status: int) -> NoReturn:
     """Print an error line to stderr and exit with this status."""
+    if len(line) > 2 * _KEPT:
+        line = f"{line[:_KEPT]} ... {line[-_KEPT:]}"
     # Not through rich, which would wrap the line and colour its quotes.
-    print(f"robustcomp: {printable(line, 2000)}", file=sys.stderr)
+    print(f"robustcomp: {printable(line, len(line))}", file=sys.stderr)
     sys.exit(status)
 
 

@@ -55,15 +55,19 @@ def run(
     verbose: Annotated[bool, typer.Option("-v", "--verbose", help="Also print a line for every round.")] = False,
 ) -> None:
     """Run a simulation."""
+    from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
     from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
     from flwr_robustcomp.records.record import Recorder
     from flwr_robustcomp.records.tensorboard import tensorboard
     from flwr_robustcomp.records.traffic import volume
     from flwr_robustcomp.simulations.comparison.summary import format_metric, format_seconds
-    from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE, cell_lines, check_folder, in_words
+    from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
+    from flwr_robustcomp.simulations.records.caveats import caveats_of
+    from flwr_robustcomp.simulations.records.cell_index import check_folder, in_words
     from flwr_robustcomp.simulations.records.cost import COSTS_FILE, Meter
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.records.resolved import as_checkpointed
+    from flwr_robustcomp.simulations.records.run_index import RunIndex
     from flwr_robustcomp.simulations.runs.run import Engine, run_scenario
     from flwr_robustcomp.simulations.scenario import Scenario
     from flwr_robustcomp.simulations.scenario.location import located
@@ -90,17 +94,20 @@ def run(
     if dry_run:
         say(*notes, f"would run {in_words(config.model_dump())}; record in {out / ROUNDS_FILE}")
         return
+    index, runs = RunIndex(out, {config.key: config}), {config.key: as_checkpointed(config, checkpoint)}
+    if checkpoint is not None and (checkpoint / CHECKPOINT_FILE).exists() and config.key in index.lines:
+        index.reuse(runs)
+    else:
+        index.begin(runs)
     with (
         interruptible(out),
         tensorboard(board, {config.key: scenario.stem}) as write,
-        Recorder(out / CELLS_FILE) as index,
+        collecting_warnings() as warnings,
         Recorder(out / ROUNDS_FILE) as recorder,
         Bar(scenario.stem, config.rounds) as bar,
     ):
         note_start(out, sys.argv[1:])
         seen = 0
-        for line in cell_lines([config], {config.key: as_checkpointed(config, checkpoint)}):
-            index(line)
         meter = Meter()
 
         def observe(record: RoundRecord) -> None:
@@ -131,6 +138,8 @@ def run(
                 recorder({"cell": config.key, **record})
         with Recorder(out / COSTS_FILE) as costs:
             costs({"cell": config.key, **meter.cost()})
+    index.end(config.key, warnings)
+    caveats = [f"warning: {caveat}" for caveat in caveats_of(config, index.lines[config.key], records)]
     last = records[-1]
     alarms = [record for record in records if record.get("alarm")]
     if alarms:
@@ -141,6 +150,7 @@ def run(
     console.out.print(_rounds_table(metric, records))
     say(
         *_findings(records),
+        *(line for line in caveats if line not in notes),
         _traffic(volume(records)),
         f"{scenario.stem}: {metric} {format_metric(metric, number(last.get(metric)))} after {config.rounds} rounds{took} "
         f"with {config.byzantine} of {config.nodes} nodes Byzantine{backdoor}; record in {out / ROUNDS_FILE}",

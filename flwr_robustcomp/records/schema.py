@@ -10,11 +10,12 @@ from flwr_robustcomp.errors import printable
 
 __all__ = ["BY_ROUND", "FORMAT", "CellLine", "CostLine", "ProblemFacts", "RoundLine", "StartLine"]
 
-FORMAT = 4
+FORMAT = 5
 """The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``; absent means 0.
 
 Format 2 adds ``node_findings`` and ``node_weights``, and format 3 findings about the root, under the node -1.
 Format 4 adds ``best_so_far`` and ``rolled_back``. Earlier readers would skip every round that has them.
+Format 5 adds a run's ``inputs``, ``warnings`` and ``failure``, without which earlier readers would show a plain figure.
 """
 
 _Count = Annotated[int, Field(ge=0, le=2**63 - 1)]
@@ -150,6 +151,9 @@ class CellLine(_Line):
     problem: ProblemFacts | None = None
     guaranteed_delta: Annotated[float, Field(ge=0, le=1)] | None = None
     projects: bool | None = None
+    inputs: dict[str, str] | None = None  # the digests of the user's modules and data
+    warnings: list[str] = []
+    failure: str | None = None
 
 
 class CostLine(_Line):

@@ -18,13 +18,15 @@ from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints import Checkpointed
 from flwr_robustcomp.clients import poison_of, wants_full_batch
 from flwr_robustcomp.clients.node import round_of
-from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.downlink.records import UNPACKED
+from flwr_robustcomp.errors import ConfigurationError, NodeError, in_words, require
 from flwr_robustcomp.records.lone_file import LoneRecorder
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.records.round_record import simulated_record
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batch
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
+from flwr_robustcomp.simulations.engines.incidents import is_refusal, traceback_of
 from flwr_robustcomp.simulations.problems import StampedProblem, draws_minibatches, true_labels
 from flwr_robustcomp.simulations.records.resolved import resolved
 from flwr_robustcomp.simulations.scenario import Scenario
@@ -56,7 +58,14 @@ def _scenario_mods(message: Message, context: Context, call_next: ClientAppCalla
     """Call ``call_next`` through the client mods of the scenario in the run config. The first mod is the outermost."""
     for mod in reversed(setup_of(context.run_config).mods):
         call_next = functools.partial(_call_mod, mod, call_next)
-    return call_next(message, context)
+    try:
+        return call_next(message, context)
+    except (Exception, SystemExit) as error:
+        if is_refusal(error):
+            raise
+        # An error reply would only be rejected, and a broken attack would look harmless.
+        raised = f"node {context.node_config['partition-id']} raised {in_words(error)}"
+        raise NodeError(raised.replace(UNPACKED, ""), traceback_of(error).replace(UNPACKED, "")) from error
 
 
 def _call_mod(mod: Mod, call_next: ClientAppCallable, message: Message, context: Context) -> Message:

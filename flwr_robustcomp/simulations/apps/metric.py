@@ -11,6 +11,7 @@ from flwr.app import RecordDict
 from flwr_robustcomp._internal.metric_names import better_of, kind_of, numbers_in
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.records.sites import Evaluation
+from flwr_robustcomp.strategies.report import listed
 
 __all__ = ["better_of", "choose_metric", "mean_metrics", "node_evaluation"]
 
@@ -41,7 +42,7 @@ def choose_metric(reported: Mapping[str, float | None], wanted: str = "") -> dic
     best = [key for key, rank in ranks.items() if rank == min(ranks.values())]
     if len(best) != 1:
         got = repr(name) if name else "none, and the choice is ambiguous: give --metric"
-        raise ConfigurationError(f"metric must be one of {', '.join(reported)}, got {got}")
+        raise ConfigurationError(f"metric must be one of {listed(best or list(reported))}, got {got}")
     key, kind = best[0], kind_of(best[0])
     better = direction or better_of(key)
     if better is None:

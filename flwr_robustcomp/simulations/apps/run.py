@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from flwr_robustcomp.errors import NodeError, in_words, require
+from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.apps.nodes import Call, by_kind
 from flwr_robustcomp.simulations.apps.session import AppError, Session
 from flwr_robustcomp.simulations.apps.survey import survey
+from flwr_robustcomp.simulations.engines.incidents import is_refusal, traceback_of
 from flwr_robustcomp.simulations.engines.shard import node_id_of
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
@@ -55,11 +58,25 @@ class _Recording(Session):
         self._observe = observe
         self._latest: float | None = None
 
+    def _check(self, call: Call) -> None:
+        """Fail the run for a node's exception, unless it may follow from an attack, or the app chose an error reply."""
+        error = call.error
+        if error is None:
+            return
+        raised = f"node {call.partition} raised {in_words(error)}"
+        may_be_attacked = self.scenario.byzantine and self.frames_of(error)
+        if not (is_refusal(error) or may_be_attacked or error.__traceback__ is None):
+            raise NodeError(raised, traceback_of(error))
+        LOG.warning("%s", raised)
+
     def on_round(self, record: RoundRecord, calls: Sequence[Call]) -> None:
         phases = by_kind(calls)
         errors = [call.error for call in phases.get("train", ())]
         if errors and errors[0] is not None and all(errors):
             raise self.failure(errors[0], f" on every node in round {record['round']}") from errors[0]
+        for call in phases.get("train", ()):
+            self._check(call)
+        require(self.rounds == self.scenario.rounds, "the app's rounds", self.rounds, f"{self.scenario.rounds} in every run")
         # An app may evaluate every few rounds. If its nodes evaluated and returned no value, the metric is None.
         if self.app.metric in record or (self.app.metric.startswith("nodes.") and "evaluate" in phases):
             self._latest = record.get(self.app.metric)

@@ -26,6 +26,7 @@ from flwr.serverapp.strategy import Result, Strategy
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.node import is_training
+from flwr_robustcomp.component import beside
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.flower import OldApiStrategy
 from flwr_robustcomp.flower.apps import OldServer
@@ -189,7 +190,7 @@ class Session:
 
     def _serve(self) -> None:
         scenario, manifest = self.scenario, read_manifest(self.workspace.folder, self.app.run_config)
-        config = manifest.run_config | app_settings(scenario)
+        config = manifest.run_config | beside(manifest.run_config, app_settings(scenario))
         for key in ("robustcomp.policy.keep_best", "robustcomp.policy.keep-best"):
             require(not config.get(key), key, config.get(key), "empty in a trial, which compares the last models")
         if type(app_seed := config.get("seed")) is int:

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from flwr_robustcomp._internal.logits import logits_of
 from flwr_robustcomp.errors import ConfigurationError, require
 
 __all__ = ["AttackerData", "Collusion", "Model", "Oracle", "Seen", "Tried", "crafted", "oracle_of"]
@@ -51,8 +52,9 @@ class AttackerData:
         network = copy.deepcopy(module).eval()
 
         def loss(model: Model) -> Tensor:
-            network.load_state_dict(network.state_dict() | model)
-            logits = network(inputs)
+            unknown = network.load_state_dict(model, strict=False).unexpected_keys  # a model may lack frozen and tied arrays
+            require(not unknown, "the model's arrays", unknown[:3], "those of the attackers' module")
+            logits = logits_of(network(inputs))
             by_class = logits.dim() > 1 and logits.shape[-1] > 1
             require(by_class, "the shape of the logits", tuple(logits.shape), "(..., classes), with at least two classes")
             logits = logits.flatten(0, -2)

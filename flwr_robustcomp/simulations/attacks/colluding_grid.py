@@ -338,6 +338,8 @@ class ColludingGrid(PassingGrid):
         except ConfigurationError:  # a faulty attack class, not a numerical problem
             raise
         except ValueError as error:  # the honest updates are sent instead
+            if not self._attack.craft.__module__.startswith("flwr_robustcomp."):
+                raise
             LOG.warning("Round %d: no update can be crafted: %s", known.number, error)
             return
         try:

@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
 from flwr_robustcomp._internal.user_files import user_path
-from flwr_robustcomp.records.curves import Curves, Observe
+from flwr_robustcomp.records.curves import Curves, Observe, read_cells, read_curves
 from flwr_robustcomp.records.record import writing
+from flwr_robustcomp.records.schema import CellLine
 from flwr_robustcomp.simulations.apps.survey import resolve
 from flwr_robustcomp.simulations.comparison.plots import Line, Panel, draw
 from flwr_robustcomp.simulations.comparison.summary import Row, curves_of, headline, summarize, worst_cases
-from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
+from flwr_robustcomp.simulations.records.caveats import MARK, caveats_of
+from flwr_robustcomp.simulations.runs.sweep import Finished, SweepError, run_cells
 from flwr_robustcomp.simulations.scenario.location import located
 from flwr_robustcomp.simulations.scenario.setup import check_all, make_problem, metric_of
-from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Suite, SuiteCell
+from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, Suite, SuiteCell
 
 __all__ = ["Finding", "compare", "load_suite"]
 
@@ -27,7 +29,8 @@ __all__ = ["Finding", "compare", "load_suite"]
 class Finding:
     """The results of one comparison: its table's rows, a one-sentence summary, its plot's path, and its number of nodes.
 
-    ``worst`` has a line with the worst attack on each strategy, if there are several attacks.
+    ``worst`` has a line with the worst attack on each strategy, if there are several attacks. ``caveats`` has the warnings and
+    the failure of each run. A group with a failed run has no row, and is among the ``failed``.
     """
 
     suite: Suite
@@ -36,6 +39,8 @@ class Finding:
     picture: Path
     nodes: int
     worst: Sequence[str] = ()
+    caveats: Mapping[SuiteCell, Sequence[str]] = field(default_factory=dict)
+    failed: Sequence[Group] = ()
 
 
 def load_suite(path: Path, changes: Mapping[str, Any] = MappingProxyType({})) -> Suite:
@@ -64,7 +69,7 @@ def compare(
     observe: Observe = lambda key, record: None,
     finished: Finished = lambda scenario, record: None,
 ) -> list[Finding]:
-    """Run every scenario of the suites, and return each suite's table, plot and summary.
+    """Run every scenario of the suites, and return a table, a plot and a summary for each, or for each point of its sweep.
 
     Parameters
     ----------
@@ -82,43 +87,72 @@ def compare(
         Called with a run's key and the record of each of its rounds.
     finished : callable
         Called with each newly finished scenario and the record of its last round.
+
+    Raises
+    ------
+    SweepError
+        If some runs failed. Its ``findings`` are those of the others.
     """
     suites = {name: _resolved(suite) for name, suite in suites.items()}
-    cells = {name: suite.cells() for name, suite in suites.items()}
-    curves = run_cells(
-        [cell.scenario for members in cells.values() for cell in members],
-        out,
-        jobs=jobs,
-        ray_address=ray_address,
-        advance=advance,
-        observe=observe,
-        finished=finished,
-    )
-    return [_finding(name, suite, cells[name], curves, out) for name, suite in suites.items()]
+    scenarios = [cell.scenario for suite in suites.values() for cell in suite.cells()]
+    try:
+        curves = run_cells(
+            scenarios, out, jobs=jobs, ray_address=ray_address, advance=advance, observe=observe, finished=finished
+        )
+    except SweepError as error:
+        error.findings = _findings(suites, read_curves(out), out)
+        raise
+    return _findings(suites, curves, out)
 
 
-def _finding(name: str, suite: Suite, cells: Sequence[SuiteCell], curves: Curves, out: Path) -> Finding:
-    rows = summarize(cells, curves)
-    picture = out / f"{name}.png"
-    draw(picture, suite.title, _panels(cells, curves), metric=metric_of(cells[0].scenario))
-    sentence = headline(suite.title, cells[0].scenario.nodes, rows)
-    record = {
-        "suite": suite.model_dump(),
-        "sentence": sentence,
-        "cells": [{"cell": c.scenario.key, **vars(c.group), "seed": c.scenario.seed} for c in cells],
-    }
-    with writing(out / f"{name}.json"):
-        (out / f"{name}.json").write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
-    first = cells[0].scenario
-    return Finding(suite, rows, sentence, picture, first.nodes, worst_cases(rows, (first.app or make_problem(first)).better))
+def _findings(suites: Mapping[str, Suite], curves: Curves, out: Path) -> list[Finding]:
+    lines = {line.cell: line for line in read_cells(out)}
+    findings = []
+    for name, suite in suites.items():
+        points = []
+        for number, point in enumerate(suite.points(), start=1):
+            stem = f"{name}.{number}" if suite.sweep else name
+            points.append(_finding(point, curves, lines, out / f"{stem}.png"))
+        record = {
+            "suite": suite.model_dump(),
+            "sentence": " ".join(finding.sentence for finding in points),
+            "cells": [{"cell": c.scenario.key, **vars(c.group), "seed": c.scenario.seed} for c in suite.cells()],
+        }
+        with writing(out / f"{name}.json"):
+            (out / f"{name}.json").write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
+        findings += points
+    return findings
 
 
-def _panels(cells: Sequence[SuiteCell], curves: Curves) -> list[Panel]:
-    """Return a subplot per pair of Byzantine count and attack. ``cells`` are the runs, and ``curves`` their round records."""
+def _finding(suite: Suite, curves: Curves, lines: Mapping[str, CellLine], picture: Path) -> Finding:
+    planned = suite.cells()
+    first = planned[0].scenario
+    caveats: dict[SuiteCell, list[str]] = {}
+    failed: dict[Group, None] = {}
+    for cell in planned:
+        line, records = lines.get(cell.scenario.key), curves.get(cell.scenario.key, [])
+        caveats[cell] = caveats_of(cell.scenario, line, records)
+        if len(records) <= cell.scenario.rounds or (line is not None and line.failure):
+            failed[cell.group] = None
+    cells = [cell for cell in planned if cell.group not in failed]
+    if not cells:
+        picture.unlink(missing_ok=True)
+        return Finding(suite, [], f"{suite.heading}: no result.", picture, first.nodes, (), caveats, list(failed))
+    marked = {cell.group for cell in cells if caveats[cell]}
+    rows = [replace(row, mark=MARK) if row.group in marked else row for row in summarize(cells, curves)]
+    draw(picture, suite.heading, _panels(cells, curves, {group.strategy for group in marked}), metric=metric_of(first))
+    worst = [] if failed else worst_cases(rows, (first.app or make_problem(first)).better)
+    return Finding(suite, rows, headline(suite.heading, first.nodes, rows), picture, first.nodes, worst, caveats, list(failed))
+
+
+def _panels(cells: Sequence[SuiteCell], curves: Curves, marked: set[str]) -> list[Panel]:
+    """Return a subplot per pair of Byzantine count and attack. The ``marked`` strategies have runs with warnings."""
     panels: dict[tuple[int, str], list[Line]] = {}
     compressors = {cell.group.compressor for cell in cells if cell.group.strategy == cells[0].group.strategy}
     for group, runs in curves_of(cells, curves).items():
         label = f"{group.strategy}, {group.compressor}" if len(compressors) > 1 else group.strategy
+        if group.strategy in marked:
+            label += MARK
         panels.setdefault((group.byzantine, group.attack), []).append((label, runs))
     return [(_setting(byzantine, attack, cells), lines) for (byzantine, attack), lines in sorted(panels.items())]
 

@@ -36,6 +36,8 @@ class Row:
         The backdoor's mean success rate after the last round; None under other attacks.
     seconds : float or None
         A run's mean time on the virtual clock; None without one.
+    mark : str
+        Follows the figure if a run has a warning.
     """
 
     group: Group
@@ -47,6 +49,7 @@ class Row:
     megabytes: float | None = None
     backdoor: float | None = None
     seconds: float | None = None
+    mark: str = ""
 
 
 def curves_of(cells: Sequence[SuiteCell], curves: Curves) -> dict[Group, list[list[float]]]:
@@ -136,7 +139,7 @@ def _name(row: Row, with_compressor: bool) -> str:
 def _final(row: Row) -> str:
     backdoor = "" if row.backdoor is None else f" with a backdoor success of {row.backdoor:.0%}"
     took = "" if row.seconds is None else f" after {format_seconds(row.seconds)} virtual seconds"
-    return format_metric(row.metric, row.final) + took + backdoor
+    return format_metric(row.metric, row.final) + row.mark + took + backdoor
 
 
 def format_seconds(seconds: float | None) -> str:

@@ -227,8 +227,8 @@ def _gradients(
     """Write the flat gradients of the k nodes in ``partitions`` into ``rows``, (k, d). Attackers may use poisoned labels."""
     problem = setup.problem
     relabels = [_relabel(mods.attack, setup.scenario.seed, partition, server_round) for partition in partitions]
-    minibatches = draws_minibatches(problem)
-    if isinstance(problem, BatchedProblem) and len(partitions) > 1 and not minibatches:
+    by_round = draws_minibatches(problem) or not getattr(problem, "batches_nodes", True)
+    if isinstance(problem, BatchedProblem) and len(partitions) > 1 and not by_round:
         stacked = problem.gradients(partitions, model, relabels)
         for slot in layout.compressed:
             rows[:, slot.start : slot.stop] = stacked[slot.name].reshape(len(partitions), -1)
@@ -236,9 +236,7 @@ def _gradients(
     entries = rows.numpy()  # NumPy assigns to a small slice faster than torch
     for row, partition, relabel in zip(entries, partitions, relabels, strict=True):
         gradient = (
-            problem.train(partition, model, relabel, server_round)
-            if minibatches
-            else problem.gradient(partition, model, relabel)
+            problem.train(partition, model, relabel, server_round) if by_round else problem.gradient(partition, model, relabel)
         )
         for slot in layout.compressed:
             row[slot.start : slot.stop] = as_numpy(gradient[slot.name].detach().cpu()).ravel()

@@ -13,9 +13,11 @@ from typing import Any
 from flwr.app import Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from flwr_robustcomp.errors import ConfigurationError, WorkerError, require
+from flwr_robustcomp.errors import ConfigurationError, NodeError, WorkerError, require
+from flwr_robustcomp.flower import LOG as FLOWER_LOG
 from flwr_robustcomp.flower import Metadata, addressed, envelope
 from flwr_robustcomp.simulations.engines.grid import LocalGrid
+from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
 from flwr_robustcomp.simulations.engines.parcel import Parcel, seal, unseal
 from flwr_robustcomp.simulations.engines.ray_session import gpu_share, is_cluster, ray_session
 from flwr_robustcomp.simulations.engines.ray_workers import (
@@ -52,7 +54,9 @@ class _ShardActor:
 
     def handle(self, content: Parcel, batch: bytes) -> Parcel:
         shared = unseal(content)
-        return seal(self._shard.handle_all([addressed(shared, metadata) for metadata in pickle.loads(batch)]))
+        with collecting_warnings() as warnings:  # a worker's output does not reach the driver
+            replies = self._shard.handle_all([addressed(shared, metadata) for metadata in pickle.loads(batch)])
+        return seal((replies, warnings))
 
     def states(self) -> Parcel:
         return seal(self._shard.states())
@@ -108,6 +112,7 @@ class RayGrid(LocalGrid):
         self._ray = self._stack.enter_context(ray_session(ray_address))
         self._actors: list[Any] = []
         self._pending: dict[Any, list[str]] = {}  # the ids of the messages in each running call
+        self._warned: set[str] = set()
         self._call_of: dict[str, Any] = {}
         self._replies: dict[str, Message] = {}
         try:
@@ -234,7 +239,11 @@ class RayGrid(LocalGrid):
         calls = self._calls(message_ids)
         for call in self._ray.wait(calls, num_returns=len(calls), timeout=timeout)[0] if calls else ():
             with self._failures():
-                replies = unseal(self._ray.get(call))
+                replies, warnings = unseal(self._ray.get(call))
+            for warning in warnings:
+                if warning not in self._warned:
+                    self._warned.add(warning)
+                    FLOWER_LOG.warning("%s", warning, extra={"place": (warning, 0)})
             for key in self._pending.pop(call):
                 del self._call_of[key]
             self._replies.update({reply.metadata.reply_to_message_id: reply for reply in replies})
@@ -245,5 +254,8 @@ class RayGrid(LocalGrid):
         try:
             yield
         except self._ray.exceptions.RayError as error:
+            cause = getattr(error, "cause", None)
+            if isinstance(cause, NodeError):
+                raise cause from None
             why = cause_of(error).rstrip(".")
             raise WorkerError(f"a Ray worker failed: {why}. Run again; with a checkpoint, the run resumes") from error

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from flwr.app import Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.errors import ConfigurationError, NodeError
 from flwr_robustcomp.flower import UNKNOWN_ERROR, addressed, assume_identity, private_copy
 from flwr_robustcomp.simulations.engines.batch import Batch, BatchClientApp
 from flwr_robustcomp.simulations.scenario import RunConfig
@@ -98,6 +98,8 @@ class NodeShard:
         delivered = addressed(private_copy(message.content), message.metadata)
         try:
             return self._app(delivered, self._contexts[message.metadata.dst_node_id])
+        except NodeError:
+            raise
         except (Exception, SystemExit) as error:  # noqa: BLE001 (a client's fault must not end the run, whatever it is)
             reason = " ".join(f"the ClientApp raised {type(error).__name__}: {error}".split())
             return Message(Error(code=UNKNOWN_ERROR, reason=reason), reply_to=message)

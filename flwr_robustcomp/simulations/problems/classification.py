@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Literal, get_args
 
@@ -12,6 +13,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from flwr_robustcomp._compat.overrides import grown_method
+from flwr_robustcomp._internal.logits import logits_of
 from flwr_robustcomp.clients.attacks.labels import with_trigger
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
@@ -19,11 +21,12 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.randomness import generator, seeded_torch
 from flwr_robustcomp.simulations.problems.base import Relabel, root_sample, stamped
 from flwr_robustcomp.simulations.problems.images import Split
-from flwr_robustcomp.simulations.problems.models import ModelSpec, make_model
+from flwr_robustcomp.simulations.problems.models import MODELS, ModelSpec, make_model
 from flwr_robustcomp.simulations.problems.partition import PartitionSpec, partition
 from flwr_robustcomp.simulations.problems.sites import Sites, load_sites
 from flwr_robustcomp.simulations.problems.sources import SOURCES, load_images
 from flwr_robustcomp.simulations.problems.training import LocalSGD, SecondOrderStep, gradient, local_weights, stacked_gradients
+from flwr_robustcomp.simulations.problems.weights import load, load_saved, state_of
 
 __all__ = ["Classification", "Training"]
 
@@ -56,6 +59,8 @@ class Classification:
         "mlp", "logistic", "cnn", "batch-norm-cnn", "resnet", "transformer", or "package.module:attribute".
     hidden, width, blocks : int
         The network's size; see `ModelSpec`.
+    weights : str, optional
+        A .safetensors, .npz or .pt file with the network's state dict, from which the training starts.
     partition : str
         "iid", "dirichlet", "shards", "sizes", "log-normal" or "rare-classes".
     alpha, shards, sizes, sigma, rare_nodes, rare_classes
@@ -63,7 +68,7 @@ class Classification:
     training : {"gradient", "minibatch", "local", "newton", "cubic"}
         Nodes reply with a gradient, or with weights after local epochs or one second-order step. For weights, the strategy's
         step_size is 1.
-    epochs, batch_size, learning_rate, momentum, optimizer
+    epochs, batch_size, learning_rate, momentum, optimizer, weight_decay, learning_rate_decay
         Options of "local"; see `LocalSGD`. "minibatch" draws ``batch_size`` images in each round.
     damping, smoothness, products
         Options of "newton" and "cubic"; see `SecondOrderStep`.
@@ -81,6 +86,7 @@ class Classification:
     metric = "accuracy"
     better = "higher"
     labelled = True
+    _round = 0  # in which `train` calls `gradient`, so that dropout differs between rounds
 
     def __init__(
         self,
@@ -97,6 +103,7 @@ class Classification:
         hidden: int = 1000,
         width: int = 16,
         blocks: int = 3,
+        weights: str | None = None,
         partition: str = "iid",  # shadows the function on purpose: it is the scenario's word
         alpha: float = 0.5,
         shards: int = 2,
@@ -110,6 +117,8 @@ class Classification:
         learning_rate: float = 0.1,
         momentum: float = 0.0,
         optimizer: Literal["sgd", "adam"] = "sgd",
+        weight_decay: float = 0.0,
+        learning_rate_decay: float = 1.0,
         damping: float = 1.0,
         smoothness: float = 1.0,
         products: int = 20,
@@ -129,7 +138,13 @@ class Classification:
             rare_classes=rare_classes,
         )
         self._sgd = LocalSGD(
-            epochs=epochs, batch_size=batch_size, learning_rate=learning_rate, momentum=momentum, optimizer=optimizer
+            epochs=epochs,
+            batch_size=batch_size,
+            learning_rate=learning_rate,
+            momentum=momentum,
+            optimizer=optimizer,
+            weight_decay=weight_decay,
+            learning_rate_decay=learning_rate_decay,
         )
         require(optimizer == "sgd" or training == "local", "problem.optimizer", optimizer, 'given with training = "local" only')
         order: Literal["newton", "cubic"] = "newton" if training == "newton" else "cubic"
@@ -152,9 +167,14 @@ class Classification:
                 "save them as (n, height, width, channels)"
             )
         module = make_model(network, self._images.shape, self._images.classes, seed)
-        self._initial = {name: tensor.detach().clone() for name, tensor in module.state_dict().items()}
+        if weights is not None:
+            load_saved(module, weights)
+        self._initial = {name: tensor.detach().clone() for name, tensor in state_of(module).items()}
         self._module = module.to(self._device)
-        self._buffers = frozenset(name for name, _ in module.named_buffers())
+        self._buffers = frozenset(name for name, _ in module.named_buffers() if name in self._initial)
+        self._unsaved = {name: own.clone() for name, own in module.named_buffers() if name not in self._initial}
+        self._frozen = {name: self._initial[name] for name, own in module.named_parameters() if not own.requires_grad}
+        self.batches_nodes = model in MODELS  # a user's network may draw random numbers, or not work under vmap
         self._aside = frozenset(slot.name for slot in Layout.of(self._initial).uncompressed)
         self._shares = [torch.from_numpy(share) for share in shares]
         self._held: dict[int, Split] = {}
@@ -167,7 +187,7 @@ class Classification:
         self.minibatches = training == "minibatch"
 
     def initial(self) -> dict[str, Tensor]:
-        """Return the initial weights and buffers, from torch's default initialisation under the seed."""
+        """Return the initial weights and buffers, from their file or else from torch's initialisation under the seed."""
         return {name: tensor.clone() for name, tensor in self._initial.items()}
 
     def num_examples(self, partition: int) -> int:
@@ -180,12 +200,12 @@ class Classification:
         Buffers have no gradient. A buffer's entry is its value after the forward pass or, if the buffer is to be compressed,
         its old value minus that value.
         """
-        with seeded_torch(self._seed, "gradient", partition=partition):
+        with seeded_torch(self._seed, "gradient", round_=self._round, partition=partition):
             return self._gradient(model, *self._own(partition, relabel))
 
     def _gradient(self, model: dict[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
         self._module.train()
-        update = gradient(self._module, self._placed(model), images, labels)
+        update = gradient(self._module, self._prepared(model), images, labels)
         for name in self._buffers - self._aside:
             update[name] = model[name].to(update[name].device) - update[name]
         return {name: tensor.cpu() for name, tensor in update.items()}
@@ -196,10 +216,10 @@ class Classification:
         for place, number in enumerate(partitions):
             by_size.setdefault(self.num_examples(number), []).append(place)
         stacked = {name: torch.empty(len(partitions), *tensor.shape, dtype=tensor.dtype) for name, tensor in model.items()}
-        placed = self._placed(model)
+        placed = self._prepared(model)
         self._module.train()
         for places in by_size.values():
-            if self._buffers or len(places) == 1:
+            if self._buffers or len(places) == 1 or not self.batches_nodes:
                 for place in places:
                     for name, tensor in self.gradient(partitions[place], model, relabels[place]).items():
                         stacked[name][place] = tensor
@@ -216,23 +236,28 @@ class Classification:
     def train(self, partition: int, model: dict[str, Tensor], relabel: Relabel, round_: int) -> dict[str, Tensor]:
         """Train on a node's data as the ``training`` setting says; return a gradient, or the new weights and buffers."""
         if self.training == "gradient":
-            return self.gradient(partition, model, relabel)
+            self._round = round_
+            try:
+                return self.gradient(partition, model, relabel)
+            finally:
+                self._round = 0
         rng = generator(self._seed, "minibatches", round_=round_, partition=partition)
         with seeded_torch(self._seed, "local training", round_=round_, partition=partition):
             if self.minibatches:
                 images, labels = self._own(partition, relabel)
                 drawn = torch.from_numpy(rng.permutation(len(labels))[: self._sgd.batch_size]).to(labels.device)
                 return self._gradient(model, images[drawn], labels[drawn])
-            return self._trained(model, *self._own(partition, relabel), rng, self._sgd)
+            return self._trained(model, *self._own(partition, relabel), rng, self._sgd, round_)
 
     def _trained(
-        self, model: dict[str, Tensor], images: Tensor, labels: Tensor, rng: np.random.Generator, sgd: LocalSGD
+        self, model: dict[str, Tensor], images: Tensor, labels: Tensor, rng: np.random.Generator, sgd: LocalSGD, round_: int
     ) -> dict[str, Tensor]:
         self._module.train()
         if self.training == "local":
-            weights = local_weights(self._module, self._placed(model), images, labels, sgd, rng)
+            weights = local_weights(self._module, self._prepared(model), images, labels, sgd, rng, round_)
         else:
-            weights = self._step.weights(self._module, self._placed(model), images, labels)
+            weights = self._step.weights(self._module, self._prepared(model), images, labels)
+        weights |= {name: model[name] for name in self._frozen}
         return {name: tensor.cpu() for name, tensor in weights.items()}
 
     def train_root(self, samples: int, model: dict[str, Tensor], round_: int, epochs: int = 1) -> dict[str, Tensor]:
@@ -246,14 +271,13 @@ class Classification:
             if self.reply == "update":
                 return self._gradient(model, images, labels)
             sgd = replace(self._sgd, epochs=epochs * self._sgd.epochs)
-            return self._trained(model, images, labels, generator(self._seed, "root minibatches", round_=round_), sgd)
+            return self._trained(model, images, labels, generator(self._seed, "root minibatches", round_=round_), sgd, round_)
 
     @torch.no_grad()
     def root_loss(self, samples: int, model: dict[str, Tensor]) -> float:
         """Return the mean cross-entropy on the server's clean data set of ``samples`` images, in evaluation mode."""
-        placed = self._placed(model)
-        self._module.eval()
-        return self._measure(placed, self._root(samples))[0]
+        with self._evaluating(model):
+            return self._measure(self._root(samples))[0]
 
     def attackers_sample(self, samples: int, relabel: Relabel) -> tuple[torch.nn.Module, Tensor, Tensor]:
         """Return the network, and the images and labels of up to ``samples`` training examples that ``relabel`` may poison."""
@@ -268,9 +292,8 @@ class Classification:
     @torch.no_grad()
     def evaluate(self, model: dict[str, Tensor]) -> dict[str, float]:
         """Return test accuracy and training loss, in evaluation mode."""
-        placed = self._placed(model)
-        self._module.eval()
-        (loss, _), (_, hits) = (self._measure(placed, split) for split in self._evaluated)
+        with self._evaluating(model):
+            (loss, _), (_, hits) = (self._measure(split) for split in self._evaluated)
         return {"accuracy": hits, "loss": loss}
 
     @torch.no_grad()
@@ -278,21 +301,27 @@ class Classification:
         """Add a backdoor trigger of width ``size`` to non-``target`` test images; return the share classified as ``target``."""
         _, test = self._evaluated
         others = test.take((test.labels != target).nonzero().flatten())
-        placed = self._placed(model)
-        self._module.eval()
         hits = 0
-        for start in range(0, len(others), _EVALUATED_AT_ONCE):
-            marked = with_trigger(self._pixels(others.pixels[start : start + _EVALUATED_AT_ONCE]), size, pattern)
-            hits += int((torch.func.functional_call(self._module, placed, (marked,)).argmax(dim=1) == target).sum())
+        with self._evaluating(model):
+            for start in range(0, len(others), _EVALUATED_AT_ONCE):
+                marked = with_trigger(self._pixels(others.pixels[start : start + _EVALUATED_AT_ONCE]), size, pattern)
+                hits += int((logits_of(self._module(marked)).argmax(dim=1) == target).sum())
         return hits / len(others)
 
-    def _measure(self, model: dict[str, Tensor], split: Split) -> tuple[float, float]:
+    @contextmanager
+    def _evaluating(self, model: dict[str, Tensor]) -> Iterator[None]:
+        self._module.eval()
+        load(self._module, self._prepared(model))
+        with seeded_torch(self._seed, "evaluation"):
+            yield
+
+    def _measure(self, split: Split) -> tuple[float, float]:
         """Return the mean cross-entropy and the accuracy on a split."""
         loss = hits = 0.0
         for start in range(0, len(split), _EVALUATED_AT_ONCE):
             now = slice(start, start + _EVALUATED_AT_ONCE)
             labels = split.labels[now].to(self._device)
-            logits = torch.func.functional_call(self._module, model, (self._pixels(split.pixels[now]),))
+            logits = logits_of(self._module(self._pixels(split.pixels[now])))
             loss += float(functional.cross_entropy(logits, labels, reduction="sum"))
             hits += float((logits.argmax(dim=1) == labels).sum())
         return loss / len(split), hits / len(split)
@@ -307,8 +336,15 @@ class Classification:
     def _pixels(self, pixels: Tensor) -> Tensor:
         return self._images.scaled(pixels.to(self._device))
 
-    def _placed(self, model: dict[str, Tensor]) -> dict[str, Tensor]:
-        return {name: tensor.to(self._device) for name, tensor in model.items()}
+    def _prepared(self, model: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Reset the unsaved buffers, which all nodes of a process share, and return the model on the device.
+
+        Frozen parameters get their initial values back, because a compressor or an attack may have moved them.
+        """
+        for name, initial in self._unsaved.items():
+            layer, _, attribute = name.rpartition(".")
+            setattr(self._module.get_submodule(layer), attribute, initial.clone())
+        return {name: tensor.to(self._device) for name, tensor in {**model, **self._frozen}.items()}
 
 
 def _shares(labels: Tensor, nodes: int, seed: int, spec: PartitionSpec, samples: int | None) -> list[np.ndarray]:

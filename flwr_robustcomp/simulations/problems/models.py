@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from flwr_robustcomp._internal.logits import logits_of
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import seeded_torch
 from flwr_robustcomp.simulations.problems.limits import MAX_PARAMETERS, check_size
@@ -108,14 +109,35 @@ def make_model(spec: ModelSpec, shape: tuple[int, int, int], classes: int, seed:
         module = MODELS[spec.name](spec, shape, classes) if spec.name in MODELS else _imported(spec.name)
         try:
             with torch.no_grad():
-                logits = tuple(module.eval()(torch.zeros(2, *shape)).shape)
+                output = module.eval()(torch.zeros(2, *shape))
         except (RuntimeError, TypeError, ValueError) as error:
             if _lacks_memory(error):
                 raise
             why = " ".join(str(error).split())
             raise ConfigurationError(f"problem.model must take images of shape {shape}, got {spec.name!r}: {why}") from error
+    logits = tuple(logits_of(output).shape)
     require(logits == (2, classes), "problem.model", spec.name, f"a network of {classes} logits, not of shape {logits[1:]},")
+    for layer in module.modules():
+        if isinstance(layer, nn.modules.batchnorm._BatchNorm):
+            _LoneExample(layer)
     return module
+
+
+class _LoneExample:
+    """Lets a batch normalisation use its running statistics for a batch with one value per channel, where PyTorch raises."""
+
+    def __init__(self, layer: nn.Module) -> None:
+        self._was_training = layer.training
+        layer.register_forward_pre_hook(self._before)
+        layer.register_forward_hook(self._after)
+
+    def _before(self, layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+        self._was_training = layer.training
+        if inputs and inputs[0].numel() == inputs[0].shape[1]:
+            layer.training = False
+
+    def _after(self, layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
+        layer.training = self._was_training
 
 
 @contextmanager

@@ -92,9 +92,7 @@ def partition(labels: npt.NDArray[np.int64], nodes: int, seed: int, spec: Partit
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the partitioner redraws if a node is empty, and raises after ten tries
-            partitioner = PARTITIONS[spec.name](partitioners, spec, nodes, int(rng.integers(2**31)))
-            partitioner.dataset = rows
-            shares = [np.asarray(partitioner.load_partition(i)["position"], dtype=np.int64) for i in range(nodes)]
+            shares = _by_partitioner(partitioners, rows, spec, nodes, int(rng.integers(2**31)))
     except ValueError as error:
         why = " ".join(str(error).split()).rstrip(".")
         raise ConfigurationError(
@@ -103,6 +101,38 @@ def partition(labels: npt.NDArray[np.int64], nodes: int, seed: int, spec: Partit
     empty = [i for i, share in enumerate(shares) if not len(share)]
     require(not empty, "problem.partition", spec.name, f"one that leaves no node empty (it leaves {len(empty)} of {nodes})")
     return shares
+
+
+def _by_partitioner(module: Any, rows: Any, spec: PartitionSpec, nodes: int, seed: int) -> list[_Integers]:
+    """Split the rows with flwr-datasets. If all Dirichlet draws leave nodes empty, each gets an example of the largest node."""
+
+    def split(partitioner: Any) -> list[_Integers]:
+        partitioner.dataset = rows
+        return [np.asarray(partitioner.load_partition(i)["position"], dtype=np.int64) for i in range(nodes)]
+
+    try:
+        return split(PARTITIONS[spec.name](module, spec, nodes, seed))
+    except ValueError:
+        if spec.name != "dirichlet":
+            raise
+    shares = split(_dirichlet(module, spec, nodes, seed, smallest=0))
+    sizes = np.array([len(share) for share in shares])
+    for node in np.flatnonzero(sizes == 0):
+        largest = sizes.argmax()
+        shares[node], shares[largest] = np.split(shares[largest], [1])
+        sizes[largest] -= 1
+    return shares
+
+
+def _dirichlet(module: Any, spec: PartitionSpec, nodes: int, seed: int, smallest: int = 1) -> Any:
+    return module.DirichletPartitioner(
+        num_partitions=nodes,
+        partition_by="label",
+        alpha=spec.alpha,
+        min_partition_size=smallest,
+        self_balancing=False,
+        seed=seed,
+    )
 
 
 def _log_normal(order: _Integers, nodes: int, sigma: float, rng: np.random.Generator) -> list[_Integers]:
@@ -124,9 +154,7 @@ def _rare_classes(order: _Integers, labels: _Integers, nodes: int, rare_nodes: i
 
 
 PARTITIONS: dict[str, Callable[[Any, PartitionSpec, int, int], Any]] = {
-    "dirichlet": lambda module, spec, nodes, seed: module.DirichletPartitioner(
-        num_partitions=nodes, partition_by="label", alpha=spec.alpha, min_partition_size=1, self_balancing=False, seed=seed
-    ),
+    "dirichlet": _dirichlet,
     "iid": lambda module, spec, nodes, seed: module.IidPartitioner(num_partitions=nodes),
     "shards": lambda module, spec, nodes, seed: module.ShardPartitioner(
         num_partitions=nodes, partition_by="label", num_shards_per_partition=spec.shards, seed=seed

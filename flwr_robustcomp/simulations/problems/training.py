@@ -1,6 +1,6 @@
 """Local training: gradients, weights after local epochs, or one second-order step.
 
-A `torch.nn.Module` only supplies the architecture; every call takes the weights as an argument.
+Every call takes the weights as an argument, and may overwrite those of the `torch.nn.Module`.
 """
 
 from __future__ import annotations
@@ -14,11 +14,14 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
 from torch.nn import functional
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from flwr_robustcomp._internal.logits import logits_of
 from flwr_robustcomp.clients import cubic_weights, newton_weights
 from flwr_robustcomp.clients.second_order.cubic import check_smoothness
 from flwr_robustcomp.clients.second_order.newton import check_newton
 from flwr_robustcomp.errors import require, require_one_of
+from flwr_robustcomp.simulations.problems.weights import by_place, load, state_of
 
 __all__ = ["LocalSGD", "SecondOrderStep", "gradient", "local_weights", "stacked_gradients"]
 
@@ -39,6 +42,10 @@ class LocalSGD:
         Heavy-ball momentum in [0, 1), reset in every round. `ClientMomentum` persists across rounds instead.
     optimizer : {"sgd", "adam"}
         Adam is also reset in every round, and takes no ``momentum``.
+    weight_decay : float
+        The optimiser's L2 penalty, as in PyTorch.
+    learning_rate_decay : float
+        The factor in (0, 1] by which the learning rate shrinks after each round.
     """
 
     epochs: int = 1
@@ -46,6 +53,8 @@ class LocalSGD:
     learning_rate: float = 0.1
     momentum: float = 0.0
     optimizer: Literal["sgd", "adam"] = "sgd"
+    weight_decay: float = 0.0
+    learning_rate_decay: float = 1.0
 
     def __post_init__(self) -> None:
         require(self.epochs >= 1, "problem.epochs", self.epochs, "at least 1")
@@ -55,21 +64,35 @@ class LocalSGD:
         require(0 <= self.momentum < 1, "problem.momentum", self.momentum, "in [0, 1)")
         require_one_of(("sgd", "adam"), "problem.optimizer", self.optimizer)
         require(self.optimizer == "sgd" or not self.momentum, "problem.momentum", self.momentum, '0 with the optimizer "adam"')
+        require(0 <= self.weight_decay < float("inf"), "problem.weight_decay", self.weight_decay, "at least 0 and finite")
+        require(0 < self.learning_rate_decay <= 1, "problem.learning_rate_decay", self.learning_rate_decay, "in (0, 1]")
+
+    def optimizer_for(self, module: nn.Module, round_: int) -> torch.optim.Optimizer:
+        """Return a new optimiser, with the learning rate of a round."""
+        rate = self.learning_rate * self.learning_rate_decay ** max(round_ - 1, 0)
+        if self.optimizer == "adam":
+            return torch.optim.Adam(module.parameters(), lr=rate, weight_decay=self.weight_decay)
+        return torch.optim.SGD(module.parameters(), lr=rate, momentum=self.momentum, weight_decay=self.weight_decay)
 
 
 def gradient(module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
     """Return the gradient of the mean cross-entropy for each parameter, and each buffer's value after the forward pass.
 
-    ``module`` supplies the architecture and must be in training mode. ``model`` supplies parameters and buffers, and the order
-    of the result. ``images`` has shape (n, channels, height, width), and ``labels`` shape (n,), int64.
+    ``module`` supplies the architecture and must be in training mode. ``model`` supplies parameters and buffers. A frozen or
+    unused parameter gets zeros. ``images`` has shape (n, channels, height, width), and ``labels`` shape (n,), int64.
     """
-    names = {name for name, _ in module.named_parameters()}
-    # Batch normalisation writes its statistics into the buffers that it is given, so these are copied.
-    leaves = {k: v.detach().requires_grad_() if k in names else v.detach().clone() for k, v in model.items()}
-    parameters = [leaf for name, leaf in leaves.items() if name in names]
-    loss = functional.cross_entropy(functional_call(module, leaves, (images,)), labels)
-    derivatives = iter(torch.autograd.grad(loss, parameters, allow_unused=True, materialize_grads=True))
-    return {name: next(derivatives) if name in names else leaf.detach() for name, leaf in leaves.items()}
+    load(module, model)
+    module.zero_grad()
+    functional.cross_entropy(logits_of(module(images)), labels).backward()  # type: ignore[no-untyped-call]
+    return {name: _derivative(tensor) for name, tensor in state_of(module).items()}
+
+
+def _derivative(tensor: Tensor) -> Tensor:
+    if not isinstance(tensor, nn.Parameter):
+        return tensor.detach().clone()
+    if tensor.grad is None:
+        return torch.zeros_like(tensor)
+    return tensor.grad.to_dense()
 
 
 def stacked_gradients(module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
@@ -87,25 +110,27 @@ def stacked_gradients(module: nn.Module, model: Mapping[str, Tensor], images: Te
 
 
 def local_weights(
-    module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor, sgd: LocalSGD, rng: np.random.Generator
+    module: nn.Module,
+    model: Mapping[str, Tensor],
+    images: Tensor,
+    labels: Tensor,
+    sgd: LocalSGD,
+    rng: np.random.Generator,
+    round_: int = 1,
 ) -> dict[str, Tensor]:
     """Train from ``model`` for the local epochs, and return the new parameters and buffers.
 
     ``model`` is a state dict, which is loaded into ``module``, overwriting its weights. ``rng`` shuffles each epoch.
     """
-    module.load_state_dict(dict(model))
-    optimizer = (
-        torch.optim.Adam(module.parameters(), lr=sgd.learning_rate)
-        if sgd.optimizer == "adam"
-        else torch.optim.SGD(module.parameters(), lr=sgd.learning_rate, momentum=sgd.momentum)
-    )
+    load(module, model)
+    optimizer = sgd.optimizer_for(module, round_)
     for _ in range(sgd.epochs):
         order = torch.from_numpy(rng.permutation(len(labels))).to(labels.device)
         for batch in torch.split(order, sgd.batch_size):
             optimizer.zero_grad()
-            functional.cross_entropy(module(images[batch]), labels[batch]).backward()  # type: ignore[no-untyped-call]
+            functional.cross_entropy(logits_of(module(images[batch])), labels[batch]).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
-    return {name: tensor.detach().clone() for name, tensor in module.state_dict().items()}
+    return {name: tensor.detach().clone() for name, tensor in state_of(module).items()}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,24 +161,20 @@ class SecondOrderStep:
 
     def weights(self, module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
         """Take one step from the state dict ``model``; return the new parameters, and the buffers after a forward pass."""
-        names = {name for name, _ in module.named_parameters()}
-
-        def logits(parameters: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> Tensor:
-            output: Tensor = functional_call(module, {**parameters, **buffers}, (images,))
-            return output
-
-        def buffers() -> dict[str, Tensor]:  # copies: batch normalisation writes its statistics into what it is given
-            return {name: tensor.clone() for name, tensor in model.items() if name not in names}
+        load(module, model)
+        trained = {name: model[name] for name, own in state_of(module).items() if own.requires_grad}
 
         def loss(parameters: dict[str, Tensor]) -> Tensor:
-            return functional.cross_entropy(logits(parameters, buffers()), labels)
+            buffers = {name: own.clone() for name, own in module.named_buffers()}  # batch normalisation writes into them
+            output = functional_call(module, by_place(module, parameters) | buffers, (images,), tie_weights=False)
+            return functional.cross_entropy(logits_of(output), labels)
 
-        parameters = {name: tensor for name, tensor in model.items() if name in names}
-        if self.order == "cubic":
-            stepped = cubic_weights(loss, parameters, smoothness=self.smoothness, iterations=self.products)
-        else:
-            stepped = newton_weights(loss, parameters, damping=self.damping, iterations=self.products)
-        if after := buffers():
+        with sdpa_kernel(SDPBackend.MATH):  # the faster kernels of attention have no second derivative
+            if self.order == "cubic":
+                stepped = cubic_weights(loss, trained, smoothness=self.smoothness, iterations=self.products)
+            else:
+                stepped = newton_weights(loss, trained, damping=self.damping, iterations=self.products)
+        if list(module.buffers()):
             with torch.no_grad():
-                logits(parameters, after)
-        return {name: stepped[name] if name in names else after[name] for name in model}
+                module(images)
+        return {name: own.detach().clone() for name, own in state_of(module).items()} | stepped

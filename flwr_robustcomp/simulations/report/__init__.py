@@ -12,7 +12,9 @@ from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.simulations.report.differences import pairs
 from flwr_robustcomp.simulations.report.export import Format, check_format, export_figures, export_tables
 from flwr_robustcomp.simulations.report.page import chapters, left_out, render_page, render_pairs
+from flwr_robustcomp.simulations.report.run_table import run_table
 from flwr_robustcomp.simulations.report.study import read_study
+from flwr_robustcomp.simulations.report.sweeps import sweeps
 from flwr_robustcomp.simulations.report.trial import verdict_of
 
 __all__ = ["PAGE_FILE", "PAIRS_FILE", "report", "side_by_side"]
@@ -70,13 +72,20 @@ def report(
             raise ConfigurationError(f"{name} must go to a folder of its own, got a link at {str(link)!r}")
     page = _write(folder, PAGE_FILE, render_page(study, parts, trial))
     files: list[Path] = []
+    swept = sweeps(study)
+    swept_tables = [(sweep.name, block.table) for sweep in swept for block in sweep.blocks]
     if csv is not None:
-        files += export_tables(parts, csv, "csv")
+        files += export_tables(parts, csv, "csv", [*swept_tables, ("", run_table(study))])
     if latex is not None:
-        files += export_tables(parts, latex, "tex")
+        files += export_tables(parts, latex, "tex", swept_tables)
     if figures is not None and pictures is not None:
-        files += export_figures(parts, pictures, figures)
-    words = [*(trial.lines if trial else ()), *(line for part in parts for line in part.words), *left_out(study)]
+        files += export_figures(parts, pictures, figures, swept)
+    words = [*trial.lines] if trial else []
+    for part in parts:
+        if part.section.swept:
+            words.append(f"{part.section.title}:")
+        words += [*part.words, *part.section.footnotes]
+    words += left_out(study)
     return page, [printable(line, _LONGEST) for line in words], files
 
 

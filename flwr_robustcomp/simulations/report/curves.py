@@ -6,15 +6,15 @@ import statistics
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from flwr_robustcomp._internal.metric_names import main_metrics
 from flwr_robustcomp.charts.series import Axis, Chart, Point, Points, Series, axis_of
 from flwr_robustcomp.records.course import milestones
 from flwr_robustcomp.records.traffic import volume
 from flwr_robustcomp.simulations.report.block import Block, thinned
-from flwr_robustcomp.simulations.report.estimate import Estimate
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 
-__all__ = ["against_bytes", "against_rounds", "against_time", "lone_compressors"]
+__all__ = ["against_bytes", "against_rounds", "against_time", "lone_compressors", "loss_by_round", "metric_axis"]
 
 _CHECKPOINTS = (0.25, 0.5, 0.75, 1.0)
 """A report's tables list the metric after these fractions of a run's rounds."""
@@ -33,10 +33,10 @@ def lone_compressors(section: Section) -> set[str]:
     return lone if lone != set(users) else set()
 
 
-def against_rounds(section: Section) -> list[Block[Chart]]:
+def against_rounds(section: Section, name: str = "rounds") -> list[Block[Chart]]:
     """Chart the metric by round: a block of charts per compressor, a panel per attack, and a line per defence.
 
-    Dense FedAvg, if it was run, appears in every block as the baseline.
+    Dense FedAvg, if it was run, appears in every block as the baseline. Exported files begin with ``name``.
     """
     lone = lone_compressors(section)
     joining = [run for run in section.runs if run.cell.group.compressor in lone or run.is_dense_average]
@@ -54,12 +54,19 @@ def against_rounds(section: Section) -> list[Block[Chart]]:
             label = f"{strategy} ({brought})" if guest else strategy
             look = len(looks) if guest and strategy in here else looks[strategy]
             lines.setdefault(setting, []).append(_series(section, label, look, seeds))
-        charts = _panels(section, lines, name=f"rounds-{compressor}")
-        if len(section.runs) == 1:
+        charts = _panels(section, lines, name=f"{name}-{compressor}")
+        if len(section.runs) == 1 and name == "rounds":
             marks = [(mark.round_, mark.label) for mark in milestones(runs[0].records, section.metric, section.better)]
             charts = [replace(chart, marks=marks) for chart in charts]
-        blocks.append(Block(compressor, charts, _checkpoints(section, compressor, runs), compressor))
+        blocks.append(Block(compressor, charts, _checkpoints(section, compressor, runs, name), compressor))
     return blocks
+
+
+def loss_by_round(section: Section) -> list[Block[Chart]]:
+    """Chart the main loss by round, if the runs have one beside their metric."""
+    recorded = {name for run in section.runs for name, value in run.records[-1].items() if isinstance(value, float)}
+    losses = [name for name, sign in main_metrics(recorded - {section.metric}).items() if sign < 0]
+    return against_rounds(section.by(losses[0]), "loss") if losses else []
 
 
 def against_time(section: Section) -> list[Block[Chart]]:
@@ -72,7 +79,7 @@ def against_time(section: Section) -> list[Block[Chart]]:
         label = strategy if len(section.compressors) == 1 else f"{strategy} ({compressor})"
         series = _series(section, label, looks.setdefault(label, len(looks)), seeds, "virtual_seconds")
         lines.setdefault(setting, []).append(series)
-        rows.append([section.name_of(setting), strategy, compressor, f"{series.x[-1]:,.0f}", str(_final(section, seeds))])
+        rows.append([section.name_of(setting), strategy, compressor, f"{series.x[-1]:,.0f}", str(section.final(seeds))])
     header = ["attack", "defence", "compressor", "seconds", f"final {section.metric}"]
     table = Table("time", f"{section.title}: the time on the virtual clock", header, rows, labels=3)
     return [Block("all defences and compressors", _panels(section, lines, name="time", x="seconds"), table)] if runs else []
@@ -88,7 +95,7 @@ def against_bytes(section: Section) -> list[Block[Points]]:
     for setting, strategy, compressor, seeds in _lines(section, section.runs):
         volumes = [volume(run.records) for run in seeds]
         spent = statistics.fmean(sent.total if both else sent.up for sent in volumes) / 1e6
-        final = _final(section, seeds)
+        final = section.final(seeds)
         marks.setdefault(setting, []).append(Point(strategy, compressor, looks[strategy], spent, final.mean, final.short))
     every = [point for points in marks.values() for point in points]
     percent = section.metric == "accuracy"
@@ -140,17 +147,18 @@ def _series(section: Section, label: str, look: int, runs: Sequence[Run], field:
     return Series(label, look, x, mid, [min(columns[i]) for i in at], [max(columns[i]) for i in at])
 
 
-def _final(section: Section, runs: Sequence[Run]) -> Estimate:
-    return Estimate(section.metric, tuple(section.value(run.records[-1]) for run in runs))
+def metric_axis(section: Section, lines: Sequence[Series]) -> Axis:
+    """Return an axis of the comparison's metric that covers these lines and their bands."""
+    values = [value for line in lines for value in (*line.mid, *line.low, *line.high)]
+    if section.metric == "backdoor":
+        return axis_of("backdoor success", values, percent=True)
+    return axis_of(section.metric, values, log=_is_logarithmic(section), percent=section.metric == "accuracy")
 
 
 def _panels(section: Section, lines: dict[Setting, list[Series]], *, name: str, x: str = "round") -> list[Chart]:
     """Return a chart for each (Byzantine count, attack) in ``lines``, on shared axes. Chart names start with ``name``."""
     every = [series for members in lines.values() for series in members]
-    percent = section.metric == "accuracy"
-    y = axis_of(
-        section.metric, (v for s in every for v in (*s.mid, *s.low, *s.high)), log=_is_logarithmic(section), percent=percent
-    )
+    y = metric_axis(section, every)
     axis = replace(axis_of(x, [value for series in every for value in series.x]), low=0.0)
     return [
         Chart(f"{name}-{section.name_of(setting)}", section.name_of(setting), members, axis, y)
@@ -158,19 +166,16 @@ def _panels(section: Section, lines: dict[Setting, list[Series]], *, name: str, 
     ]
 
 
-def _checkpoints(section: Section, compressor: str, runs: Sequence[Run]) -> Table:
+def _checkpoints(section: Section, compressor: str, runs: Sequence[Run], name: str) -> Table:
     rounds = max(run.cell.scenario.rounds for run in runs)
     at = sorted({max(1, round(share * rounds)) for share in _CHECKPOINTS})
     rows = []
     for setting, strategy, brought, seeds in _lines(section, runs):
-        values = [
-            Estimate(section.metric, tuple(section.value(run.records[min(t, len(run.records) - 1)]) for run in seeds))
-            for t in at
-        ]
+        values = [section.final(seeds, t) for t in at]
         rows.append([section.name_of(setting), strategy, brought, *map(str, values)])
     caption = f"{section.title}: {section.metric} by round with {compressor}, mean ± half of the range over the seeds"
     header = ["attack", "defence", "compressor", *(f"round {t}" for t in at)]
-    return Table(f"rounds-{compressor}", caption, header, rows, labels=3)
+    return Table(f"{name}-{compressor}", caption, header, rows, labels=3)
 
 
 def _traffic(section: Section) -> Table:
@@ -182,7 +187,7 @@ def _traffic(section: Section) -> Table:
         down = f"{statistics.fmean(downs) / 1e6:,.3g}" if len(downs) == len(volumes) else MISSING
         update = up / (seeds[0].asked * max(1, len(seeds[0].records) - 1))
         bits = MISSING if section.dimension is None else f"{8 * update / section.dimension:.3g}"
-        final = str(_final(section, seeds))
+        final = str(section.final(seeds))
         rows.append([section.name_of(setting), name, compressor, f"{update:,.0f}", bits, f"{up / 1e6:,.3g}", down, final])
     header = ["attack", "defence", "compressor", "bytes per update", "bits per coordinate", "MB up", "MB down"]
     return Table(

@@ -16,6 +16,7 @@ class Estimate:
 
     metric: str
     values: tuple[float, ...]
+    mark: str = ""  # follows the figure if a run has a warning
 
     @property
     def diverged(self) -> bool:
@@ -35,11 +36,11 @@ class Estimate:
     @property
     def short(self) -> str:
         """The mean as text, rounded to the precision that the spread over seeds justifies. The spread is not shown."""
-        return self._text(with_spread=False)
+        return self._text(with_spread=False) + self.mark
 
     def __str__(self) -> str:
         """Format the values as "mean ± spread"."""
-        return self._text(with_spread=True)
+        return self._text(with_spread=True) + self.mark
 
     def _text(self, *, with_spread: bool) -> str:
         if not self.values:
@@ -62,11 +63,11 @@ def aligned(finals: Sequence[Estimate]) -> list[str]:
     means = [abs(final.mean) for final in finals if math.isfinite(final.mean) and final.mean]
     if any(final.metric == "accuracy" for final in finals):
         decimals = int(any(len(final.values) > 1 for final in finals))
-        return [f"{100 * final.mean:.{decimals}f}" if math.isfinite(final.mean) else str(final) for final in finals]
+        return [f"{100 * final.mean:.{decimals}f}{final.mark}" if math.isfinite(final.mean) else str(final) for final in finals]
     form = ".1e"
     if means and min(means) >= 1e-3 and max(means) < 1e5:
         form = f",.{max(0, 1 - math.floor(math.log10(min(means))))}f"
-    return [f"{final.mean:{form}}" if math.isfinite(final.mean) else str(final) for final in finals]
+    return [f"{final.mean:{form}}{final.mark}" if math.isfinite(final.mean) else str(final) for final in finals]
 
 
 def decimals_of(value: float, spread: float | None) -> int:

@@ -16,8 +16,10 @@ from flwr_robustcomp._internal.files import replace_file
 from flwr_robustcomp.charts import specs as charts
 from flwr_robustcomp.charts.palette import printed
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.heatmap import heat_chart
 from flwr_robustcomp.simulations.report.page import Chapter
+from flwr_robustcomp.simulations.report.sweeps import Sweep
 from flwr_robustcomp.simulations.report.tables import Table
 
 __all__ = ["Format", "check_format", "export_figures", "export_tables", "file_name"]
@@ -39,30 +41,43 @@ def file_name(*parts: str) -> str:
     return re.sub(r"[^a-z0-9.=]+", "-", "-".join(parts).lower()).strip("-")[:_LONGEST_NAME]
 
 
-def export_tables(chapters: Sequence[Chapter], folder: Path, ending: Literal["csv", "tex"]) -> list[Path]:
-    """Write each table of a report to ``folder`` as ``COMPARISON-TABLE.csv`` or ``.tex``; return the files."""
+def export_tables(
+    chapters: Sequence[Chapter], folder: Path, ending: Literal["csv", "tex"], further: Sequence[tuple[str, Table]] = ()
+) -> list[Path]:
+    """Write each table of a report to ``folder`` as ``COMPARISON-TABLE.csv`` or ``.tex``; return the files.
+
+    ``further`` has the tables that belong to no chapter, each with the prefix of its file.
+    """
     write: Callable[[Table], str] = Table.csv if ending == "csv" else Table.latex
+    tables = [(chapter.section.name, table) for chapter in chapters for table in chapter.tables]
     paths: list[Path] = []
-    for chapter in chapters:
-        for table in chapter.tables:
-            path = _unused(folder / f"{file_name(chapter.section.name, table.name)}.{ending}", paths)
-            _save(path, write(table).encode())
-            paths.append(path)
+    for prefix, table in (*tables, *further):
+        path = _unused(folder / f"{file_name(prefix, table.name)}.{ending}", paths)
+        _save(path, write(table).encode())
+        paths.append(path)
     return paths
 
 
-def export_figures(chapters: Sequence[Chapter], folder: Path, ending: Format) -> list[Path]:
+def export_figures(chapters: Sequence[Chapter], folder: Path, ending: Format, sweeps: Sequence[Sweep] = ()) -> list[Path]:
     """Save a report's heat maps and charts to ``folder`` as ``COMPARISON-CHART.ENDING``, in light colours; return the files."""
     paths: list[Path] = []
+
+    def save(prefix: str, title: str, svg: str) -> None:
+        paths.append(_unused(folder / f"{file_name(prefix, title)}.{ending}", paths))
+        _save(paths[-1], _picture(svg, ending))
+
+    def save_blocks(prefix: str, blocks: Sequence[Block[charts.Panel]]) -> None:
+        for block in blocks:
+            for panel in block.charts:
+                save(prefix, panel.name, charts.drawing(charts.specification(panel)))
+
     for chapter in chapters:
-        name = chapter.section.name
-        drawings = {"heat-map": charts.drawing(heat_chart(chapter.heat), width=240 + 90 * len(chapter.heat.columns))}
-        panels = [panel for blocks in chapter.blocks.values() for block in blocks for panel in block.charts]
-        drawings |= {panel.name: charts.drawing(charts.specification(panel)) for panel in panels}
-        for title, svg in drawings.items():
-            path = _unused(folder / f"{file_name(name, title)}.{ending}", paths)
-            _save(path, _picture(svg, ending))
-            paths.append(path)
+        width = 240 + 90 * len(chapter.heat.columns)
+        save(chapter.section.name, "heat-map", charts.drawing(heat_chart(chapter.heat), width=width))
+        for blocks in chapter.blocks.values():
+            save_blocks(chapter.section.name, blocks)
+    for sweep in sweeps:
+        save_blocks(sweep.name, sweep.blocks)
     return paths
 
 

@@ -18,7 +18,7 @@ from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.cards import Card, cards
 from flwr_robustcomp.simulations.report.contraction import contraction
-from flwr_robustcomp.simulations.report.curves import against_bytes, against_rounds, against_time
+from flwr_robustcomp.simulations.report.curves import against_bytes, against_rounds, against_time, loss_by_round
 from flwr_robustcomp.simulations.report.details import details
 from flwr_robustcomp.simulations.report.differences import Pair
 from flwr_robustcomp.simulations.report.estimate import quantity
@@ -27,6 +27,7 @@ from flwr_robustcomp.simulations.report.findings import findings_table
 from flwr_robustcomp.simulations.report.heatmap import HeatMap, heat_map
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.sites import worst_sites
+from flwr_robustcomp.simulations.report.sweeps import sweeps
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 from flwr_robustcomp.simulations.report.trial import Verdict
 from flwr_robustcomp.simulations.report.trial_results import REPEATS, SUITE
@@ -65,6 +66,13 @@ TOPICS = (
         "{metric} against rounds",
         "Lines are means over the seeds; bands reach from the smallest to the largest. "
         "Ctrl and the wheel zoom, dragging moves, a double click goes back.",
+    ),
+    Topic("loss", "Loss", "Loss against rounds", "The same runs as above, by their loss."),
+    Topic(
+        "backdoor",
+        "Backdoor",
+        "Backdoor success against rounds",
+        "The share of the marked test images of other classes that the model puts into the attackers' class.",
     ),
     Topic(
         "time",
@@ -255,6 +263,8 @@ def chapters(study: Study, trial: Verdict | None) -> list[Chapter]:
         verdicts = judge(section, grades)
         blocks: dict[str, Sequence[Block[charts.Panel]]] = {
             "rounds": against_rounds(section),
+            "loss": loss_by_round(section),
+            "backdoor": against_rounds(section.by("backdoor"), "backdoor"),
             "time": against_time(section),
             "bytes": against_bytes(section),
             "found": detection(section),
@@ -275,11 +285,13 @@ def render_page(study: Study, parts: Sequence[Chapter], trial: Verdict | None) -
         "compressor": dict.fromkeys(name for part in parts for name in part.section.compressors),
         "attack": dict.fromkeys(name for part in parts for name in part.heat.columns),
     }
+    titled = [part.section for part in parts if not (trial and part.section.name == REPEATS)]
     return (
         _environment()
         .get_template("page.html")
         .render(
-            title=join(part.section.title for part in parts if not (trial and part.section.name == REPEATS)),
+            title=join(dict.fromkeys(section.configuration.get("title", section.title) for section in titled)),
+            sweeps=sweeps(study),
             study=study,
             trial=trial,
             skipped=left_out(study),

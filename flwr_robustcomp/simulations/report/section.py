@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp.charts.series import number
 from flwr_robustcomp.records.record import RoundRecord, SkippedLine
+from flwr_robustcomp.simulations.records.caveats import MARK, footnotes
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED
+from flwr_robustcomp.simulations.report.estimate import Estimate
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
-from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
+from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, SuiteCell
 from flwr_robustcomp.strategies.progress.falls import ends_collapsed
 
 __all__ = ["Run", "Section", "Setting", "Study"]
@@ -87,6 +89,10 @@ class Section:
         The number of floating-point coordinates in the model; None in older records.
     configuration : mapping
         The suite, or the scenarios if there was no suite.
+    caveats : mapping of SuiteCell to sequence of str
+        The warnings of each run that has some, or the error of one that is among the ``failed``.
+    suite, swept
+        For a point of a sweep: the name of the whole suite, and the value of each swept field.
     """
 
     name: str
@@ -98,6 +104,29 @@ class Section:
     better: str
     dimension: int | None
     configuration: Mapping[str, Any]
+    caveats: Mapping[SuiteCell, Sequence[str]] = field(default_factory=dict)
+    failed: Collection[SuiteCell] = ()
+    suite: str = ""
+    swept: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def footnotes(self) -> list[str]:
+        """The lines that explain the marks behind its figures."""
+        return footnotes(self.caveats)
+
+    @cached_property
+    def marks(self) -> dict[Group, str]:
+        """What follows the figures of each group in which a run has a warning, or has failed."""
+        return {cell.group: MARK for cell in self.caveats}
+
+    def final(self, seeds: Sequence[Run], round_: int = -1) -> Estimate:
+        """Return the metric of one group's runs at their end, or in an earlier round."""
+        values = tuple(self.value(run.records[min(round_, len(run.records) - 1)]) for run in seeds)
+        return Estimate(self.metric, values, self.marks.get(seeds[0].cell.group, ""))
+
+    def by(self, metric: str) -> Section:
+        """Return the comparison by another metric, of which less is better. It has only the runs that recorded it."""
+        return replace(self, metric=metric, better="lower", runs=[run for run in self.runs if metric in run.records[-1]])
 
     @cached_property
     def settings(self) -> list[Setting]:

@@ -7,7 +7,7 @@ report needs to know about these components is read from the folder's ``cells.js
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -19,13 +19,15 @@ from flwr_robustcomp.records.curves import ROUNDS_FILE, Curves, read_curves
 from flwr_robustcomp.records.record import LONGEST, SkippedLine, decoded, read_records
 from flwr_robustcomp.records.schema import CellLine, CostLine, ProblemFacts, StartLine
 from flwr_robustcomp.simulations.problems import PROBLEMS
+from flwr_robustcomp.simulations.records.caveats import caveats_of
 from flwr_robustcomp.simulations.records.cell_index import described, read_cells
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
-from flwr_robustcomp.simulations.records.deployments import as_scenarios, known_settings
+from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED, as_scenarios, known_settings
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting, Study
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, Suite, SuiteCell
+from flwr_robustcomp.strategies.report import listed
 
 __all__ = ["Run", "Section", "Setting", "Study", "read_document", "read_study"]
 
@@ -63,13 +65,16 @@ def read_study(folder: Path) -> Study:
     if not starts and not (folder / ROUNDS_FILE).exists():
         raise ConfigurationError(f"folder must hold a record ({ROUNDS_FILE}), got {str(folder)!r}")
     curves = read_curves(folder, skipped.append)
-    lines, curves = as_scenarios({line.cell: line for line in read_cells(folder, skipped.append)}, curves)
+    index = read_cells(folder, skipped.append)
+    lines, curves = as_scenarios(_with_stale_marked(index), curves)
     costs = {entry["cell"]: entry for entry in read_records(folder / COSTS_FILE, CostLine.check, skipped.append)}
     contents = _Found(curves, costs, lines, skipped)
     sections = []
     for name, suite in _suites(folder, starts, skipped.append).items():
-        configuration = suite.model_dump(exclude_none=True)
-        sections.append(_section(name, suite.title, suite.cells(), configuration, contents))
+        for point in suite.points():
+            own_name = f"{name}, {point.point.replace(' = ', '=')}" if suite.sweep else name
+            section = _section(own_name, point.heading, point.cells(), point.model_dump(exclude_none=True), contents)
+            sections.append(replace(section, suite=name, swept=point.swept))
     known = {cell.scenario.key for section in sections for cell in section.cells}
     loose, unreadable = _loose(contents.lines.values(), known)
     for name, cells in loose.items():
@@ -82,21 +87,38 @@ def read_study(folder: Path) -> Study:
     return Study(folder, sections, starts, unreadable, skipped)
 
 
+def _with_stale_marked(index: Sequence[CellLine]) -> dict[str, CellLine]:
+    """Return each run's last line, with a warning if a later run has used another version of one of its files."""
+    newest = {name: digest for line in index for name, digest in (line.inputs or {}).items()}
+    lines = {line.cell: line for line in index}
+    for key, line in lines.items():
+        stale = [name for name, digest in (line.inputs or {}).items() if digest != newest[name]]
+        if stale:
+            lines[key] = line.model_copy(update={"warnings": [*line.warnings, f"it ran before {listed(stale)} changed"]})
+    return lines
+
+
 def _section(name: str, title: str, cells: Sequence[SuiteCell], configuration: Mapping[str, Any], found: _Found) -> Section:
     facts = _facts(cells, found)
-    runs, unfinished = [], {}
+    runs, unfinished, caveats, failed = [], {}, {}, set()
     for cell in cells:
         key, rounds = cell.scenario.key, cell.scenario.rounds
         records = found.curves.get(key, [])
+        line = found.lines.get(key)
+        if cell.scenario.strategy != AS_DEPLOYED and (texts := caveats_of(cell.scenario, line, records)):
+            caveats[cell] = texts
+        if line is not None and line.failure:
+            failed.add(cell)
         # Rounds ascend and occur once each, so round T at index T means that none is missing.
-        if len(records) > rounds and records[rounds]["round"] == rounds:
-            line = found.lines.get(key)
+        if len(records) > rounds and records[rounds]["round"] == rounds and cell not in failed:
             known = (None, None) if line is None else (line.guaranteed_delta, line.projects)
             tamed = [{name: _tamed(value) for name, value in record.items()} for record in records[: rounds + 1]]
             runs.append(Run(cell, tamed, found.costs.get(key, {}), *known))
         else:
             unfinished[cell] = max(0, len(records) - 1)
-    return Section(name, title, cells, runs, unfinished, facts.metric, facts.better, facts.dimension, configuration)
+    return Section(
+        name, title, cells, runs, unfinished, facts.metric, facts.better, facts.dimension, configuration, caveats, failed
+    )
 
 
 def _tamed(value: Any) -> Any:
@@ -151,8 +173,8 @@ def _suites(folder: Path, starts: Sequence[Mapping[str, Any]], skip: Callable[[S
                     f"it has {suite.size:,} runs, and those before it leave {left:,} of the {_MOST_RUNS:,} that a report shows"
                 )
             left -= suite.size
-            cells = suite.cells()
-            _check_nodes(cells[0].scenario)
+            for cell in suite.cells():
+                _check_nodes(cell.scenario)
         except (ValidationError, ConfigurationError) as error:  # of another version: its runs are shown one by one, or counted
             why = str(error) if isinstance(error, ConfigurationError) else one_line(error)
             skip(SkippedLine(printable(file), None, printable(f"suite {name!r} cannot be read: {why}")))
@@ -184,6 +206,7 @@ def _loose(lines: Iterable[CellLine], known: set[str]) -> tuple[dict[str, list[S
     """
     loose: dict[str, dict[tuple[Group, int], SuiteCell]] = {}
     unreadable: set[str] = set()
+    titles: dict[str, object] = {}
     for line in lines:
         if line.cell in known:
             continue
@@ -205,5 +228,7 @@ def _loose(lines: Iterable[CellLine], known: set[str]) -> tuple[dict[str, list[S
         )
         sampled = f", {scenario.sampled} sampled" if scenario.sampled else ""
         title = f"{scenario.subject}, {scenario.nodes} nodes{sampled}, {scenario.rounds} rounds"
+        if titles.setdefault(title, scenario.problem) != scenario.problem:  # such as a value that a sweep no longer has
+            title = title.replace(scenario.subject, described(scenario.problem), 1)
         loose.setdefault(title, {})[group, scenario.seed] = SuiteCell(group, scenario)
     return {title: list(cells.values()) for title, cells in loose.items()}, len(unreadable)

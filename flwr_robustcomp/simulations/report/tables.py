@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from flwr_robustcomp.errors import printable
+from flwr_robustcomp.simulations.records.caveats import MARK
 
 __all__ = ["MISSING", "Table"]
 
@@ -53,6 +54,7 @@ _LATEX = {
     "*": "{*}",
     **{_greek_letter(name): rf"$\{name}$" for name in _GREEK.split()},
     MISSING: "--",
+    "\N{DAGGER}": r"$^\dagger$",
     "\u202f": r"\,",
 }
 
@@ -79,10 +81,13 @@ class Table:
     def latex(self) -> str:
         r"""Return the table as a LaTeX ``table`` environment in booktabs style, labelled ``tab:NAME``."""
         columns = "l" * self.labels + "r" * (len(self.header) - self.labels)
+        caption = self.caption
+        if any(MARK in cell for row in self.rows for cell in row):
+            caption += f";{MARK} a run has a warning, or failed"
         lines = [
             r"\begin{table}",
             r"\centering",
-            rf"\caption{{{_escaped(self.caption)}}}",
+            rf"\caption{{{_escaped(caption)}}}",
             rf"\label{{tab:{re.sub(r'[^A-Za-z0-9-]', '-', self.name)}}}",
             rf"\begin{{tabular}}{{{columns}}}",
             r"\toprule",

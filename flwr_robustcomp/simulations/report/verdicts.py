@@ -13,7 +13,7 @@ from flwr_robustcomp._internal.metric_names import SIGNS
 from flwr_robustcomp.simulations.records.ranking import worst_of
 from flwr_robustcomp.simulations.report.estimate import Estimate
 from flwr_robustcomp.simulations.report.section import Section, Setting
-from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
+from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, SuiteCell
 
 __all__ = ["ACCURACY_MARGIN", "APP_MARGIN", "BACKDOOR_LIMIT", "ERROR_SHARE", "Defence", "Grade", "Verdicts", "judge"]
 
@@ -202,7 +202,10 @@ def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> 
             trial[key] = grades[run.cell]
         if group.byzantine and isinstance(success := run.records[-1].get("backdoor"), int | float):
             successes.setdefault(key, []).append(success)
-    finals = {key: Estimate(section.metric, tuple(by_seed)) for key, by_seed in values.items()}
+    finals = {}
+    for (defence, setting), by_seed in values.items():
+        mark = section.marks.get(Group(*setting, defence.compressor, defence.strategy), "")
+        finals[defence, setting] = Estimate(section.metric, tuple(by_seed), mark)
     higher = section.better == "higher"
     clean = [final.mean for (_, (_, attack)), final in finals.items() if attack == NO_ATTACK and not math.isnan(final.mean)]
     reference = (max if higher else min)(clean) if clean else math.nan

@@ -25,17 +25,14 @@ from flwr_robustcomp.simulations.engines.ray_workers import (
     on_every_machine,
     within,
 )
-from flwr_robustcomp.simulations.records.cost import Meter
-from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
+from flwr_robustcomp.simulations.runs.attempt import Attempt, attempt
+from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 
-__all__ = ["Charge", "Keep", "run_on_ray"]
+__all__ = ["Keep", "run_on_ray"]
 
 Keep = Callable[[str, list[RoundRecord]], None]
 """A callback for a run's key and its next round records. If the run is repeated, they begin again with round 0."""
-
-Charge = Callable[[str, dict[str, Any]], None]
-"""A callback for a finished run's key, and its time and memory."""
 
 _FLUSH_SECONDS = 0.3
 _POLL_SECONDS = 0.2
@@ -54,11 +51,10 @@ class _Rounds(NamedTuple):
 
 
 class _Result(NamedTuple):
-    """All rounds of a run, and its ``cost`` or the ``failure`` that ended it."""
+    """All rounds of a run, and how it went."""
 
     rounds: _Rounds
-    cost: dict[str, Any]
-    failure: str | None
+    attempt: Attempt
 
 
 class _Sweep(NamedTuple):
@@ -70,8 +66,10 @@ class _Sweep(NamedTuple):
     progress: Any  # the actor of a queue of `_Rounds`. They are also in the `_Result`, so it may lose them.
 
 
-def run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int, ray_address: str | None) -> dict[str, str]:
-    """Run scenarios on Ray, up to ``jobs`` at a time; return the error message of each failed one, by its key in ``todo``."""
+def run_on_ray(
+    todo: dict[str, Scenario], keep: Keep, end: Callable[[str, Attempt], None], jobs: int, ray_address: str | None
+) -> None:
+    """Run scenarios on Ray, up to ``jobs`` at a time, and call ``end`` with each one's key and how it went."""
     with ray_session(ray_address, num_cpus=jobs) as ray, contextlib.ExitStack() as stack:
         if on_cluster := is_cluster(ray, ray_address):
             check_workers(ray, todo.values())
@@ -87,14 +85,13 @@ def run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int,
         tasks = {gpus: _task(ray, gpus) for gpus in set(gpus_of.values())}
         shortage = _Shortage(ray)
         waiting = iter(todo.items())
-        failures: dict[str, str] = {}
         running: dict[Any, str] = {}
         stack.callback(lambda: [ray.cancel(call, force=True) for call in running])
         while True:
             for key, scenario in itertools.islice(waiting, jobs - len(running)):
                 running[tasks[gpus_of[key]].remote(sweep, key, scenario.model_dump())] = key
             if not running:
-                return failures
+                return
             shortage.check(max(gpus_of[key] for key in running.values()))
             done, _ = ray.wait(list(running), timeout=_POLL_SECONDS)
             progress.read(set(running.values()))
@@ -103,13 +100,10 @@ def run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int,
                 try:
                     result = ray.get(call)
                 except ray.exceptions.RayError as error:
-                    failures[key] = cause_of(error)
+                    end(key, Attempt(failure=cause_of(error)))
                     continue
                 progress.add(result.rounds)
-                if result.failure is None:
-                    charge(key, result.cost)
-                else:
-                    failures[key] = result.failure
+                end(key, result.attempt)
 
 
 def _task(ray: Any, gpus: float) -> Any:
@@ -173,22 +167,20 @@ def _run(sweep: _Sweep, key: str, config: dict[str, Any]) -> _Result:
     need not import this package.
     """
     torch.set_num_threads(1)
-    rounds, meter, told, told_at = _Rounds(key, uuid.uuid4().hex, []), Meter(), 0, time.monotonic()
+    rounds, told, told_at = _Rounds(key, uuid.uuid4().hex, []), 0, time.monotonic()
 
     def observe(record: RoundRecord) -> None:
         nonlocal told, told_at
-        meter.tick()
         rounds.records.append(record)
         if time.monotonic() - told_at > _FLUSH_SECONDS:
             sweep.progress.put_nowait.remote((key, rounds.attempt, rounds.records[told:]))
             told, told_at = len(rounds.records), time.monotonic()
 
-    try:
-        with within(sweep.folder), quiet_flower():
+    def run(observe: Callable[[RoundRecord], None]) -> None:
+        with within(sweep.folder):
             scenario = Scenario.parse(config)
             if scenario.app:
                 workspace(scenario.app, sweep.apps.get(scenario.app.path), sweep.name)
             run_scenario(scenario, observe=observe)
-    except Exception as error:  # noqa: BLE001 (whatever it is, the finished rounds are kept)
-        return _Result(rounds, {}, f"{type(error).__name__}: {error}")
-    return _Result(rounds, meter.cost(), None)
+
+    return _Result(rounds, attempt(run, observe))

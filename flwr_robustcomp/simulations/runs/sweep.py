@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import functools
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.records.curves import ROUNDS_FILE, Curves, Observe, read_cells, read_curves
-from flwr_robustcomp.records.record import Recorder, RecordError, RoundRecord, SkippedLine
-from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE, cell_lines
-from flwr_robustcomp.simulations.records.cost import COSTS_FILE, Meter
+from flwr_robustcomp.records.curves import ROUNDS_FILE, Curves, Observe, read_curves
+from flwr_robustcomp.records.record import Recorder, RoundRecord, SkippedLine
+from flwr_robustcomp.simulations.records.cost import COSTS_FILE
 from flwr_robustcomp.simulations.records.resolved import as_recorded
-from flwr_robustcomp.simulations.runs.ray_sweep import Charge, Keep, run_on_ray
+from flwr_robustcomp.simulations.records.run_index import RunIndex
+from flwr_robustcomp.simulations.runs.attempt import Attempt, attempt
+from flwr_robustcomp.simulations.runs.ray_sweep import Keep, run_on_ray
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_all
@@ -24,7 +26,13 @@ Finished = Callable[[Scenario, RoundRecord], None]
 
 
 class SweepError(RuntimeError):
-    """Some of the scenarios that were run together failed; the others finished and were recorded."""
+    """Some of the scenarios that were run together failed; the others finished and were recorded.
+
+    ``details`` has the distinct tracebacks. From `compare`, ``findings`` has the results of the other runs.
+    """
+
+    details = ""
+    findings: Sequence[Any] = ()
 
 
 def run_cells(
@@ -38,6 +46,8 @@ def run_cells(
     finished: Finished = lambda scenario, record: None,
 ) -> Curves:
     """Run many scenarios and return the round records of each, reusing complete runs that are recorded in ``out``.
+
+    A recorded run is repeated if the user's modules or data files that it used have changed.
 
     Parameters
     ----------
@@ -72,23 +82,18 @@ def run_cells(
     """
     require(jobs >= 1, "jobs", jobs, "at least 1")
     cells = {scenario.key: scenario for scenario in scenarios}
-    known = read_curves(out)
-    resumed = as_recorded(cells, [line for line in read_cells(out) if line.cell in known], out)
-    todo = {key: cell for key, cell in resumed.items() if len(known.get(key, ())) != cell.rounds + 1}
+    index, known = RunIndex(out, cells), read_curves(out)
+    resumed = as_recorded(cells, [line for line in index.lines.values() if line.cell in known], out)
+    todo = {key: cell for key, cell in resumed.items() if not index.is_done(key, known)}
     with quiet_flower():  # validation builds every strategy, and Flower's strategies log when built
         check_all(todo.values())
+    index.reuse({key: cell for key, cell in resumed.items() if key not in todo})
     if reused := sum(cell.rounds for key, cell in cells.items() if key not in todo):
         advance(reused)
     if todo:
-        with (
-            Recorder(out / CELLS_FILE) as index,
-            Recorder(out / ROUNDS_FILE) as recorder,
-            Recorder(out / COSTS_FILE) as costs,
-        ):
-            # In the order asked for: a report lists runs in the order of the index.
-            for line in cell_lines([cells[key] for key in todo if key not in known], todo):
-                index(line)
-
+        index.begin(todo)  # in the order asked for: a report lists runs in the order of the index
+        failures: dict[str, Attempt] = {}
+        with Recorder(out / ROUNDS_FILE) as recorder, Recorder(out / COSTS_FILE) as costs:
             seen = dict.fromkeys(todo, -1)
 
             def keep(key: str, records: list[RoundRecord]) -> None:
@@ -102,15 +107,22 @@ def run_cells(
                         finished(cells[key], record)
                 advance(sum(record["round"] > 0 for record in new))
 
-            def charge(key: str, cost: dict[str, Any]) -> None:
-                costs({"cell": key, **cost})
+            def end(key: str, result: Attempt) -> None:
+                index.end(key, result.warnings, result.failure)
+                if result.failure is None:
+                    costs({"cell": key, **result.cost})
+                else:
+                    failures[key] = result
 
             if jobs == 1 and ray_address is None:
-                failures = _run_here(todo, keep, charge)
+                for key, scenario in todo.items():
+                    end(key, _run_here(key, scenario, keep))
             else:
-                failures = run_on_ray(todo, keep, charge, min(jobs, len(todo)), ray_address)
+                run_on_ray(todo, keep, end, min(jobs, len(todo)), ray_address)
         if failures:
-            raise SweepError(_in_one_line(failures))
+            error = SweepError(_in_one_line({key: str(result.failure) for key, result in failures.items()}))
+            error.details = "\n".join(dict.fromkeys(result.traceback for result in failures.values() if result.traceback))
+            raise error
         torn: list[SkippedLine] = []
         known = read_curves(out, torn.append)
         for key in todo:
@@ -130,22 +142,5 @@ def _in_one_line(failures: dict[str, str]) -> str:
     )
 
 
-def _run_here(todo: dict[str, Scenario], keep: Keep, charge: Charge) -> dict[str, str]:
-    """Run scenarios sequentially in this process; return the error message of each failed one, by its key in ``todo``."""
-    failures: dict[str, str] = {}
-    with quiet_flower():
-        for key, scenario in todo.items():
-            meter = Meter()
-
-            def observe(record: RoundRecord, key: str = key, meter: Meter = meter) -> None:
-                meter.tick()
-                keep(key, [record])
-
-            try:
-                run_scenario(scenario, observe=observe)
-                charge(key, meter.cost())
-            except RecordError:  # not this cell's fault: every other cell would fail too
-                raise
-            except Exception as error:  # noqa: BLE001 (whatever it is, the other cells can run)
-                failures[key] = f"{type(error).__name__}: {error}"
-    return failures
+def _run_here(key: str, scenario: Scenario, keep: Keep) -> Attempt:
+    return attempt(functools.partial(run_scenario, scenario), lambda record: keep(key, [record]))

@@ -103,4 +103,4 @@ def _values(value: Any, path: _Path = ()) -> Iterator[tuple[_Path, Any]]:
 def _as_scenario(path: Sequence[str | int]) -> tuple[str, ...]:
     """Convert a key path in a comparison file to the path in one run's settings: ``base.attacks.0.name`` to ``attack.name``."""
     names = [name for name in path if isinstance(name, str)]
-    return tuple(_ONE_OF.get(name, name) for name in (names[1:] if names[:1] == ["base"] else names))
+    return tuple(_ONE_OF.get(name, name) for name in (names[1:] if names[:1] in (["base"], ["sweep"]) else names))

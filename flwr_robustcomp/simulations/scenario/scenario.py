@@ -98,10 +98,10 @@ class Scenario(BaseModel):
         The number of nodes sampled in each round; 0, the default, for all. On the simulation engines the seed fixes the
         samples. Under `flwr run` they vary between runs, because node ids do.
     strategy : Component
-        One of `SCENARIO_STRATEGIES`. ``trim`` applies to a round's replies, and may be written ``"byzantine+2"``; with
-        sampling, ``"byzantine"`` is the expected count, rounded up. ``roster = true`` declares the nodes' true sizes and site
-        names, and ``trusted`` lists the partitions that this roster trusts. With an app, ``root_partition`` names an honest
-        partition on which the server trains too, as its root.
+        One of `SCENARIO_STRATEGIES`. ``trim`` tells any rule how many of a round's replies may attack, and may be written
+        ``"byzantine+2"``. With sampling, ``"byzantine"`` is the expected count, rounded up. ``roster = true`` declares the
+        nodes' true sizes and site names, and ``trusted`` lists the partitions that this roster trusts. With an app,
+        ``root_partition`` names an honest partition on which the server trains too, as its root.
     step : Component
         The server optimiser, one of `STEPS`. A strategy with its own ``step_size`` allows only "plain", the default.
     asynchronous : bool

@@ -50,9 +50,11 @@ from flwr_robustcomp.simulations.attacks import ATTACKS, BoxedBackdoor, Collusio
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.server_copy import ServerCopy
 from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
-from flwr_robustcomp.simulations.problems import PROBLEMS, Problem, RootedProblem, StampedProblem
+from flwr_robustcomp.simulations.problems import PROBLEMS, Problem, RootedProblem, StampedProblem, sources, tables
+from flwr_robustcomp.simulations.scenario.attackers_expected import expected_by, in_own_words
 from flwr_robustcomp.simulations.scenario.flower_app import PEER, UNCHANGED, FlowerApp
 from flwr_robustcomp.simulations.scenario.scenario import RunConfig, Scenario
+from flwr_robustcomp.simulations.scenario.swept import OF_EVERY_ATTACK
 from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.flower.builtin import NEED_CLIENTS
 from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, build_strategy, find_strategy, reported_norm
@@ -65,6 +67,7 @@ __all__ = [
     "check_all",
     "check_components",
     "client_mods",
+    "forget_problems",
     "inner_mods",
     "knowledge_of",
     "make_collusion",
@@ -139,7 +142,6 @@ SCENARIO_STRATEGIES = tuple(name for name in STRATEGIES if name not in NEED_CLIE
 _MAX_NODES = 1_000_000
 _APP_ALONE = "app must be named in a suite, for robustcomp compare, or be given to robustcomp trial"
 _SCHEDULE = ("start", "stop", "fraction")
-_OF_EVERY_ATTACK = (*_SCHEDULE, "partitions", "claimed_examples")
 
 
 def make_packing(scenario: Scenario) -> Packing:
@@ -152,6 +154,12 @@ def make_problem(scenario: Scenario) -> Problem:
     if scenario.app:
         raise ConfigurationError(_APP_ALONE)
     return _problem(*_problem_key(scenario))
+
+
+def forget_problems() -> None:
+    """Empty the caches of problems and of their data, after a file has changed."""
+    for cached in (_problem, _setup, sources._load, tables.load_table):
+        cached.cache_clear()
 
 
 def metric_of(scenario: Scenario) -> str:
@@ -325,7 +333,7 @@ def _with_trim(scenario: Scenario) -> Component:
         if 2 * scenario.byzantine >= scenario.nodes:
             raise ConfigurationError(f"byzantine must be {allowed} for strategy.trim = {typed!r}, got {scenario.byzantine}")
         raise ConfigurationError(f"strategy.trim must be {allowed}, got {trim}, which {typed!r} comes to")
-    return Component(name=scenario.strategy.name, **params)
+    return in_own_words(Component(name=scenario.strategy.name, **params), nodes, optional=isinstance(typed, str))
 
 
 def byzantine_partitions(scenario: Scenario) -> frozenset[int]:
@@ -376,7 +384,7 @@ def _attack_mod(scenario: Scenario, reply: Reply) -> Mod:
     if issubclass(attack_type, UpdateAttack | ShapedBackdoor):
         given["reply"] = reply
     attacks: dict[str, Callable[..., Mod]] = {component.name: attack_type}
-    return build("attack", attacks, component, reserved=("seed", "reply", "uncompressed"), elsewhere=_OF_EVERY_ATTACK, **given)
+    return build("attack", attacks, component, reserved=("seed", "reply", "uncompressed"), elsewhere=OF_EVERY_ATTACK, **given)
 
 
 def _attack_type(component: Component) -> type[UpdateAttack] | type[LabelAttack] | type[Collusion]:
@@ -390,7 +398,7 @@ def make_collusion(scenario: Scenario) -> Collusion | None:
     attack_type = _attack_type(component)
     if not issubclass(attack_type, Collusion):
         return None
-    attack = build("attack", {component.name: attack_type}, component, elsewhere=_OF_EVERY_ATTACK)
+    attack = build("attack", {component.name: attack_type}, component, elsewhere=OF_EVERY_ATTACK)
     if isinstance(attack, Search):
         require(attack.every <= scenario.rounds, "attack.every", attack.every, f"at most rounds = {scenario.rounds}")
     return attack
@@ -399,7 +407,7 @@ def make_collusion(scenario: Scenario) -> Collusion | None:
 def _scheduled(attack: Component) -> tuple[Schedule, Component]:
     """Split an attack's settings in two: the schedule of rounds in which it is active, and the attack's name and parameters."""
     when = {key: value for key, value in attack.params.items() if key in _SCHEDULE}
-    rest = {key: value for key, value in attack.params.items() if key not in _OF_EVERY_ATTACK}
+    rest = {key: value for key, value in attack.params.items() if key not in OF_EVERY_ATTACK}
     schedule = build("attack", {attack.name: Schedule}, Component(name=attack.name, **when))
     return schedule, Component(name=attack.name, **rest)
 
@@ -464,11 +472,13 @@ def _stand_in_root(scenario: Scenario) -> dict[str, Any]:
 
 
 def _check_transform(attack: UpdateAttack, size: int) -> None:
-    """Try the attack on a zero update, and raise `ConfigurationError` unless it returns shape (size,).
-
-    Without this check, a run would go on and merely lose the attackers' replies.
-    """
-    transformed = attack.transform(torch.zeros(size), generator(0, "trial"))
+    """Try the attack on a zero update, and raise `ConfigurationError` unless it returns shape (size,)."""
+    try:
+        transformed = attack.transform(torch.zeros(size), generator(0, "trial"))
+    except ConfigurationError:
+        raise
+    except Exception:  # noqa: BLE001 (if it also raises on real updates, its runs fail with the traceback, and others go on)
+        return
     if not isinstance(transformed, Tensor) or transformed.shape != (size,):
         shape = tuple(transformed.shape) if isinstance(transformed, Tensor) else type(transformed).__name__
         raise ConfigurationError(f"attack {attack.name!r} must return a Tensor of shape ({size},), got {shape}")
@@ -570,11 +580,16 @@ def too_small_to_fold(scenario: Scenario) -> str | None:
 
 
 def too_small_a_trim(scenario: Scenario) -> str | None:
-    """Return a warning if the strategy trims some replies, but fewer than the Byzantine nodes expected per round; else None."""
-    trim = scenario.strategy.params.get("trim")
-    if isinstance(trim, bool) or not isinstance(trim, int | float) or not 0 < trim_of(trim, scenario.asked):
+    """Return a warning if the strategy expects fewer attackers than a round has, or is Multi-Krum in name only; else None."""
+    has_root = scenario.root_samples or scenario.root_partition is not None
+    if scenario.strategy.name == UNCHANGED or has_root:
         return None
-    expected, attackers = trim_of(trim, scenario.asked), -(-scenario.byzantine * scenario.asked // scenario.nodes)
-    if expected >= attackers:
-        return None
-    return f"strategy.trim = {trim} is for {expected} Byzantine nodes of a round, and {attackers} are to be expected"
+    strategy = _with_trim(scenario)
+    attackers = -(-scenario.byzantine * scenario.asked // scenario.nodes)
+    setting, expected = expected_by(strategy, scenario.asked) or ("", attackers)
+    if expected < attackers:
+        remedy = 'set trim = "byzantine"'
+        return f"{setting} is for {expected} Byzantine nodes of a round, and {attackers} are to be expected; {remedy}"
+    if strategy.name == "multi-krum" and "num_nodes_to_select" not in strategy.params:
+        return 'strategy.num_nodes_to_select is 1 by default, which makes it Krum; set it, or trim = "byzantine"'
+    return None

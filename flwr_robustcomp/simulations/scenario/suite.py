@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -9,10 +11,10 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, StrictInt, ValidationError, model_validator
+from pydantic import BaseModel, ConfigDict, Field, StrictInt, ValidationError, field_validator, model_validator
 
 from flwr_robustcomp._compat.arguments import coerced
-from flwr_robustcomp.component import Component, one_line
+from flwr_robustcomp.component import Component, flatten, one_line
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.simulations.scenario import Scenario, load_toml
@@ -20,6 +22,7 @@ from flwr_robustcomp.simulations.scenario.changes import changed
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.location import located
 from flwr_robustcomp.simulations.scenario.scenario import check_keys
+from flwr_robustcomp.simulations.scenario.swept import checked_sweep, shown, with_value
 from flwr_robustcomp.simulations.scenario.unused import unused_settings
 from flwr_robustcomp.strategies.registry import OWN_COMPRESSOR
 
@@ -55,12 +58,15 @@ class SuiteCell:
 
     group: Group
     scenario: Scenario
+    point: str = ""  # the values of the swept fields, in words
+    swept: tuple[str, ...] = ()  # those of these fields that apply to this run
 
     @property
     def name(self) -> str:
         """The run's name for files and lists: Byzantine count and attack, compressor, strategy and seed, joined by slashes."""
         group = self.group
-        return f"{group.byzantine} {group.attack}/{group.compressor}/{group.strategy}/seed {self.scenario.seed}"
+        name = f"{group.byzantine} {group.attack}/{group.compressor}/{group.strategy}/seed {self.scenario.seed}"
+        return f"{self.point}/{name}" if self.point else name
 
 
 class SuiteStrategy(Component):
@@ -95,6 +101,11 @@ class SuiteStrategy(Component):
     asynchronous: bool | None = None
     rounds: int | None = None
 
+    def sets(self, key: str) -> bool:
+        """Whether the strategy has its own value for a scenario's dotted field."""
+        own = flatten({**self.model_dump(exclude_none=True), "strategy": self.params})
+        return key in own or f"{key}.name" in own
+
 
 class Suite(BaseModel):
     """A comparison that runs every combination of strategies, compressors, attacks, Byzantine counts and seeds.
@@ -115,6 +126,8 @@ class Suite(BaseModel):
         The numbers of Byzantine nodes; 0 is run once, without attack.
     seeds : list of int
         Each gives one run of every combination.
+    sweep : dict
+        Further fields of the scenario, each with a list of values, as in ``sweep.problem.alpha = [0.1, 1.0]``.
 
     Notes
     -----
@@ -131,6 +144,12 @@ class Suite(BaseModel):
     attacks: list[Component] = Field(default=[Component(name="gaussian-noise")], min_length=1)
     byzantine: list[StrictInt] = Field(default=[0], min_length=1)
     seeds: list[StrictInt] = Field(default=[0], min_length=1)
+    sweep: dict[str, list[Any]] = Field(default_factory=dict)
+
+    @field_validator("sweep", mode="before")
+    @classmethod
+    def _dotted(cls, table: Any) -> Any:
+        return checked_sweep(table)
 
     @model_validator(mode="before")
     @classmethod
@@ -160,7 +179,11 @@ class Suite(BaseModel):
                 raise ConfigurationError(f"this is a scenario, not a suite: robustcomp run {path}")
             data = _with_axes(data)
             for key, value in changes.items():
-                data = changed(data, cls._as_suite_change(key, value))
+                sweep = checked_sweep(data.get("sweep", {}))
+                if key in sweep:
+                    data["sweep"] = sweep | {key: value if isinstance(value, list) else [value]}
+                else:
+                    data = changed(data, cls._as_suite_change(key, value))
             return cls.parse(data)
 
     @classmethod
@@ -182,26 +205,61 @@ class Suite(BaseModel):
         for field, axis in _AXES.items():
             allowed = f"left out or among the list {axis}, which says what runs"
             require(field not in suite.base, f"base.{field}", suite.base.get(field), allowed)
-        suite.cells()
+        is_twice = "byzantine" in suite.sweep and suite.byzantine != [0]
+        require(not is_twice, "byzantine", suite.byzantine, "left out beside sweep.byzantine")
+        used = {key for cell in suite.cells() for key in cell.swept}
+        for key, values in suite.sweep.items():
+            require(key in used, f"sweep.{key}", values, "a parameter that some run has, and that its strategy does not set")
         return suite
+
+    def points(self) -> list[Self]:
+        """Return a suite for each combination of the swept values; without a sweep, this one."""
+        points = []
+        for values in itertools.product(*self.sweep.values()):
+            sweep = {key: [value] for key, value in zip(self.sweep, values, strict=True)}
+            points.append(self.model_copy(update={"sweep": sweep}))
+        return points
+
+    @property
+    def swept(self) -> dict[str, Any]:
+        """The value of each swept field, in one of the `points`."""
+        return {key: values[0] for key, values in self.sweep.items()}
+
+    @property
+    def point(self) -> str:
+        """These values in words."""
+        return ", ".join(f"{key} = {shown(value)}" for key, value in self.swept.items())
+
+    @property
+    def heading(self) -> str:
+        """The title of one of the `points`."""
+        return f"{self.title}, {self.point}" if self.sweep else self.title
+
+    @property
+    def _counts(self) -> list[int]:
+        return self.sweep.get("byzantine", self.byzantine)
 
     @property
     def size(self) -> int:
         """The number of runs, computed without creating them."""
-        settings = sum(len(self.attacks) if count else 1 for count in self.byzantine)
+        settings = sum(len(self.attacks) if count else 1 for count in self._counts)
         pairs = sum(len(self._compressors_of(strategy)) for strategy in self.strategies)
-        return pairs * settings * len(self.seeds)
+        points = math.prod(len(values) for key, values in self.sweep.items() if key != "byzantine")
+        return points * pairs * settings * len(self.seeds)
 
     def cells(self) -> list[SuiteCell]:
         """Return every run, in the order of the file."""
         if self.size > _MAX_CELLS:
             raise ConfigurationError(f"suite must have at most {_MAX_CELLS:,} runs, got {self.size:,}: its lists multiply")
+        return [cell for point in self.points() for cell in point._cells()]
+
+    def _cells(self) -> list[SuiteCell]:
         names = [Counter(component.name for component in axis) for axis in (self.strategies, self.compressors, self.attacks)]
         combinations = [
             (strategy, compressor, byzantine, attack)
             for strategy in self.strategies
             for compressor in self._compressors_of(strategy)
-            for byzantine in self.byzantine
+            for byzantine in self._counts
             for attack in (self.attacks if byzantine else self.attacks[:1])
         ]
         cells = [self._cell(*combination, seed, names) for combination in combinations for seed in self.seeds]
@@ -226,6 +284,7 @@ class Suite(BaseModel):
             running = [compressor for strategy in self.strategies for compressor in self._compressors_of(strategy)]
             overridden += [f"compressor {compressor.name!r}" for compressor in self.compressors if compressor not in running]
         lines = [f"{setting} has no effect: every strategy has its own" for setting in overridden]
+        lines += [f"base.{key} has no effect: the sweep sets it" for key in flatten(self.base) if key in self.sweep]
         return lines + unused_settings(cell.scenario for cell in self.cells())
 
     def _base_problem(self) -> dict[str, Any]:
@@ -263,6 +322,13 @@ class Suite(BaseModel):
                 fields[field] = override
         if strategy.problem:
             fields["problem"] = self._base_problem() | strategy.problem
+        used = []
+        for key, value in self.swept.items():
+            is_idle = key.startswith("attack.") and not byzantine
+            varied = None if is_idle or strategy.sets(key) else with_value(fields, key, value)
+            if varied is not None:
+                fields = varied
+                used.append(key)
         strategies, compressors, attacks = names
         group = Group(
             byzantine,
@@ -270,7 +336,7 @@ class Suite(BaseModel):
             _label(compressor, compressors),
             strategy.label or _label(strategy, strategies),
         )
-        return SuiteCell(group, Scenario.parse(fields))
+        return SuiteCell(group, Scenario.parse(fields), self.point, tuple(used))
 
 
 def _with_axes(data: Any) -> Any:

@@ -13,7 +13,9 @@ _SECOND_ORDER = {"damping": ("training", ["newton"]), "smoothness": ("training",
 _CONDITIONS = {
     "classification": {
         **_SECOND_ORDER,
-        **dict.fromkeys(("epochs", "learning_rate", "momentum"), ("training", ["local"])),
+        **dict.fromkeys(
+            ("epochs", "learning_rate", "momentum", "weight_decay", "learning_rate_decay"), ("training", ["local"])
+        ),
         "batch_size": ("training", ["local", "minibatch"]),
         "products": ("training", ["newton", "cubic"]),
         "hidden": ("model", ["mlp"]),

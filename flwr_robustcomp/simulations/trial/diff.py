@@ -14,7 +14,7 @@ from typing import Any
 import tomlkit
 from tomlkit.items import InlineTable, Table
 
-from flwr_robustcomp.component import flatten
+from flwr_robustcomp.component import beside, flatten
 from flwr_robustcomp.errors import ConfigurationError
 
 __all__ = ["app_diff"]
@@ -135,6 +135,8 @@ def _edit_manifest(text: str, settings: Mapping[str, Any], requirement: str | No
     """Return ``pyproject.toml`` with the settings and the dependency added. tomlkit keeps comments and layout."""
     source = text.removeprefix("\ufeff")
     document: Any = tomlkit.parse(source.replace("\r\n", "\n"))
+    config = {key.removeprefix("tool.flwr.app.config."): value for key, value in flatten(tomllib.loads(source)).items()}
+    settings = beside(config, settings)
     changes: dict[tuple[str, ...], Any] = {("tool", "flwr", "app", "config", key): value for key, value in settings.items()}
     dependencies = document.get("project", {}).get("dependencies")
     if requirement and not any(re.match(r"flwr[-_]robustcomp", dependency) for dependency in dependencies or ()):

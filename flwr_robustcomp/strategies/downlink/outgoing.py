@@ -31,7 +31,7 @@ from flwr_robustcomp.downlink.records import (
     references_in,
     shares_data,
 )
-from flwr_robustcomp.errors import WorkerError, printable, require
+from flwr_robustcomp.errors import NodeError, WorkerError, printable, require
 from flwr_robustcomp.flower import LOG, Metadata, addressed, answering, sent_again
 from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.protocol import bundling
@@ -452,7 +452,7 @@ class Outgoing:
         self.traffic.count(messages := [sent.message for sent in again], ())
         try:
             stream.push(messages)
-        except WorkerError:
+        except (NodeError, WorkerError):
             raise
         except Exception as error:  # noqa: BLE001 (a failed resend must not lose the replies already received)
             LOG.warning("\t> the model was not sent again to the end: %s", printable(str(error), 200))

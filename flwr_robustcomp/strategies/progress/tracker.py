@@ -42,6 +42,8 @@ class Progress:
     """The ``curves`` of the server's main score and loss or else the nodes', and the ``best`` model if the policy keeps one."""
 
     node_curves: NodeCurves | None = None  # until the nodes have evaluated
+    _has_warned = False
+    _unwatched: frozenset[str] = frozenset()  # the names of the latest metrics among which there was none to watch
 
     def __init__(self, policy: Policy) -> None:
         self.policy = policy
@@ -56,6 +58,8 @@ class Progress:
         self.best: BestModel | None = None
         self._model: ArrayRecord | None = None
         self._trained = False
+        self._has_warned = False
+        self._unwatched = frozenset()
         if self.policy.keep_best:
             metric, sign = with_sign("policy.keep_best", self.policy.keep_best)
             self.best = BestModel(metric=metric, sign=sign)
@@ -77,11 +81,24 @@ class Progress:
         """Raise if the metric is refused, and leave Flower's loop if the training has stopped."""
         if server_round == 1 and self._trained:
             self.reset()
+        if self._trained:  # server and nodes have had their turn
+            self._warn_if_blind()
         self._trained = True
         if self.best is not None and self.best.fault:
             raise ConfigurationError(self.best.fault)
         if self.stopped and self._in_flowers_loop:
             raise _Stop
+
+    def _warn_if_blind(self) -> None:
+        nodes = self.node_curves.nodes.values() if self.node_curves else ()
+        if self._has_warned or not self._unwatched or self.curves or any(node.curves for node in nodes):
+            return
+        self._has_warned = True
+        LOG.warning(
+            "The alarm watches none of the metrics %s, because their names do not say which way is better. Add an accuracy "
+            'or a loss, or set robustcomp.policy.keep_best = "NAME:max" or "NAME:min"',
+            printable(", ".join(sorted(self._unwatched))),
+        )
 
     def note_model(self, arrays: ArrayRecord) -> None:
         """Note the model that is about to be evaluated."""
@@ -125,6 +142,9 @@ class Progress:
         signs = main_metrics(names)
         if self.best is not None and self.best.metric in names:
             signs[self.best.metric] = self.best.sign
+        others = frozenset(name for name in names if not name.startswith(("robustcomp", "num-", "num_")))
+        if others and not signs:
+            self._unwatched = others
         return signs
 
     def run(self, start: Callable[[], Result]) -> Result:

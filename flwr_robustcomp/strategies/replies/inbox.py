@@ -18,7 +18,7 @@ from flwr.app import Message
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Payload
-from flwr_robustcomp.errors import WorkerError
+from flwr_robustcomp.errors import NodeError, WorkerError
 from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.strategies.replies.common import Rejected, Update, rejections, sender
 from flwr_robustcomp.strategies.report import STRANGERS, Reason, Rejection
@@ -133,7 +133,7 @@ class Inbox(Generic[T]):
                 self.take(message)
                 if enough is not None and self._good >= enough and isinstance(replies, Stream):
                     replies.stop()
-        except WorkerError:  # a fault of a simulation's engine, which must not pass for one of its nodes
+        except (NodeError, WorkerError):  # a fault of a simulation's engine, which must not pass for one of its nodes
             raise
         except Exception as error:  # noqa: BLE001 - the Grid failed in the middle of the stream
             self._lost += rejections(STRANGERS, [], error)

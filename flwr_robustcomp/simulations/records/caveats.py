@@ -1,0 +1,49 @@
+"""The warnings that stand beside a recorded run's result, in the terminal and in the report."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from flwr_robustcomp.errors import printable
+from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.records.schema import CellLine
+from flwr_robustcomp.simulations.scenario import Scenario
+from flwr_robustcomp.simulations.scenario.suite import SuiteCell
+from flwr_robustcomp.strategies.report import Reason, listed
+
+__all__ = ["MARK", "caveats_of", "footnotes"]
+
+MARK = " \N{DAGGER}"
+"""Follows a figure whose runs have a warning, or of whose seeds some failed."""
+
+
+def caveats_of(scenario: Scenario, line: CellLine | None, records: Sequence[RoundRecord]) -> list[str]:
+    """Return a run's failure, or else the warnings in its line of the index and those that its rounds show."""
+    if line is not None and line.failure:
+        return [f"failed: {printable(line.failure, 4000)}"]
+    caveats = [] if line is None else [printable(warning, 500) for warning in line.warnings]
+    rejected = {(int(node), reason) for record in records for node, reason in record.get("rejected", {}).items()}
+    attackers = scenario.byzantine_partitions if rejected else frozenset()
+    for reason in sorted({reason for node, reason in rejected if reason == Reason.ERROR_REPLY or node not in attackers}):
+        if reason == Reason.ERROR_REPLY:
+            caveats.append("some nodes sent no update, as happens once training has diverged or a privacy budget is spent")
+        else:
+            caveats.append(f"replies of honest nodes were rejected ({printable(reason)})")
+    skipped = [record["skipped"] for record in records if record.get("skipped")]
+    if skipped:
+        caveats.append(f"some rounds left the model as it was ({printable(skipped[0])})")
+    return caveats
+
+
+def footnotes(caveats: Mapping[SuiteCell, Iterable[str]]) -> list[str]:
+    """Return a line for each distinct warning, with the strategies whose runs have it."""
+    by_text: dict[str, list[SuiteCell]] = {}
+    for cell, texts in caveats.items():
+        for text in texts:
+            by_text.setdefault(text, []).append(cell)
+    lines = []
+    for text, cells in by_text.items():
+        strategies = listed(list(dict.fromkeys(cell.group.strategy for cell in cells)))
+        runs = "1 run" if len(cells) == 1 else f"{len(cells)} runs"
+        lines.append(f"{MARK.strip()} {strategies} ({runs}): {text}")
+    return lines

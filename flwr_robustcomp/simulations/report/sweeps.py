@@ -1,0 +1,104 @@
+"""Charts of the final result against the fields that a suite sweeps."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from flwr_robustcomp._internal.numbers import is_number
+from flwr_robustcomp.charts.series import Axis, Chart, Series, axis_of
+from flwr_robustcomp.simulations.report.block import Block
+from flwr_robustcomp.simulations.report.curves import metric_axis
+from flwr_robustcomp.simulations.report.estimate import Estimate
+from flwr_robustcomp.simulations.report.section import Section, Study
+from flwr_robustcomp.simulations.report.tables import MISSING, Table
+from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group
+from flwr_robustcomp.simulations.scenario.swept import shown
+
+__all__ = ["Sweep", "sweeps"]
+
+
+@dataclass(frozen=True)
+class Sweep:
+    """The charts of one suite's sweep. ``name`` is the prefix of their exported files."""
+
+    name: str
+    title: str
+    blocks: Sequence[Block[Chart]]
+
+
+def sweeps(study: Study) -> list[Sweep]:
+    """Chart each suite against its first swept field, with a block for each combination of the other fields' values."""
+    by_suite: dict[str, dict[str, list[Section]]] = {}
+    for section in study.sections:
+        if section.swept:
+            others = "".join(f", {key} = {shown(value)}" for key, value in list(section.swept.items())[1:])
+            by_suite.setdefault(section.suite, {}).setdefault(others, []).append(section)
+    found = []
+    for name, by_others in by_suite.items():
+        blocks = []
+        for others, points in by_others.items():
+            for sections in (points, [point.by("backdoor") for point in points]):
+                if any(section.runs for section in sections) and len({section.metric for section in sections}) == 1:
+                    blocks.append(_block(sections, others))
+        found.append(Sweep(name, points[0].configuration["title"], blocks))
+    return found
+
+
+def _block(points: Sequence[Section], others: str) -> Block[Chart]:
+    """Return a panel for each attack, with a line for each defence through its results at these values."""
+    field = next(iter(points[0].swept))
+    if all(is_number(point.swept[field]) for point in points):
+        points = sorted(points, key=lambda point: point.swept[field])
+    x = _axis(field, [point.swept[field] for point in points])
+    finals: dict[tuple[str, str, str], dict[float, Estimate]] = {}
+    for (place, _), point in zip(x.ticks, points, strict=True):
+        for group in dict.fromkeys(run.cell.group for run in point.runs):
+            for attack in _panels_of(group, point, points, field):
+                finals.setdefault((attack, group.strategy, group.compressor), {})[place] = point.final(point.of(**vars(group)))
+
+    lines: dict[str, list[Series]] = {}
+    looks: dict[str, int] = {}
+    rows = []
+    for (attack, strategy, compressor), by_place in finals.items():
+        label = strategy if len(points[0].compressors_of(strategy)) == 1 else f"{strategy} ({compressor})"
+        mark = max(final.mark for final in by_place.values())
+        lines.setdefault(attack, []).append(_line(label + mark, looks.setdefault(label, len(looks)), by_place))
+        rows.append([attack, strategy, compressor, *(str(by_place.get(place, MISSING)) for place, _ in x.ticks)])
+    rows.sort(key=lambda row: list(lines).index(row[0]))
+
+    y = metric_axis(points[0], [series for panel in lines.values() for series in panel])
+    name = f"{points[0].metric}-by-{field}{others}"
+    title = f"final {y.label} against {field}{others}"
+    caption = f"{points[0].configuration['title']}: {title}, mean ± half of the range over the seeds"
+    table = Table(name, caption, ["attack", "defence", "compressor", *(text for _, text in x.ticks)], rows, labels=3)
+    return Block(title, [Chart(f"{name}-{attack}", attack, panel, x, y) for attack, panel in lines.items()], table)
+
+
+def _panels_of(group: Group, point: Section, points: Sequence[Section], field: str) -> list[str]:
+    """Return the titles of the panels that show a result. Against the number of attackers, none is where each line begins."""
+    attacks = dict.fromkeys(attack for other in points for _, attack in other.settings if attack != NO_ATTACK)
+    if field == "byzantine" and group.attack == NO_ATTACK and attacks:
+        return list(attacks)
+    return [point.name_of((group.byzantine, group.attack))]
+
+
+def _line(label: str, look: int, finals: dict[float, Estimate]) -> Series:
+    ranges = [(math.nan,) if final.diverged else final.values for final in finals.values()]
+    return Series(
+        label, look, list(finals), [final.mean for final in finals.values()], [*map(min, ranges)], [*map(max, ranges)]
+    )
+
+
+def _axis(field: str, values: Sequence[Any]) -> Axis:
+    """Return an axis with a tick for each value. It is logarithmic for numbers that span a decade."""
+    are_numbers = all(is_number(value) and abs(value) < 1e100 for value in values)
+    places = [float(place) for place in (values if are_numbers else range(len(values)))]
+    ticks = tuple(zip(places, map(shown, values), strict=True))
+    if 0 < 10 * places[0] <= places[-1]:
+        wide = axis_of(field, places, log=True)
+        return Axis(field, wide.low, wide.high, log=True, ticks=ticks)
+    margin = 0.05 * (places[-1] - places[0]) or 1.0
+    return Axis(field, places[0] - margin, places[-1] + margin, ticks=ticks)

@@ -1,0 +1,234 @@
+"""A comparison with the user's own code: its figures are of the present files, and never hide what went wrong."""
+
+import csv
+import importlib
+import json
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from flwr_robustcomp import ConfigurationError
+from flwr_robustcomp.errors import NodeError
+from flwr_robustcomp.simulations import Scenario, run_scenario
+from flwr_robustcomp.simulations.comparison.compare import compare
+from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
+from flwr_robustcomp.simulations.engines.ray_session import ray_session
+from flwr_robustcomp.simulations.records.caveats import MARK
+from flwr_robustcomp.simulations.report.run_table import run_table
+from flwr_robustcomp.simulations.report.study import read_study
+from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
+from flwr_robustcomp.simulations.scenario.setup import make_strategy, too_small_a_trim
+from flwr_robustcomp.simulations.scenario.suite import Suite
+from tests.support.command_line import caller
+
+EXAMPLES = Path(__file__).parents[3] / "examples"
+OUT = Path("out")
+FILES = {
+    "own_rule.py": """
+from flwr_robustcomp.strategies import CompressedStrategy, Outcome
+class Rule(CompressedStrategy):
+    def aggregate(self, round_, state):
+        from own_tools.steps import scale
+        return Outcome(scale() * round_.rows().mean(0), [1 / len(round_)] * len(round_))
+""",
+    "own_tools/__init__.py": "",
+    "own_tools/steps.py": "from .deep.files import scale",
+    "own_tools/deep/files.py": "import pathlib\ndef scale(): return float(pathlib.Path('scale.txt').read_text())",
+    "scale.txt": "0.5",
+    "own_net.py": "from torch import nn\ndef net(): return nn.Sequential(nn.Flatten(), nn.Linear(1, 2))",
+    "own_attack.py": """
+import warnings
+from flwr_robustcomp.clients import LabelAttack, UpdateAttack
+from flwr_robustcomp.simulations.attacks import Collusion
+class Reverse(UpdateAttack):
+    name = "reverse"
+    def transform(self, x, rng): return -x
+class Update(Reverse):
+    def transform(self, x, rng): return int("slip")
+class Labels(LabelAttack):
+    name = "labels"
+    def relabel(self, labels, num_classes, rng): return int("slip")
+class Warns(Labels):
+    def relabel(self, labels, num_classes, rng): return warnings.warn("few labels") or labels
+class Together(Collusion):
+    name = "together"
+    def craft(self, seen, state): return int("slip")
+""",
+    "data/rows.csv": "x,y\n" + "".join(f"{i},{i > 20}\n" for i in range(40)),
+    "notes.py": "",
+}
+BASE = {"nodes": 3, "rounds": 2, "problem": {"name": "classification", "data": "csv", "data_dir": "data", "label": "y"}}
+RUNS = {
+    "plain": Scenario.parse(BASE | {"attack": "own_attack:Reverse"}),
+    "rule": Scenario.parse(BASE | {"strategy": "own_rule:Rule"}),
+    "attack": Scenario.parse(BASE | {"attack": "own_attack:Reverse", "byzantine": 1}),
+    "model": Scenario.parse(BASE | {"problem": BASE["problem"] | {"model": "own_net:net"}}),
+}
+
+
+def restart():
+    for name in [name for name in sys.modules if name.startswith("own_") or name in ("rule", "model", "attack")]:
+        del sys.modules[name]
+    importlib.invalidate_caches()
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    for name, text in FILES.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    yield
+    restart()
+
+
+def repeated(out=OUT):
+    done = []
+    curves = run_cells(RUNS.values(), out, finished=lambda scenario, record: done.append(scenario))
+    return [name for name, scenario in RUNS.items() if scenario in done], curves
+
+
+def edit(name, old, new):
+    Path(name).write_text(FILES[name].replace(old, new))
+    restart()
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (("own_rule.py", "mean", "sum"), ["rule"]),
+        (("own_tools/deep/files.py", "float", "2 * float"), ["rule"]),
+        (("scale.txt", "5", "7"), ["rule"]),
+        (("own_attack.py", "-x", "-2 * x"), ["attack"]),
+        (("own_net.py", "nn.Linear", "nn.Tanh(), nn.Linear"), ["model"]),
+        (("data/rows.csv", "5,", "500,"), list(RUNS)),
+        (("notes.py", "", "pass"), []),
+    ],
+)
+def test_an_edit_repeats_the_runs_that_used_the_file(change, expected, caplog):
+    _, before = repeated()
+    edit(*change)
+    names, after = repeated()
+    assert names == expected == [name for name, run in RUNS.items() if before[run.key] != after[run.key]]
+    assert ("changed" in caplog.text) == bool(expected)
+    restart()
+    assert repeated() == ([], after)
+
+
+def test_an_interrupted_repeat_keeps_no_round_of_the_old_code():
+    def interrupt(key, record):
+        raise KeyboardInterrupt
+
+    repeated()
+    edit("scale.txt", "5", "7")
+    with pytest.raises(KeyboardInterrupt):
+        run_cells(RUNS.values(), OUT, observe=interrupt)
+    assert repeated() == (["rule"], repeated(Path("fresh"))[1])
+
+
+def test_a_process_that_still_has_the_old_code_is_refused():
+    repeated()
+    Path("own_rule.py").write_text(FILES["own_rule.py"] + "\n")
+    with pytest.raises(ConfigurationError, match="reload own_rule"):
+        repeated()
+    importlib.reload(sys.modules["own_rule"])
+    assert repeated()[0] == ["rule"]
+
+
+def test_an_older_folder_keeps_its_runs_with_a_warning_until_the_next_edit():
+    repeated()
+    lines = [json.loads(line) | {"format": 4} for line in (OUT / "cells.jsonl").read_text().splitlines()]
+    older = [{key: value for key, value in line.items() if key not in ("inputs", "warnings")} for line in lines]
+    (OUT / "cells.jsonl").write_text("".join(json.dumps(line) + "\n" for line in older))
+    assert repeated()[0] == []
+    assert any("own_rule.py" in row[-1] for row in run_table(read_study(OUT)).rows)
+    edit("own_rule.py", "mean", "sum")
+    assert repeated()[0] == ["rule"]
+    assert not any("own_rule.py" in row[-1] for row in run_table(read_study(OUT)).rows)
+
+
+def test_a_report_marks_a_run_that_was_not_repeated_with_the_others():
+    run_cells([RUNS["rule"], RUNS["rule"].varied(seed=1)], OUT)
+    edit("scale.txt", "5", "7")
+    run_cells([RUNS["rule"]], OUT)
+    assert ["scale.txt" in row[-1] for row in run_table(read_study(OUT)).rows] == [False, True]
+
+
+def check_failures_and_warnings(jobs):
+    attacks = [f"own_attack:{name}" for name in ("Update", "Labels", "Together", "Warns", "Reverse")]
+    suite = Suite.parse({"title": "T", "base": BASE, "strategies": ["fed-avg"], "attacks": attacks, "byzantine": [1]})
+    with pytest.raises(SweepError, match="slip") as caught:
+        compare({"t": suite}, OUT, jobs=jobs)
+    (finding,) = caught.value.findings
+    assert caught.value.details.count('own_attack.py", line') == 3
+    assert [group.attack for group in finding.failed] == attacks[:3]
+    assert [row.mark for row in finding.rows] == [MARK, ""]
+    runs = list(csv.DictReader(run_table(read_study(OUT)).csv().splitlines()))
+    assert [run["status"] for run in runs] == ["failed"] * 3 + ["finished"] * 2
+    assert "few labels" in runs[3]["warnings"] and float(runs[4]["loss"]) > 0
+
+
+@pytest.mark.filterwarnings("default:few labels")
+def test_an_exception_fails_its_run_alone_and_a_warning_marks_its_figure():
+    check_failures_and_warnings(jobs=1)
+
+
+@pytest.mark.slow
+def test_exceptions_and_warnings_come_back_from_ray():
+    with ray_session(None, num_cpus=2):
+        check_failures_and_warnings(jobs=2)
+        with pytest.raises(NodeError, match="slip") as caught:
+            run_scenario(RUNS["attack"].varied(attack="own_attack:Labels"), engine="ray", num_workers=1)
+        with collecting_warnings() as warnings:
+            run_scenario(RUNS["attack"].varied(attack="own_attack:Warns"), engine="ray", num_workers=1)
+    assert "own_attack.py" in caught.value.details
+    assert ["few labels" in warning for warning in warnings] == [True]
+
+
+def test_a_fault_that_the_scenario_asks_for_fails_no_run_and_is_marked():
+    overflowing = RUNS["attack"].varied(attack={"name": "scaling", "factor": 1e300}, strategy="fed-avg")
+    assert run_cells([overflowing], OUT)[overflowing.key][-1]["rejected"]
+    assert read_study(OUT).sections[0].marks
+
+
+@pytest.mark.parametrize("name", ["krum", "multi-krum", "bulyan", "fed-trimmed-avg", "norm-threshold", "robust-compressed"])
+def test_every_rule_is_told_of_the_attackers_by_trim(name):
+    for nodes, attackers in ((7, 1), (49, 1), (47, 11)):
+        told = Scenario.parse({"nodes": nodes, "byzantine": attackers, "strategy": {"name": name, "trim": "byzantine"}})
+        strategy = make_strategy(told)
+        rule = getattr(strategy, "strategy", strategy)
+        counts = [getattr(rule, "trim", 0), getattr(rule, "num_malicious_nodes", 0), int(getattr(rule, "beta", 0) * nodes)]
+        assert max(counts) == attackers and too_small_a_trim(told) is None
+        assert name != "multi-krum" or rule.num_nodes_to_select == nodes - attackers
+    assert too_small_a_trim(told.varied(strategy=name))
+
+
+def test_a_rule_without_such_a_number_takes_only_the_runs_own():
+    make_strategy(Scenario.parse({"strategy": {"name": "fed-median", "trim": "byzantine"}}))
+    for strategy in ({"name": "fed-median", "trim": 2}, {"name": "krum", "trim": 2, "num_malicious_nodes": 1}):
+        with pytest.raises(ConfigurationError, match="trim"):
+            make_strategy(Scenario.parse({"strategy": strategy}))
+
+
+def test_the_baselines_of_our_examples_know_of_the_attackers():
+    suites = [Suite.from_toml(file) for file in EXAMPLES.glob("*.toml") if "strategies" in file.read_text()]
+    cells = [cell for suite in suites for cell in suite.model_copy(update={"seeds": [0]}).cells()]
+    untold = {cell.scenario.strategy.name for cell in cells if too_small_a_trim(cell.scenario)}
+    assert cells and untold <= {"norm-threshold", "robust-compressed"}  # our own, to show what their trim does
+
+
+@pytest.mark.slow
+def test_the_example_leads_to_a_table_and_a_chart(tmp_path, monkeypatch, capsys):
+    main = caller(shutil.copytree(EXAMPLES / "study", tmp_path / "study"), monkeypatch, capsys)
+    small = ("rounds=2", "seed=0", "byzantine=2", "problem.alpha=[1.0, 10.0]", "strategies.3.trim=0")
+    compared = main("compare", "study.toml", "--out", "out", "--jobs", "1", *(f"--set={change}" for change in small))
+    assert compared.returncode == 0 and compared.stdout.count(f"\n{MARK.strip()} MultiKrum") == 2
+    assert main("report", "out", "--csv", "tables").returncode == 0
+    runs = list(csv.DictReader(Path("tables/runs.csv").read_text().splitlines()))
+    accuracy = {(run["strategy"], run["problem.alpha"]): float(run["accuracy"]) for run in runs}
+    assert len(accuracy) == 8 and accuracy["ours", "10.0"] > accuracy["FedAvg", "10.0"] + 0.2
+    assert Path("tables/study-accuracy-by-problem.alpha.csv").read_text(encoding="utf-8").count(MARK) == 2
+    assert 'data-name="s1-accuracy-by-problem.alpha' in Path("out/report.html").read_text(encoding="utf-8")
