@@ -5,9 +5,8 @@ An array is used only if it has the digest that the server names. A wrong or dam
 
 from __future__ import annotations
 
-import contextlib
 import functools
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +14,7 @@ import numpy as np
 from flwr.app import Array, ArrayRecord, Context
 
 from flwr_robustcomp._internal.files import files_below
+from flwr_robustcomp._internal.weight_files import SUFFIXES, read_weights
 from flwr_robustcomp.clients.node_config import INITIAL_ARRAYS, node_paths
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.compressors.coding.values import Values, rounded
@@ -132,31 +132,8 @@ def _files_in(path: Path) -> list[Path]:
     """Return the files of weights in a folder and below it, or beside the index of a sharded model."""
     if path.name.endswith(".safetensors.index.json"):
         path = path.parent
-    return [file for file in files_below(path) if file.suffix.lower() in _READERS]
+    return [file for file in files_below(path) if file.suffix.lower() in SUFFIXES]
 
 
 def _read_file(file: Path) -> Iterable[Any]:
-    file.stat()  # says if it is missing
-    is_known = file.is_file() and file.suffix.lower() in _READERS
-    require(is_known, INITIAL_ARRAYS, file.name, "a .safetensors or .npz file, or a folder with some")
-    return _READERS[file.suffix.lower()](file)
-
-
-def _read_npz(file: Path) -> Iterator[Any]:
-    with file.open("rb") as stream, np.lib.npyio.NpzFile(stream, allow_pickle=False) as arrays:
-        for name in arrays:
-            with contextlib.suppress(ValueError):  # pickled objects, beside which there may be weights
-                yield arrays[name]
-
-
-def _read_safetensors(file: Path) -> Iterator[Any]:
-    from safetensors import safe_open  # noqa: PLC0415 - a node imports this module for every message
-
-    with safe_open(file, "numpy") as arrays:
-        names = arrays.keys()
-        needs_torch = any(arrays.get_slice(name).get_dtype() == "BF16" for name in names)
-    with safe_open(file, "torch" if needs_torch else "numpy") as arrays:
-        yield from map(arrays.get_tensor, names)
-
-
-_READERS = {".safetensors": _read_safetensors, ".npz": _read_npz}
+    return (array for _, array in read_weights(file))

@@ -287,7 +287,9 @@ def test_run_prints_the_curve_and_records_it(main: Main, tmp_path: Path, monkeyp
     cell = json.loads(index)
     assert cell.pop("settings")["attack"]["name"] == "gaussian-noise"
     assert cell == {
-        "format": 4,
+        "format": 5,
+        "inputs": {},
+        "warnings": [],
         "cell": scenario.key,
         "scenario": scenario.model_dump(),
         "problem": {"metric": "error", "better": "lower", "dimension": 12},

@@ -45,7 +45,7 @@ BAD: dict[str, tuple[str, tuple[str, ...]]] = {
         COMMON + 'strategy = { name = "norm-threshold", trimm = 3 }',
         ("strategy.trimm", "trim", "step_size"),
     ),
-    "unknown-flower-parameter": (COMMON + 'strategy = { name = "fed-trimmed-avg", trim = 3 }', ("trim", "beta", "step_size")),
+    "unknown-flower-parameter": (COMMON + 'strategy = { name = "fed-trimmed-avg", cut = 3 }', ("cut", "beta", "step_size")),
     "reserved-parameter": (COMMON + 'strategy = { name = "fed-avg", weighted_by_key = "x" }', ("weighted_by_key", "step_size")),
     "wrong-type": (HONEST.replace("nodes = 10", 'nodes = "ten"'), ("nodes", "integer", "'ten'")),
     "wrong-parameter-type": (COMMON + 'compressor = { name = "top-k", k = "3" }', ("compressor.k", "integer", "'3'")),

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Literal, get_args
 
@@ -60,7 +59,7 @@ class Classification:
     hidden, width, blocks : int
         The network's size; see `ModelSpec`.
     weights : str, optional
-        A .safetensors, .npz or .pt file with the network's state dict, from which the training starts.
+        A .safetensors or .npz file with the network's state dict, from which the training starts.
     partition : str
         "iid", "dirichlet", "shards", "sizes", "log-normal" or "rare-classes".
     alpha, shards, sizes, sigma, rare_nodes, rare_classes
@@ -276,8 +275,7 @@ class Classification:
     @torch.no_grad()
     def root_loss(self, samples: int, model: dict[str, Tensor]) -> float:
         """Return the mean cross-entropy on the server's clean data set of ``samples`` images, in evaluation mode."""
-        with self._evaluating(model):
-            return self._measure(self._root(samples))[0]
+        return self._measure(model, self._root(samples))[0]
 
     def attackers_sample(self, samples: int, relabel: Relabel) -> tuple[torch.nn.Module, Tensor, Tensor]:
         """Return the network, and the images and labels of up to ``samples`` training examples that ``relabel`` may poison."""
@@ -292,8 +290,7 @@ class Classification:
     @torch.no_grad()
     def evaluate(self, model: dict[str, Tensor]) -> dict[str, float]:
         """Return test accuracy and training loss, in evaluation mode."""
-        with self._evaluating(model):
-            (loss, _), (_, hits) = (self._measure(split) for split in self._evaluated)
+        (loss, _), (_, hits) = (self._measure(model, split) for split in self._evaluated)
         return {"accuracy": hits, "loss": loss}
 
     @torch.no_grad()
@@ -301,27 +298,23 @@ class Classification:
         """Add a backdoor trigger of width ``size`` to non-``target`` test images; return the share classified as ``target``."""
         _, test = self._evaluated
         others = test.take((test.labels != target).nonzero().flatten())
-        hits = 0
-        with self._evaluating(model):
-            for start in range(0, len(others), _EVALUATED_AT_ONCE):
-                marked = with_trigger(self._pixels(others.pixels[start : start + _EVALUATED_AT_ONCE]), size, pattern)
-                hits += int((logits_of(self._module(marked)).argmax(dim=1) == target).sum())
-        return hits / len(others)
+        logits = torch.cat(self._logits(model, others, lambda images: with_trigger(images, size, pattern)))
+        return int((logits.argmax(dim=1) == target).sum()) / len(others)
 
-    @contextmanager
-    def _evaluating(self, model: dict[str, Tensor]) -> Iterator[None]:
+    def _logits(self, model: dict[str, Tensor], split: Split, mark: Callable[[Tensor], Tensor] = lambda x: x) -> list[Tensor]:
+        """Return the logits of a split's images in evaluation mode, batch by batch. ``mark`` may add a trigger to them."""
         self._module.eval()
         load(self._module, self._prepared(model))
         with seeded_torch(self._seed, "evaluation"):
-            yield
+            return [
+                logits_of(self._module(mark(self._pixels(pixels)))) for pixels in torch.split(split.pixels, _EVALUATED_AT_ONCE)
+            ]
 
-    def _measure(self, split: Split) -> tuple[float, float]:
+    def _measure(self, model: dict[str, Tensor], split: Split) -> tuple[float, float]:
         """Return the mean cross-entropy and the accuracy on a split."""
         loss = hits = 0.0
-        for start in range(0, len(split), _EVALUATED_AT_ONCE):
-            now = slice(start, start + _EVALUATED_AT_ONCE)
-            labels = split.labels[now].to(self._device)
-            logits = logits_of(self._module(self._pixels(split.pixels[now])))
+        batches = torch.split(split.labels.to(self._device), _EVALUATED_AT_ONCE)
+        for logits, labels in zip(self._logits(model, split), batches, strict=True):
             loss += float(functional.cross_entropy(logits, labels, reduction="sum"))
             hits += float((logits.argmax(dim=1) == labels).sum())
         return loss / len(split), hits / len(split)

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
-from typing import Any
 
-import numpy as np
 import torch
-from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from flwr_robustcomp._internal.user_files import user_path
+from flwr_robustcomp._internal.weight_files import read_weights
 from flwr_robustcomp.errors import ConfigurationError, in_words, require
 
 __all__ = ["by_place", "load", "load_saved", "state_of"]
@@ -47,22 +44,13 @@ def by_place(module: nn.Module, parameters: Mapping[str, Tensor]) -> dict[str, T
 def load_saved(module: nn.Module, path: str) -> None:
     """Load a file of weights into the module; `ConfigurationError` unless it has exactly the module's tensors."""
     try:
-        saved = _read(user_path(path))
+        saved = {name: torch.as_tensor(array) for name, array in read_weights(user_path(path))}
         missing, unexpected = module.load_state_dict(saved, strict=False)
-    except Exception as error:  # each of three libraries has its own errors for a damaged file
-        allowed = "a state dict of problem.model in a .safetensors, .npz or .pt file"
+    except Exception as error:  # each library has its own errors for a damaged file
+        allowed = "a state dict of problem.model in a .safetensors or .npz file"
         raise ConfigurationError(f"problem.weights must be {allowed}, got {path!r}: {in_words(error)}") from error
     require(not unexpected, "problem.weights", path, f"a file with the names of problem.model, which has no {unexpected[:3]}")
     own = module.state_dict(keep_vars=True)
     loaded = {id(own[name]) for name in saved if name in own}
     lacking = [name for name in missing if id(own[name]) not in loaded]  # a tied tensor need only be saved once
     require(not lacking, "problem.weights", path, f"a file that has all of problem.model, such as {lacking[:3]}")
-
-
-def _read(file: Path) -> Any:
-    if file.suffix.lower() == ".safetensors":
-        return load_file(file)
-    with file.open("rb") as stream:
-        if file.suffix.lower() == ".npz":
-            return {name: torch.tensor(values) for name, values in np.load(stream, allow_pickle=False).items()}
-        return torch.load(stream, map_location="cpu", weights_only=True)

@@ -38,6 +38,8 @@ def against_rounds(section: Section, name: str = "rounds") -> list[Block[Chart]]
 
     Dense FedAvg, if it was run, appears in every block as the baseline. Exported files begin with ``name``.
     """
+    if not section.runs:
+        return []
     lone = lone_compressors(section)
     joining = [run for run in section.runs if run.cell.group.compressor in lone or run.is_dense_average]
     looks = {name: look for look, name in enumerate(section.strategies)}

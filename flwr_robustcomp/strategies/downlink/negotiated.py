@@ -178,7 +178,7 @@ class NegotiatedRing(Ring):
             label = f"{version}:{name}"
             if initial is None or label not in self._changes.get(version, ()):
                 continue
-            if self._reference_to(name).data == initial.data:
+            if wire.same_bytes(self._reference_to(name), initial):
                 self._references = {**self._references, label: initial}
 
     def referring(self, chain: ArrayRecord, lacks: Collection[str]) -> ArrayRecord:

@@ -170,9 +170,8 @@ def test_error_replies_stay_what_they_are(monkeypatch: pytest.MonkeyPatch) -> No
     broken = {min(byzantine_partitions(scenario)), min(set(range(10)) - byzantine_partitions(scenario))}
 
     def gradient(self: LeastSquares, partition: int, *rest: Any) -> Any:
-        if partition in broken:
-            raise RuntimeError("no data")
-        return original(self, partition, *rest)
+        factor = float("nan") if partition in broken else 1.0
+        return {name: factor * array for name, array in original(self, partition, *rest).items()}
 
     monkeypatch.setattr(LeastSquares, "gradient", gradient)
     for record in run_scenario(scenario)[1:]:

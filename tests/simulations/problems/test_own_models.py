@@ -128,7 +128,6 @@ def test_a_lone_example_passes_a_batch_norm_even_under_a_searching_attack(traini
 
 
 SAVERS = {
-    "w.pt": lambda network, path: torch.save(network.state_dict(), path),
     "w.npz": lambda network, path: np.savez(path, **{name: x.numpy() for name, x in network.state_dict().items()}),
     "w.safetensors": save_model,
 }
