@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from flwr_robustcomp.records.record import RoundRecord
 
-__all__ = ["Volume", "volume"]
+__all__ = ["Volume", "senders", "volume"]
 
 
 @dataclass(frozen=True)
@@ -53,3 +53,8 @@ def _sum(records: Sequence[RoundRecord], name: str) -> int | None:
     """Sum a field over the training rounds; None if there are none, or one lacks the field."""
     values = [record.get(name) for record in records if record["round"] > 0]
     return None if None in values or not values else sum(value for value in values if value is not None)
+
+
+def senders(record: RoundRecord, asked: int) -> int:
+    """Return how many of the nodes that a round ``asked`` sent an update, and not an error."""
+    return max(0, asked - list(record.get("rejected", {}).values()).count("error-reply"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from flwr_robustcomp.clients import poison_of, wants_full_batch
 from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.downlink.records import UNPACKED
 from flwr_robustcomp.errors import ConfigurationError, NodeError, in_words, require
+from flwr_robustcomp.randomness import seeded_globals
 from flwr_robustcomp.records.lone_file import LoneRecorder
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.records.round_record import simulated_record
@@ -56,15 +58,19 @@ CLIENT_APP = "flwr_robustcomp.simulations.app:client_app"
 
 def _scenario_mods(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
     """Call ``call_next`` through the client mods of the scenario in the run config. The first mod is the outermost."""
-    for mod in reversed(setup_of(context.run_config).mods):
+    setup, partition = setup_of(context.run_config), int(context.node_config["partition-id"])
+    for mod in reversed(setup.mods):
         call_next = functools.partial(_call_mod, mod, call_next)
     try:
-        return call_next(message, context)
+        with ExitStack() as seeded:
+            if setup.has_own_mods:
+                seeded.enter_context(seeded_globals(setup.scenario.seed, f"node {partition}", round_=round_of(message)))
+            return call_next(message, context)
     except (Exception, SystemExit) as error:
         if is_refusal(error):
             raise
         # An error reply would only be rejected, and a broken attack would look harmless.
-        raised = f"node {context.node_config['partition-id']} raised {in_words(error)}"
+        raised = f"node {partition} raised {in_words(error)}"
         raise NodeError(raised.replace(UNPACKED, ""), traceback_of(error).replace(UNPACKED, "")) from error
 
 
@@ -207,8 +213,11 @@ def serve(
         (records.append if kept is None else kept.note)(record)
         if observe is not None:
             observe(record)
+        seeded.close()  # a user's rule may draw from the global generators
+        seeded.enter_context(seeded_globals(setup.scenario.seed, "server", round_=server_round))
         return MetricRecord(dict(metrics))
 
+    seeded = ExitStack()
     records: list[RoundRecord] = []
     kept = None
     if checkpoint is not None:
@@ -217,5 +226,6 @@ def serve(
             strategy, user_path(checkpoint), run=key, settings=settings, every=checkpoint_every, app_state=context.state
         )
     runner: Strategy = strategy if kept is None else kept
-    runner.start(grid, wire.to_arrays(setup.problem.initial()), num_rounds=setup.scenario.rounds, evaluate_fn=evaluate)
+    with seeded:
+        runner.start(grid, wire.to_arrays(setup.problem.initial()), num_rounds=setup.scenario.rounds, evaluate_fn=evaluate)
     return records if kept is None else kept.notes

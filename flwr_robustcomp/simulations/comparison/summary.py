@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from flwr_robustcomp.records.curves import Curves
 from flwr_robustcomp.records.record import RoundRecord, format_metric
-from flwr_robustcomp.records.traffic import volume
+from flwr_robustcomp.records.traffic import senders, volume
 from flwr_robustcomp.simulations.records.ranking import worst_of
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, metric_of
 from flwr_robustcomp.simulations.scenario.suite import Group, SuiteCell
@@ -75,7 +75,7 @@ def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
         recalls = []
         if any(record.get("trimmed") for _, record in replies):
             recalls = [share for cell, record in replies if (share := _found(cell, record)) is not None]
-        sizes = [r.get("bytes", 0) / (r.get("asked") or cell.scenario.asked) for cell, r in replies]
+        updates = sum(senders(record, record.get("asked") or cell.scenario.asked) for cell, record in replies)
         volumes = [volume(curves[cell.scenario.key]) for cell in members]
         successes = [rate for cell in members if (rate := curves[cell.scenario.key][-1].get("backdoor")) is not None]
         times = [time for cell in members if (time := curves[cell.scenario.key][-1].get("virtual_seconds")) is not None]
@@ -86,7 +86,7 @@ def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
                 statistics.fmean(finals),
                 max(finals) - min(finals) if all(map(math.isfinite, finals)) else math.inf,
                 statistics.fmean(recalls) if recalls else None,
-                statistics.fmean(sizes),
+                sum(record.get("bytes", 0) for _, record in replies) / max(1, updates),
                 None if any(sent.down is None for sent in volumes) else statistics.fmean(sent.total for sent in volumes) / 1e6,
                 statistics.fmean(successes) if successes else None,
                 statistics.fmean(times) if times else None,

@@ -249,6 +249,8 @@ def _metrics(num_examples: int) -> MetricRecord:
 
 def _mods(setup: Setup) -> _Mods | None:
     """Return the scenario's client mods for training many nodes in one batch; None if any mod does not support batching."""
+    if setup.has_own_mods:  # each node needs its own seed
+        return None
     momentum = next((mod for mod in setup.mods if isinstance(mod, ClientMomentum)), None)
     privacy = next((mod for mod in setup.mods if isinstance(mod, LocalPrivacy)), None)
     match [mod for mod in setup.mods if mod is not momentum and mod is not privacy]:

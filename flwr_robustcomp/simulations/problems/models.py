@@ -116,7 +116,7 @@ def make_model(spec: ModelSpec, shape: tuple[int, int, int], classes: int, seed:
             why = " ".join(str(error).split())
             raise ConfigurationError(f"problem.model must take images of shape {shape}, got {spec.name!r}: {why}") from error
     logits = tuple(logits_of(output).shape)
-    require(logits == (2, classes), "problem.model", spec.name, f"a network of {classes} logits, not of shape {logits[1:]},")
+    require(logits == (2, classes), "problem.model", spec.name, f"a network of {classes} logits, not of shape {logits[1:]}")
     for layer in module.modules():
         if isinstance(layer, nn.modules.batchnorm._BatchNorm):
             _LoneExample(layer)

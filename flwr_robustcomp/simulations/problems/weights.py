@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp._internal.weight_files import read_weights
-from flwr_robustcomp.errors import ConfigurationError, in_words, require
+from flwr_robustcomp.errors import ConfigurationError, require
 
 __all__ = ["by_place", "load", "load_saved", "state_of"]
 
@@ -48,7 +48,8 @@ def load_saved(module: nn.Module, path: str) -> None:
         missing, unexpected = module.load_state_dict(saved, strict=False)
     except Exception as error:  # each library has its own errors for a damaged file
         allowed = "a state dict of problem.model in a .safetensors or .npz file"
-        raise ConfigurationError(f"problem.weights must be {allowed}, got {path!r}: {in_words(error)}") from error
+        why = " ".join(" ".join(str(error).splitlines()[:2]).split())
+        raise ConfigurationError(f"problem.weights must be {allowed}, got {path!r}: {why}") from error
     require(not unexpected, "problem.weights", path, f"a file with the names of problem.model, which has no {unexpected[:3]}")
     own = module.state_dict(keep_vars=True)
     loaded = {id(own[name]) for name in saved if name in own}

@@ -24,10 +24,11 @@ def caveats_of(scenario: Scenario, line: CellLine | None, records: Sequence[Roun
     caveats = [] if line is None else [printable(warning, 500) for warning in line.warnings]
     rejected = {(int(node), reason) for record in records for node, reason in record.get("rejected", {}).items()}
     attackers = scenario.byzantine_partitions if rejected else frozenset()
-    for reason in sorted({reason for node, reason in rejected if reason == Reason.ERROR_REPLY or node not in attackers}):
+    for is_attacker, reason in sorted({(node in attackers, reason) for node, reason in rejected}):
         if reason == Reason.ERROR_REPLY:
-            caveats.append("some nodes sent no update, as happens once training has diverged or a privacy budget is spent")
-        else:
+            who = "attackers" if is_attacker else "honest nodes"
+            caveats.append(f"{who} sent no update in some rounds, as when it is not finite or a privacy budget is spent")
+        elif not is_attacker:
             caveats.append(f"replies of honest nodes were rejected ({printable(reason)})")
     skipped = [record["skipped"] for record in records if record.get("skipped")]
     if skipped:

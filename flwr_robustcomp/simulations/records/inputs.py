@@ -89,9 +89,11 @@ def _of_module(named: str) -> Inputs:
         if is_installed:
             continue
         waiting.append(module.rpartition(".")[0])
-        for node in _syntax(file):
+        nodes = list(_syntax(file))
+        written = {inner for node in nodes if _writes(node) for inner in ast.walk(node)}
+        for node in nodes:
             waiting += _imports(node, spec.parent)
-            if isinstance(node, ast.Constant) and isinstance(node.value, str):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in written:
                 for path in filter(os.path.isfile, (file.parent / node.value, user_path(node.value))):
                     inputs |= _of_data(node.value, path)
     return inputs
@@ -117,6 +119,16 @@ def _find(module: str) -> ModuleSpec | None:
 def _syntax(file: Path) -> Iterator[ast.AST]:
     with contextlib.suppress(SyntaxError, ValueError):  # a compiled extension, or a fault that importing it reports
         yield from ast.walk(ast.parse(file.read_bytes()))
+
+
+def _writes(node: ast.AST) -> bool:
+    """Whether this is a usual call that writes a file. Such a file is a run's output, and changes with each."""
+    if not isinstance(node, ast.Call):
+        return False
+    function = ast.unparse(node.func).rpartition(".")[2]
+    if function == "open":
+        return re.search(r"'[wax][bt]?'", ast.unparse(node)) is not None
+    return function.startswith(("save", "write_", "to_csv"))
 
 
 def _imports(node: ast.AST, package: str | None) -> list[str]:

@@ -187,7 +187,7 @@ def _traffic(section: Section) -> Table:
         up = statistics.fmean(sent.up for sent in volumes)
         downs = [sent.down for sent in volumes if sent.down is not None]
         down = f"{statistics.fmean(downs) / 1e6:,.3g}" if len(downs) == len(volumes) else MISSING
-        update = up / (seeds[0].asked * max(1, len(seeds[0].records) - 1))
+        update = up / statistics.fmean(run.updates for run in seeds)
         bits = MISSING if section.dimension is None else f"{8 * update / section.dimension:.3g}"
         final = str(section.final(seeds))
         rows.append([section.name_of(setting), name, compressor, f"{update:,.0f}", bits, f"{up / 1e6:,.3g}", down, final])

@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 import re
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal, get_args
 
@@ -49,7 +50,13 @@ def export_tables(
     ``further`` has the tables that belong to no chapter, each with the prefix of its file.
     """
     write: Callable[[Table], str] = Table.csv if ending == "csv" else Table.latex
-    tables = [(chapter.section.name, table) for chapter in chapters for table in chapter.tables]
+    tables = []
+    for chapter in chapters:
+        for table in chapter.tables:
+            if chapter.section.swept:  # the name is also its label in LaTeX, which the other points must not have
+                tables.append(("", replace(table, name=file_name(chapter.section.name, table.name))))
+            else:
+                tables.append((chapter.section.name, table))
     paths: list[Path] = []
     for prefix, table in (*tables, *further):
         path = _unused(folder / f"{file_name(prefix, table.name)}.{ending}", paths)

@@ -22,7 +22,7 @@ def run_table(study: Study) -> Table:
     rows = []
     for section in study.sections:
         finished = {run.cell: run for run in section.runs}
-        rows += [_row(section, cell, finished.get(cell)) for cell in section.cells]
+        rows += [_row(section, cell, finished.get(cell)) for cell in section.cells if section.owns(cell)]
     header = [*dict.fromkeys(name for row in rows for name in row if name not in _LAST), *_LAST]
     texts = [["" if row.get(name) is None else shown(row[name]) for name in header] for row in rows]
     return Table("runs", "Every run", header, texts)

@@ -12,6 +12,7 @@ from typing import Any
 
 from flwr_robustcomp.charts.series import number
 from flwr_robustcomp.records.record import RoundRecord, SkippedLine
+from flwr_robustcomp.records.traffic import senders
 from flwr_robustcomp.simulations.records.caveats import MARK, footnotes
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED
 from flwr_robustcomp.simulations.report.estimate import Estimate
@@ -50,6 +51,11 @@ class Run:
         """The number of nodes sampled per round: the recorded number if there is one, and else the configured one."""
         recorded = self.records[:2][-1].get("asked")
         return recorded if isinstance(recorded, int) and recorded > 0 else self.cell.scenario.asked
+
+    @property
+    def updates(self) -> int:
+        """The number of updates that the nodes sent in all rounds, and at least 1."""
+        return max(1, sum(senders(record, self.asked) for record in self.records[1:]))
 
     def ends_collapsed(self, metric: str, sign: int) -> bool:
         """Whether a metric ends so far behind its best that the server would raise the alarm. A loss has the ``sign`` -1."""
@@ -108,6 +114,10 @@ class Section:
     failed: Collection[SuiteCell] = ()
     suite: str = ""
     swept: Mapping[str, Any] = field(default_factory=dict)
+
+    def owns(self, cell: SuiteCell) -> bool:
+        """Whether a run is of this point. A sweep of ``byzantine`` lends its runs without attack to the others, for grades."""
+        return bool(cell.group.byzantine == self.swept.get("byzantine", cell.group.byzantine))
 
     @property
     def footnotes(self) -> list[str]:

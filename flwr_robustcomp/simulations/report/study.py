@@ -73,7 +73,13 @@ def read_study(folder: Path) -> Study:
     for name, suite in _suites(folder, starts, skipped.append).items():
         for point in suite.points():
             own_name = f"{name}, {point.point.replace(' = ', '=')}" if suite.sweep else name
-            section = _section(own_name, point.heading, point.cells(), point.model_dump(exclude_none=True), contents)
+            section = _section(
+                own_name,
+                point.heading,
+                _clean_cells(suite, point) + point.cells(),
+                point.model_dump(exclude_none=True),
+                contents,
+            )
             sections.append(replace(section, suite=name, swept=point.swept))
     known = {cell.scenario.key for section in sections for cell in section.cells}
     loose, unreadable = _loose(contents.lines.values(), known)
@@ -85,6 +91,13 @@ def read_study(folder: Path) -> Study:
         got = f"{unreadable} others" if unreadable else "none"
         raise ConfigurationError(f"folder must hold runs that this version can read, got {got} in {str(folder)!r}{more}")
     return Study(folder, sections, starts, unreadable, skipped)
+
+
+def _clean_cells(suite: Suite, point: Suite) -> list[SuiteCell]:
+    """Return the runs without attack that belong to an attacked point of a sweep of ``byzantine``."""
+    if not point.swept.get("byzantine") or 0 not in suite.sweep["byzantine"]:
+        return []
+    return point.model_copy(update={"sweep": point.sweep | {"byzantine": [0]}}).cells()
 
 
 def _with_stale_marked(index: Sequence[CellLine]) -> dict[str, CellLine]:

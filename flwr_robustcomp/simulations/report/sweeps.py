@@ -16,6 +16,7 @@ from flwr_robustcomp.simulations.report.section import Section, Study
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group
 from flwr_robustcomp.simulations.scenario.swept import shown
+from flwr_robustcomp.simulations.scenario.unused import is_idle
 
 __all__ = ["Sweep", "sweeps"]
 
@@ -54,23 +55,28 @@ def _block(points: Sequence[Section], others: str) -> Block[Chart]:
         points = sorted(points, key=lambda point: point.swept[field])
     x = _axis(field, [point.swept[field] for point in points])
     finals: dict[tuple[str, str, str], dict[float, Estimate]] = {}
+    varied = set()
     for (place, _), point in zip(x.ticks, points, strict=True):
-        for group in dict.fromkeys(run.cell.group for run in point.runs):
+        for group in dict.fromkeys(run.cell.group for run in point.runs if point.owns(run.cell)):
+            seeds = point.of(**vars(group))
             for attack in _panels_of(group, point, points, field):
-                finals.setdefault((attack, group.strategy, group.compressor), {})[place] = point.final(point.of(**vars(group)))
+                finals.setdefault((attack, group.strategy, group.compressor), {})[place] = point.final(seeds)
+                if field in seeds[0].cell.swept and not is_idle(seeds[0].cell.scenario, field):
+                    varied.add((attack, group.strategy, group.compressor))
 
     lines: dict[str, list[Series]] = {}
     looks: dict[str, int] = {}
     rows = []
     for (attack, strategy, compressor), by_place in finals.items():
         label = strategy if len(points[0].compressors_of(strategy)) == 1 else f"{strategy} ({compressor})"
+        fixed = "" if (attack, strategy, compressor) in varied else " (not swept)"
         mark = max(final.mark for final in by_place.values())
-        lines.setdefault(attack, []).append(_line(label + mark, looks.setdefault(label, len(looks)), by_place))
-        rows.append([attack, strategy, compressor, *(str(by_place.get(place, MISSING)) for place, _ in x.ticks)])
+        lines.setdefault(attack, []).append(_line(label + fixed + mark, looks.setdefault(label, len(looks)), by_place))
+        rows.append([attack, strategy + fixed, compressor, *(str(by_place.get(place, MISSING)) for place, _ in x.ticks)])
     rows.sort(key=lambda row: list(lines).index(row[0]))
 
     y = metric_axis(points[0], [series for panel in lines.values() for series in panel])
-    name = f"{points[0].metric}-by-{field}{others}"
+    name = f"{points[0].metric}-by-{field}{others}".replace(" = ", "=")
     title = f"final {y.label} against {field}{others}"
     caption = f"{points[0].configuration['title']}: {title}, mean ± half of the range over the seeds"
     table = Table(name, caption, ["attack", "defence", "compressor", *(text for _, text in x.ticks)], rows, labels=3)

@@ -83,7 +83,7 @@ class Table:
         columns = "l" * self.labels + "r" * (len(self.header) - self.labels)
         caption = self.caption
         if any(MARK in cell for row in self.rows for cell in row):
-            caption += f";{MARK} a run has a warning, or failed"
+            caption += f";{MARK} a run has a warning, or failed and is left out"
         lines = [
             r"\begin{table}",
             r"\centering",

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from flwr_robustcomp._internal.metric_names import SIGNS
 from flwr_robustcomp.records.course import milestones
 from flwr_robustcomp.records.findings import findings_in
+from flwr_robustcomp.records.traffic import senders
 from flwr_robustcomp.simulations.report.estimate import quantity
 from flwr_robustcomp.simulations.report.filtering import most_left_out
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
@@ -199,7 +200,7 @@ def cost_in_words(section: Section) -> list[str]:
     texts = []
     for compressor in section.compressors:
         sizes = [
-            record["bytes"] / run.asked
+            record["bytes"] / max(1, senders(record, run.asked))
             for run in section.of(compressor=compressor)
             for record in run.records[1:]
             if record.get("bytes")

@@ -545,6 +545,12 @@ class Setup:
     collusion: Collusion | None
     backdoor: BackdoorTrigger | None
 
+    @functools.cached_property
+    def has_own_mods(self) -> bool:
+        """Whether the nodes run a user's attack or compressor, which may draw from the global random generators."""
+        attacks = self.scenario.byzantine > 0 and self.collusion is None
+        return ":" in self.scenario.compressor.name or (attacks and ":" in self.scenario.attack.name)
+
 
 @functools.lru_cache(maxsize=4)
 def _setup(config: str) -> Setup:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from flwr_robustcomp.simulations.scenario.scenario import Scenario
 
-__all__ = ["unused_settings"]
+__all__ = ["is_idle", "unused_settings"]
 
 _DEFAULTS = {"training": "gradient", "model": "mlp", "partition": "iid"}
 _SECOND_ORDER = {"damping": ("training", ["newton"]), "smoothness": ("training", ["cubic"])}
@@ -39,12 +39,17 @@ def unused_settings(scenarios: Iterable[Scenario]) -> list[str]:
     return [line for line, ever in used.items() if not ever]
 
 
+def is_idle(scenario: Scenario, key: str) -> bool:
+    """Whether a scenario's dotted field has no effect in it."""
+    return any(setting == key and not holds for setting, _, holds in _conditional_settings(scenario))
+
+
 def _conditional_settings(scenario: Scenario) -> Iterator[tuple[str, str, bool]]:
     """Yield (setting, condition in words, whether it holds) for each setting that only has an effect under a condition."""
     if "attack" in scenario.model_fields_set:
         attack, start = f"attack {scenario.attack.name!r}", scenario.attack.params.get("start", 1)
         yield attack, "byzantine is at least 1", scenario.byzantine > 0
-        yield attack, f"rounds is at least attack.start = {start}", scenario.rounds >= start
+        yield attack, f"rounds is at least attack.start = {start}", not isinstance(start, int) or scenario.rounds >= start
     if scenario.root_epochs != 1:
         yield "root_epochs", "root_samples is at least 1", scenario.root_samples > 0
     if scenario.asynchronous:

@@ -31,7 +31,9 @@ from flwr_robustcomp.strategies import CompressedStrategy, Outcome
 class Rule(CompressedStrategy):
     def aggregate(self, round_, state):
         from own_tools.steps import scale
-        return Outcome(scale() * round_.rows().mean(0), [1 / len(round_)] * len(round_))
+        import numpy, torch
+        with open("rule.txt", "a") as log: log.write("a round")
+        return Outcome((scale() + numpy.random.rand() * torch.rand(1)) * round_.rows().mean(0), [1 / len(round_)] * len(round_))
 """,
     "own_tools/__init__.py": "",
     "own_tools/steps.py": "from .deep.files import scale",
@@ -44,7 +46,7 @@ from flwr_robustcomp.clients import LabelAttack, UpdateAttack
 from flwr_robustcomp.simulations.attacks import Collusion
 class Reverse(UpdateAttack):
     name = "reverse"
-    def transform(self, x, rng): return -x
+    def transform(self, x, rng): return -x * x.clone().uniform_()
 class Update(Reverse):
     def transform(self, x, rng): return int("slip")
 class Labels(LabelAttack):

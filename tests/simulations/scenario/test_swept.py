@@ -6,6 +6,7 @@ from flwr_robustcomp import ConfigurationError
 from flwr_robustcomp.charts.specs import drawing, specification
 from flwr_robustcomp.simulations.records.provenance import note_start
 from flwr_robustcomp.simulations.report.page import chapters
+from flwr_robustcomp.simulations.report.run_table import run_table
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.report.sweeps import sweeps
 from flwr_robustcomp.simulations.runs.sweep import run_cells
@@ -58,12 +59,13 @@ def recorded(swept, out):
 def test_the_charts_show_the_recorded_accuracy_loss_and_backdoor(tmp_path):
     study = recorded(suite({"byzantine": [2, 0, 1]}, attacks=["backdoor"]), tmp_path)
     accuracy, backdoor = (block.charts[0].series[1] for block in sweeps(study)[0].blocks)
-    records = {section.swept["byzantine"]: section.of(strategy="fed-avg")[0].records for section in study.sections}
+    records = {section.swept["byzantine"]: section.of(strategy="fed-avg")[-1].records for section in study.sections}
     assert (accuracy.x, accuracy.mid) == ([0, 1, 2], [records[count][-1]["accuracy"] for count in (0, 1, 2)])
     assert (backdoor.x, backdoor.mid) == ([1, 2], [records[count][-1]["backdoor"] for count in (1, 2)])
-    blocks = chapters(study, None)[0].blocks
+    chapter = chapters(study, None)[0]
+    assert chapter.verdicts.comparable and len(run_table(study).rows) == 6
     for metric in ("loss", "backdoor"):
-        assert blocks[metric][-1].charts[0].series[0].mid == [record[metric] for record in records[2]]
+        assert chapter.blocks[metric][-1].charts[-1].series[0].mid == [record[metric] for record in records[2]]
 
 
 def test_words_label_the_axis_and_a_second_field_gets_charts_of_its_own(tmp_path):
