@@ -22,10 +22,13 @@ def poison_of(message: Message) -> Poison | None:
     record = message.content.get(LABEL_RECORD)
     if not isinstance(record, ConfigRecord):
         return None
-    from flwr_robustcomp.clients.attacks import LabelAttack, Poison  # noqa: PLC0415 - honest clients load no attack
+    from flwr_robustcomp.clients.attacks.labels import RUNNING, LabelAttack, Poison  # noqa: PLC0415 - for attackers only
 
     params = dict(record)
     name, seed, partition = (str(params.pop(key)) for key in ("attack", "seed", "partition"))
+    running = RUNNING.get()
+    if running is not None and running.name == name and running.params == params:
+        return Poison(running, int(seed), int(partition))
     # The mod that marked the message has imported the class; a message never makes this process import one.
     attack = find_subclass(LabelAttack, name)  # type: ignore[type-abstract]
     if attack is None:

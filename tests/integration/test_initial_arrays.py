@@ -2,6 +2,7 @@
 
 import os
 import pickle
+import tomllib
 
 import numpy as np
 import pytest
@@ -14,6 +15,8 @@ from safetensors.torch import save_file as save_tensors
 
 from flwr_robustcomp import Checkpointed, ConfigurationError, Settings, configured_mod, configured_strategy
 from flwr_robustcomp.downlink.records import RESEND, Resend, array_bytes, references_in
+from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
+from flwr_robustcomp.simulations.trial.diff import _edit_manifest
 from flwr_robustcomp.wire import reference
 from tests.support.federation import Federation, noise, record
 
@@ -144,6 +147,22 @@ def test_new_nodes_of_a_resumed_run_start_from_their_arrays(file, tmp_path):
     resumed = federation_with([file] * 3, bits=0.5)
     np.testing.assert_equal(resumed.run(START, 5, wrap=saved), federation_with([file] * 3, bits=0.5).run(START, 5))
     assert downloaded(resumed, 0) < DENSE / 16
+
+
+def test_a_slow_node_without_the_file_joins_asynchronous_rounds(file):
+    federation = federation_with([None, *[file] * 4], arrivals={"asynchronous": True})
+    federation.grid = ClockedGrid(federation.grid, lambda node, size: 2.5 if node == 0 else 1.0)
+    federation.run(START, 12)
+    rounds = [round_ for _, round_, node in federation.received if node == 0]
+    assert len(rounds) > 2 and downloaded(federation, 0) < DENSE
+    for round_ in rounds:
+        np.testing.assert_equal(federation.received["train", round_, 0], federation.received["train", round_, 1])
+
+
+def test_a_trial_adds_its_downlink_beside_the_setting():
+    manifest = "[tool.flwr.app.config]\nrobustcomp.downlink.initial_arrays = true\n"
+    edited = tomllib.loads(_edit_manifest(manifest, {"robustcomp.downlink": "auto"}, None))
+    assert edited["tool"]["flwr"]["app"]["config"]["robustcomp"]["downlink"] == {"initial_arrays": True, "name": "auto"}
 
 
 class Subclass(FedAvg):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -25,6 +26,7 @@ from flwr_robustcomp.randomness import generator, hashed_places
 
 __all__ = [
     "LABEL_RECORD",
+    "RUNNING",
     "BackdoorTrigger",
     "FlippedLabels",
     "LabelAttack",
@@ -37,6 +39,9 @@ __all__ = [
 _PATTERNS = ("corner", "centre", "blend")
 _DEFAULT_SIZE = 2
 _BLEND_OPACITY = 0.2
+
+RUNNING: ContextVar[LabelAttack | None] = ContextVar("label_attack", default=None)
+"""The attack whose mod has called the app. Its name and `params` may not suffice to rebuild a user's subclass."""
 
 
 class LabelAttack(Attack, ABC):
@@ -58,12 +63,15 @@ class LabelAttack(Attack, ABC):
 
     def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         """Attach the attack to the request on Byzantine nodes, for `training_labels` to apply, and call the app."""
-        if self.lies_to(message, context):
-            seed, partition = seed_of(context, self.seed), partition_of(context)
-            message.content[LABEL_RECORD] = ConfigRecord(
-                {"attack": self.name, "seed": seed, "partition": partition, **self.params}
-            )
-        return call_next(message, context)
+        if not self.lies_to(message, context):
+            return call_next(message, context)
+        seed, partition = seed_of(context, self.seed), partition_of(context)
+        message.content[LABEL_RECORD] = ConfigRecord({"attack": self.name, "seed": seed, "partition": partition, **self.params})
+        token = RUNNING.set(self)
+        try:
+            return call_next(message, context)
+        finally:
+            RUNNING.reset(token)
 
     @property
     def params(self) -> Mapping[str, Any]:
