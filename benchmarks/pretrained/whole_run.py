@@ -14,15 +14,18 @@ from benchmarks.pretrained.apps import append_run, parse_options, read_runs
 from benchmarks.pretrained.links import APP, SCHEDULE, measure
 from benchmarks.pretrained.training import FIRST_SEED
 
+_HELD = {"robustcomp.downlink.initial_arrays": "resnet_app.client_app:initial_arrays"}
+
 RECIPES: dict[str, dict[str, Any]] = {
     "fedavg": {},
     "two-bits": {},
     "sent": {"robustcomp.bits": 0.125},
-    "held": {"robustcomp.bits": 0.125, "robustcomp.downlink.initial_arrays": "resnet_app.client_app:initial_arrays"},
+    "held": {"robustcomp.bits": 0.125, **_HELD},
+    "held-sixteenth": {"robustcomp.bits": 0.0625, **_HELD},
 }
 """FedAvg runs on flower-supernode, and the others on robustcomp supernode."""
 
-LINKS = {10: ("fedavg", "held", "sent"), 1: ("two-bits", "held", "sent"), None: ("held",)}
+LINKS = {10: ("fedavg", "held", "sent"), 1: ("two-bits", "held", "sent", "held-sixteenth"), None: ("held",)}
 """The recipes for each rate in Mbit/s, or for no limit."""
 
 
@@ -40,13 +43,14 @@ def main() -> None:
                 supernode = "flower" if recipe == "fedavg" else "robustcomp"
                 measured = measure(config | RECIPES[recipe], recipe, supernode, mbit or math.inf)
                 append_run(options.out, case | {"machine": describe()} | measured)
-            _show(name, read_runs(options.out, **case)[0])
+            for run in read_runs(options.out, **case):
+                _show(name, run)
 
 
 def _show(name: str, run: dict[str, Any]) -> None:
     seconds = sum(record["seconds"] for record in run["rounds"])
     accuracy = run["rounds"][-1]["accuracy"]
-    print(f"{name:16}{run['socket_bytes'] / 1e6:7.1f} MB{seconds:7.0f} s{accuracy:8.1%}", flush=True)
+    print(f"{name:18}{run['socket_bytes'] / 1e6:7.1f} MB{seconds:7.0f} s{accuracy:8.1%}", flush=True)
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import traceback
 import warnings
@@ -9,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import flwr
 import torch
+from flwr.clientapp import ClientApp
 
 from flwr_robustcomp.errors import ConfigurationError, NodeError, QuorumError, printable
 from flwr_robustcomp.flower import LOG
@@ -21,7 +22,7 @@ _MOST_WARNINGS = 10
 
 _REFUSALS = ("NaN or inf", "its budget is spent")
 
-_FRAMEWORK = (Path(__file__).parents[2], Path(flwr.__file__).parent)
+_FRAMEWORK = (Path(__file__).parents[2], Path(inspect.getfile(ClientApp)).parents[1])
 
 _IN_THE_RECORDS = ("strategies/report.py", "strategies/nodes/*.py", "strategies/streaming/*.py")
 """The files that log a run's own events, such as findings, alarms and late replies. Its round records have these."""
