@@ -56,6 +56,7 @@ def compare_command(
     from flwr_robustcomp.records.curves import ROUNDS_FILE
     from flwr_robustcomp.records.tensorboard import tensorboard
     from flwr_robustcomp.simulations.comparison.compare import compare, load_suite
+    from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.runs.run import quiet_flower
     from flwr_robustcomp.simulations.runs.sweep import SweepError
@@ -63,12 +64,13 @@ def compare_command(
     speak(quiet=quiet, verbose=verbose)
     import_from_here()
     values = assignments("set", changes or [])
-    with quiet_flower():  # validation builds every cell, and Flower's strategies log on each construction
+    with quiet_flower(), collecting_warnings() as warnings:  # validation reads the data, and builds every run's strategy
         loaded = {path.stem: load_suite(or_example(path), values) for path in suites}
         cells = {name: suite.cells() for name, suite in loaded.items()}
     require(len(loaded) == len(suites), "suites", [p.stem for p in suites], "files of different names")
     total = sum({cell.scenario.key: cell.scenario.rounds for members in cells.values() for cell in members}.values())
     say(*(f"warning: {name}: {line}" for name, suite in loaded.items() for line in suite.unused_settings()))
+    say(*(f"warning: {warning}" for warning in warnings))
     if dry_run:
         _say_what_would_run(cells, out)
         return

@@ -24,8 +24,8 @@ _REFUSALS = ("NaN or inf", "its budget is spent")
 
 _FRAMEWORK = (Path(__file__).parents[2], Path(inspect.getfile(ClientApp)).parents[1])
 
-_IN_THE_RECORDS = ("strategies/report.py", "strategies/nodes/*.py", "strategies/streaming/*.py")
-"""The files that log a run's own events, such as findings, alarms and late replies. Its round records have these."""
+_ROUTINE = ("strategies/report.py", "strategies/nodes/*.py", "strategies/streaming/*.py", "strategies/norm_threshold.py")
+"""The files that log what the round records have, such as findings, alarms and late replies, or what the theory covers."""
 
 
 def is_refusal(error: BaseException) -> bool:
@@ -84,4 +84,4 @@ def collecting_warnings() -> Iterator[list[str]]:
 
 
 def _is_routine(record: logging.LogRecord) -> bool:
-    return any(map(Path(record.pathname).match, _IN_THE_RECORDS)) or str(record.msg).startswith("fraction_evaluate is set to 0")
+    return any(map(Path(record.pathname).match, _ROUTINE)) or str(record.msg).startswith("fraction_evaluate is set to 0")

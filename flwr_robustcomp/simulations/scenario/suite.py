@@ -61,6 +61,10 @@ class SuiteCell:
     point: str = ""  # the values of the swept fields, in words
     swept: tuple[str, ...] = ()  # those of these fields that apply to this run
 
+    def __hash__(self) -> int:
+        """Hash what tells a suite's runs apart; a scenario may have lists."""
+        return hash((self.group, self.point, self.scenario.seed))
+
     @property
     def name(self) -> str:
         """The run's name for files and lists: Byzantine count and attack, compressor, strategy and seed, joined by slashes."""

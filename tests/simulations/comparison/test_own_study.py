@@ -58,7 +58,7 @@ class Together(Collusion):
     name = "together"
     def craft(self, seen, state): return int("slip")
 """,
-    "data/rows.csv": "x,y\n" + "".join(f"{i},{i > 20}\n" for i in range(40)),
+    "data/rows.csv": "x,y\n" + "".join(f"{i * i},{i > 20}\n" for i in range(40)),
     "notes.py": "",
 }
 BASE = {"nodes": 3, "rounds": 2, "problem": {"name": "classification", "data": "csv", "data_dir": "data", "label": "y"}}

@@ -113,6 +113,7 @@ def test_relative_data_are_found_and_missing_data_refused_before_the_runs(machin
     found, other = scenarios
     assert run_cells([found], tmp_path / "found", ray_address=address) == {found.key: run_scenario(found)}
     run_scenario(other)  # the driver keeps the data that it has read
+    monkeypatch.setattr("flwr_robustcomp.simulations.records.inputs.forget_problems", lambda: None)
     (tmp_path / "data" / "table.txt").unlink()
     with pytest.raises(ConfigurationError, match=r"^on Ray's machine .*table\.txt[^\n]*$"):
         run_cells([other], tmp_path / "missing", ray_address=address)

@@ -269,8 +269,8 @@ def test_what_cannot_work_is_one_line(problem: dict[str, Any], words: list[str])
 
 @pytest.mark.slow
 def test_a_partition_that_leaves_a_node_empty_is_one_line() -> None:
-    with pytest.raises(ConfigurationError, match=r"problem\.partition 'dirichlet'") as caught:
-        Classification(1000, 0, hidden=4, partition="dirichlet", alpha=0.01)
+    with pytest.raises(ConfigurationError, match=r"problem\.partition 'shards'") as caught:
+        Classification(1000, 0, hidden=4, partition="shards")
     assert "\n" not in str(caught.value)
 
 

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 def test_every_table_becomes_csv_and_latex(folder: Path, tmp_path: Path) -> None:
     _, _, files = report(folder, csv=tmp_path / "csv", latex=tmp_path / "tex")
     tables = [table for chapter in chapters(read_study(folder), None) for table in chapter.tables]
-    assert len(files) == 2 * len(tables) == len(set(files))
+    assert len(files) == 2 * len(tables) + 1 == len(set(files))
     with (tmp_path / "csv" / "digits-heat-map.csv").open(newline="", encoding="utf-8") as file:
         header, *rows = csv.reader(file)
     assert header == ["defence", "compressor", "no attack", "shifted-labels", "gaussian-noise"]
