@@ -93,7 +93,7 @@ def partition(labels: npt.NDArray[np.int64], nodes: int, seed: int, spec: Partit
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the partitioner redraws if a node is empty, and raises after ten tries
             shares = _by_partitioner(partitioners, rows, spec, nodes, int(rng.integers(2**31)))
-    except ValueError as error:
+    except (ValueError, ZeroDivisionError) as error:  # the latter if there are more shards than examples
         why = " ".join(str(error).split()).rstrip(".")
         raise ConfigurationError(
             f"problem.partition {spec.name!r} must give each of the {nodes} nodes an image, got {len(labels)} images: {why}"
