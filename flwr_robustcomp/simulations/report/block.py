@@ -41,7 +41,7 @@ class Block(Generic[P]):
     @property
     def legend(self) -> list[tuple[str, int]]:
         """The label of every line with its style index (which selects colour and dashes), sorted by that index."""
-        return sorted({entry for chart in self.charts for entry in chart.legend}, key=lambda entry: entry[1])
+        return sorted({entry for chart in self.charts for entry in chart.legend}, key=lambda entry: entry[::-1])
 
     @property
     def marks(self) -> bool:
