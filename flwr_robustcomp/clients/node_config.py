@@ -13,7 +13,7 @@ __all__ = ["INITIAL_ARRAYS", "STATE_FOLDER", "node_paths"]
 INITIAL_ARRAYS = "robustcomp.initial_arrays"
 STATE_FOLDER = "robustcomp.state_folder"
 
-_SETTINGS = (INITIAL_ARRAYS, STATE_FOLDER)
+_SETTINGS = (STATE_FOLDER, INITIAL_ARRAYS)
 
 
 def node_paths(node_config: Mapping[str, object]) -> dict[str, Path]:

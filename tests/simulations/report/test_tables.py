@@ -28,7 +28,9 @@ def test_csv_holds_no_formula_and_keeps_signed_figures() -> None:
 
 def test_suites_with_names_outside_ascii_keep_their_own_files(tmp_path) -> None:
     names = ["基线", "攻击"]
-    chapters = [SimpleNamespace(section=SimpleNamespace(name=name), tables=[Table("t", "", [name], [])]) for name in names]
+    chapters = [
+        SimpleNamespace(section=SimpleNamespace(name=name, swept={}), tables=[Table("t", "", [name], [])]) for name in names
+    ]
     assert [path.read_text(encoding="utf-8").strip() for path in export_tables(chapters, tmp_path, "csv")] == names
 
 

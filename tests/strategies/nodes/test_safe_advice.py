@@ -122,6 +122,7 @@ def test_an_array_may_be_listed_as_uncompressed(site):
 
 
 OTHERS = {
+    "NAME:max": ("strategies/progress/test_unwatched", "a_metric_with_a_given_direction_raises_the_alarm"),
     r"robustcomp\.uncompressed": ("strategies/nodes/test_safe_advice", "an_array_may_be_listed_as_uncompressed"),
     '"fl-trust"': ("strategies/root/test_trusted_root", "a_root_may_reply_with_an_update_and_with_an_array_record"),
     "models_per_reply": ("strategies/replies/test_further_records", "further_records_are_bounded_with_the_reply"),

@@ -24,6 +24,15 @@ def test_one_line_names_the_metrics_if_none_is_watched(names, lines, caplog):
     assert sum("alarm" in line and "keep_best" in line for line in caplog.messages) == lines
 
 
+def test_a_metric_with_a_given_direction_raises_the_alarm(caplog):
+    def evaluate(server_round, arrays):
+        return MetricRecord({"utility": 0.9 if server_round < 9 else 0.1})
+
+    strategy = Settings(policy={"keep_best": "utility:max"}).make_strategy(fraction_evaluate=0.0)
+    strategy.start(Federation(nodes=2).grid, record({"w": noise(0)}), 10, evaluate_fn=evaluate)
+    assert strategy.reports[8].alarm and "watches none" not in caplog.text
+
+
 def test_a_long_message_keeps_its_remedy(capsys):
     with pytest.raises(ConfigurationError) as caught:
         choose_metric({f"server.{'clinic_' * 50}{i}_accuracy": 0.5 for i in range(99)})
