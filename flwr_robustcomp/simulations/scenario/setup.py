@@ -54,7 +54,6 @@ from flwr_robustcomp.simulations.problems import PROBLEMS, Problem, RootedProble
 from flwr_robustcomp.simulations.scenario.attackers_expected import expected_by, in_own_words
 from flwr_robustcomp.simulations.scenario.flower_app import PEER, UNCHANGED, FlowerApp
 from flwr_robustcomp.simulations.scenario.scenario import RunConfig, Scenario
-from flwr_robustcomp.simulations.scenario.swept import OF_EVERY_ATTACK
 from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.flower.builtin import NEED_CLIENTS
 from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, build_strategy, find_strategy, reported_norm
@@ -142,6 +141,7 @@ SCENARIO_STRATEGIES = tuple(name for name in STRATEGIES if name not in NEED_CLIE
 _MAX_NODES = 1_000_000
 _APP_ALONE = "app must be named in a suite, for robustcomp compare, or be given to robustcomp trial"
 _SCHEDULE = ("start", "stop", "fraction")
+_OF_EVERY_ATTACK = (*_SCHEDULE, "partitions", "claimed_examples")
 
 
 def make_packing(scenario: Scenario) -> Packing:
@@ -384,7 +384,7 @@ def _attack_mod(scenario: Scenario, reply: Reply) -> Mod:
     if issubclass(attack_type, UpdateAttack | ShapedBackdoor):
         given["reply"] = reply
     attacks: dict[str, Callable[..., Mod]] = {component.name: attack_type}
-    return build("attack", attacks, component, reserved=("seed", "reply", "uncompressed"), elsewhere=OF_EVERY_ATTACK, **given)
+    return build("attack", attacks, component, reserved=("seed", "reply", "uncompressed"), elsewhere=_OF_EVERY_ATTACK, **given)
 
 
 def _attack_type(component: Component) -> type[UpdateAttack] | type[LabelAttack] | type[Collusion]:
@@ -398,7 +398,7 @@ def make_collusion(scenario: Scenario) -> Collusion | None:
     attack_type = _attack_type(component)
     if not issubclass(attack_type, Collusion):
         return None
-    attack = build("attack", {component.name: attack_type}, component, elsewhere=OF_EVERY_ATTACK)
+    attack = build("attack", {component.name: attack_type}, component, elsewhere=_OF_EVERY_ATTACK)
     if isinstance(attack, Search):
         require(attack.every <= scenario.rounds, "attack.every", attack.every, f"at most rounds = {scenario.rounds}")
     return attack
@@ -407,7 +407,7 @@ def make_collusion(scenario: Scenario) -> Collusion | None:
 def _scheduled(attack: Component) -> tuple[Schedule, Component]:
     """Split an attack's settings in two: the schedule of rounds in which it is active, and the attack's name and parameters."""
     when = {key: value for key, value in attack.params.items() if key in _SCHEDULE}
-    rest = {key: value for key, value in attack.params.items() if key not in OF_EVERY_ATTACK}
+    rest = {key: value for key, value in attack.params.items() if key not in _OF_EVERY_ATTACK}
     schedule = build("attack", {attack.name: Schedule}, Component(name=attack.name, **when))
     return schedule, Component(name=attack.name, **rest)
 

@@ -11,15 +11,12 @@ from flwr_robustcomp.component import Component, flatten, parameters_of
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS
 from flwr_robustcomp.downlink import DOWNLINKS
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
-from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.scenario.changes import changed
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.scenario import Scenario
 from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, settable
 
-__all__ = ["OF_EVERY_ATTACK", "checked_sweep", "shown", "with_value"]
-
-OF_EVERY_ATTACK = ("start", "stop", "fraction", "partitions", "claimed_examples")
+__all__ = ["checked_sweep", "shown", "with_value"]
 
 _LISTS = {"strategy": "strategies", "compressor": "compressors", "attack": "attacks", "seed": "seeds"}
 
@@ -62,8 +59,8 @@ def with_value(fields: Mapping[str, Any], key: str, value: Any) -> dict[str, Any
 
 @functools.lru_cache(maxsize=1024)
 def _takes(field: str, name: str, parameter: str) -> bool:
-    """Whether a component has a parameter. A user's class is taken to have it, because a report must import nothing."""
-    if parameter == "name" or (field == "attack" and parameter in OF_EVERY_ATTACK):
+    """Whether a component has a parameter. Problems, attacks and users' classes are taken to, so that none is imported."""
+    if parameter == "name":
         return True
     if (field, name) in (("strategy", UNCHANGED), ("privacy", "none")):
         return False
@@ -73,7 +70,6 @@ def _takes(field: str, name: str, parameter: str) -> bool:
             names.add("trim")
         return parameter in names
     registries: dict[str, Mapping[str, Any]] = {
-        "attack": ATTACKS,
         "compressor": {**COMPRESSORS, **CHOICES},
         "downlink": DOWNLINKS,
         "step": STEPS,
