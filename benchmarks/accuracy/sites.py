@@ -171,7 +171,8 @@ def _fit(network: nn.Module, site: Site, federation: Federation) -> None:
 
 
 @torch.no_grad()
-def _accuracy(network: nn.Module, site: Site) -> float:
+def accuracy(network: nn.Module, site: Site) -> float:
+    """Return a network's accuracy on a site's test examples, in percent."""
     return 100 * float((network.eval()(site.test_inputs).argmax(dim=1) == site.test_labels).float().mean())
 
 
@@ -198,7 +199,7 @@ def measure(data: Path, name: str, server: str, seed: int) -> list[float]:
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> None:
         network.load_state_dict(arrays.to_torch_state_dict())
-        accuracies.append([_accuracy(network, site) for site in sites if server_round > federation.rounds - LAST])
+        accuracies.append([accuracy(network, site) for site in sites if server_round > federation.rounds - LAST])
 
     class Grid(InProcessGrid):
         def get_node_ids(self) -> list[int]:

@@ -12,7 +12,10 @@ import numpy.typing as npt
 
 from flwr_robustcomp.filters.vectors import Matrix
 
-__all__ = ["Cosines", "robust_deviation"]
+__all__ = ["AGREEING", "Cosines", "robust_deviation"]
+
+AGREEING = 0.2
+"""The cosine from which updates count as having a direction in common."""
 
 _MAD_TO_DEVIATION = 1.4826
 """The standard deviation of a normal distribution over its median absolute deviation."""
@@ -90,14 +93,20 @@ class Cosines:
     def follow(self, majority: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
         """Mark the updates that point the way of those in the mask ``majority``, shape (m,). No other update is a witness.
 
-        Their median cosine with the majority is beyond chance, and over half of what is usual within it.
+        Their median cosine with the majority is over half of what is usual within it, and both are beyond chance.
         """
         heard = majority[self.same_node.argmax(axis=0)]
         if np.count_nonzero(heard) < 2:
             return np.zeros_like(majority)
         medians = _lower_medians(self.values, self.same_node | ~heard)
-        usual = abs(np.median(medians[majority]))
-        return np.asarray(medians > max(usual / 2, self.dimension**-0.5))
+        usual = np.median(medians[majority])
+        chance = self.dimension**-0.5
+        return np.asarray((usual > chance) & (medians > max(usual / 2, chance)))
+
+    def alike(self, group: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
+        """Mark the updates that share a direction with another one of the mask ``group``, shape (m,)."""
+        heard = group[self.same_node.argmax(axis=0)]
+        return np.asarray(((self.values >= AGREEING) & heard & ~self.same_node).any(axis=1))
 
     def _median_by_row(self, values: Matrix) -> float:
         """Return the lower median of the rows' lower medians, without the pairs of one node."""
@@ -168,6 +177,10 @@ class Cosines:
         tolerated = min(lost, 3 / (len(self.values) - 1))
         return np.asarray((-tolerated <= self.support) & (self.support < 0))
 
+    def have_direction(self) -> bool:
+        """Whether most updates point one way. Unlike the `agreement`, one reversed update of three cannot hide that."""
+        return bool(np.median(self.support) >= AGREEING)
+
     def are_opposed(self) -> bool:
         """Whether the median `support` is negative beyond chance, as among non-IID nodes near the optimum."""
         return bool(np.median(self.support) < -1 / math.sqrt(self.dimension))
@@ -178,6 +191,16 @@ class Cosines:
         if len(own) <= 2 * self.trim:
             return 1.0
         return 1 - float(np.median(own))
+
+    def consistency(self, fresh: npt.NDArray[np.bool_]) -> float | None:
+        """Return the lower median cosine of an update with its own node's next one; None if attackers could set that.
+
+        Only the rows of the mask ``fresh`` count, because a stand-in repeats its node's last update.
+        """
+        own = self.values[self.same_node & fresh[:, None]]
+        if len(own) <= 2 * self.trim:
+            return None
+        return float(statistics.median_low(own))
 
     def spread(self) -> float:
         """Return the standard deviation of the cosines beyond chance: near 0 for IID nodes, and 0.3 for very non-IID ones."""

@@ -56,7 +56,15 @@ _PRIVATE = {"filters": "norm", "length_screen": 0}
 """Defence defaults under differential privacy: filter by norm only, since other filters could amplify one client's effect."""
 
 _PRIVATE_ALWAYS = ("trim", "seed", "radius", "norm", "norm_order", "roster", "step_size")
-_PRIVATE_WITH = {"filters": ("norm", ""), "length_screen": (0,), "rule": ("mean",), "weighting": ("equal",)}
+_PRIVATE_WITH = {
+    "filters": ("norm", ""),
+    "length_screen": (0,),
+    "rule": ("mean",),
+    "weighting": ("equal",),
+    "strict": (False,),
+    "memory": (0, None),
+    "sketch": (None,),
+}
 """The values of each strategy setting that preserve the differential privacy guarantee.
 
 The settings in `_PRIVATE_ALWAYS` may have any value; the roster and the step size are checked separately.
@@ -232,6 +240,8 @@ def _voiding_privacy(strategy: Any, settings: Settings, options: Mapping[str, An
     """Return the names of the settings that let one client move the mean beyond the sensitivity that the DP noise assumes."""
     voiding = []
     for name, value in settings.strategy.params.items():
+        if name == "stages" and all(isinstance(change, bool) for change in value.values()):
+            continue  # these add no stage
         if name not in _PRIVATE_ALWAYS and value not in _PRIVATE_WITH.get(name, ()):
             voiding.append(f"{TABLE}.strategy.{name}")
     if settings.strategy.name not in ("robust-compressed", "norm-threshold"):
@@ -241,7 +251,7 @@ def _voiding_privacy(strategy: Any, settings: Settings, options: Mapping[str, An
         voiding.append(f"{TABLE}.strategy.roster")
     if options.get("weighting", "equal") != "equal":
         voiding.append(f"{TABLE}.strategy.weighting")
-    voiding += sorted(options.keys() & {"root", "stages", "step"})
+    voiding += [name for name in ("root", "stages", "step") if options.get(name)]
 
     if settings.step is not None and settings.step.name != "plain":
         voiding.append(f"{TABLE}.step")

@@ -77,7 +77,7 @@ class Finding:
         """The likely causes in words: the bugs, and unusual data or an attack if these would look the same."""
         bugs = ", ".join(self.causes)
         if self.kind in _OF_UNUSUAL_DATA:
-            return f"unusual data, an attack, or a bug ({bugs})"
+            return f"a new site or unusual data, an attack, or a bug ({bugs})"
         return f"an attack, or a bug ({bugs})" if self.kind in _OF_ATTACKS else bugs
 
     def sentence(self, label: str) -> str:

@@ -51,6 +51,7 @@ from flwr_robustcomp.strategies.defence.default import Chain, default_defence, i
 from flwr_robustcomp.strategies.defence.faults import run_stage
 from flwr_robustcomp.strategies.defence.filter_chain import Sketch
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
+from flwr_robustcomp.strategies.defence.leniency import Leniency
 from flwr_robustcomp.strategies.defence.notices import log_settings, roster_warnings
 from flwr_robustcomp.strategies.defence.outcome import compute_step, outcome_of, skipped_round, with_reports
 from flwr_robustcomp.strategies.defence.pipeline import Pipeline, root_stage
@@ -344,7 +345,17 @@ class RobustCompressed(CompressedStrategy):
         deferred = self._limits_norms and not self.filters and any(stage.screens_lengths for stage in self.clipping)
         return Pipeline(
             sizes=Sizes(attackers, self.weighting, self.roster, self._connected),
-            screen=LengthScreen(attackers, self.length_screen, factor_of_two, lenient=self._limits_norms, deferred=deferred),
+            screen=LengthScreen(
+                attackers,
+                self.length_screen,
+                factor_of_two,
+                lenient=self._limits_norms,
+                deferred=deferred,
+                by_direction=self._limits_norms
+                and not self.filters
+                and any(isinstance(stage, Leniency) for stage in self.clipping),
+                admits_new_sites=Leniency.admits_new_sites(self._states.get(Leniency.name)),
+            ),
             sketch=Sketch(attackers, self.sketch, self.seed),
             filters=self.filters,
             chain=in_running_order(self.clipping, self.sketch),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import operator
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
@@ -79,6 +79,8 @@ class Round:
         For the earlier updates that stand in for slow nodes, the l2 norm before they were shortened, by node id.
     needs_terms : bool
         Whether the app's strategy will read the updates one by one (`Outcome.terms`).
+    stand_ins : collection of int
+        The ids of the slow nodes, whose updates are from an earlier round.
 
     Examples
     --------
@@ -108,6 +110,7 @@ class Round:
     private: bool = False
     full_norms: Mapping[int, float] = field(default_factory=dict)
     needs_terms: bool = False
+    stand_ins: Collection[int] = ()
 
     def __len__(self) -> int:
         return len(self.updates)

@@ -8,8 +8,9 @@ from typing import Any
 
 from flwr_robustcomp.component import Component, build, resolve
 from flwr_robustcomp.errors import UnknownKeyError, did_you_mean, printable, require
+from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.defence.comparison import Comparison
-from flwr_robustcomp.strategies.defence.default import STAGES
+from flwr_robustcomp.strategies.defence.default import STAGES, default_defence
 from flwr_robustcomp.strategies.defence.stage import Stage
 
 __all__ = ["StageChanges", "with_changes"]
@@ -18,6 +19,9 @@ StageChanges = Mapping[str, Any]
 """By a stage's name: False to remove it, True to keep it, some of its parameters, or another stage for its place."""
 
 _ALLOWED = "true, false, a table of parameters, or a stage's name or import path"
+
+_OF_DEFAULTS = {stage.name for strict in (False, True) for stage in default_defence(strict=strict)}
+"""The stages that an app may declare as true or false, whichever of them its other settings leave in the chain."""
 
 
 def with_changes(stages: Sequence[Stage], changes: StageChanges) -> list[Stage]:
@@ -37,6 +41,8 @@ def with_changes(stages: Sequence[Stage], changes: StageChanges) -> list[Stage]:
             by_name[name] = _built(field, {"name": change})
         elif isinstance(change, Mapping) and "name" in change:
             by_name[name] = _built(field, change)
+        elif name not in by_name and name in _OF_DEFAULTS and isinstance(change, bool):
+            LOG.info("%s changes nothing, because this chain lacks that stage", field)
         elif name not in by_name:
             known = ", ".join(by_name) or "none"
             raise UnknownKeyError(f"{field} is no stage of this chain, which has: {known}{did_you_mean(name, by_name)}")

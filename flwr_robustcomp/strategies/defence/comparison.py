@@ -7,7 +7,7 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import compress
-from typing import ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -19,14 +19,14 @@ from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.cosines import Cosines
 from flwr_robustcomp.filters.early_mean import EarlyMean
-from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates, cosines_with_witnesses, draw_blocks
+from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.limits import NORM_MARGIN
 from flwr_robustcomp.strategies.defence.notes import Directions
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.defence.unit_updates import unit_updates
+from flwr_robustcomp.strategies.defence.witnesses import MOST_ENTRIES, MOST_WITNESSES, Witnesses
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 
 __all__ = ["Comparison"]
@@ -53,7 +53,10 @@ class _State(NamedTuple):
     spread: EarlyMean = EarlyMean()
     last: _LastRound | None = None
     agreements: tuple[float, ...] = ()  # of the first rounds; none in a run that release 0.6.0 began
-    typical: frozenset[int] = frozenset()  # the nodes that had over half of the median support in these rounds
+    typical: frozenset[int] = frozenset()  # the nodes whose first update was like the others
+    atypical: frozenset[int] | None = None  # the rest; None before the first round, and as release 0.7.0 left a run
+    consistency: EarlyMean = EarlyMean()
+    settled: bool = False
 
 
 @dataclass(frozen=True)
@@ -69,8 +72,11 @@ class Comparison(Stage):
     updates.
 
     The run's agreement is that of its first round, or the median of the first three if nodes are sampled. Later rounds would
-    not do: honest nodes agree less as the model converges, and more while they undo an attack. These rounds also show which
-    nodes are typical. Near the optimum, only that tells a node that reverses its update from a site with another scanner.
+    not do: honest nodes agree less as the model converges, and more while they undo an attack. The consistency does not fade
+    as the model converges, so it is averaged over the rounds without a common direction, in which no attack is being undone.
+
+    A node's first update shows whether it is typical, in whichever round it comes. Near the optimum, only that tells a node
+    that begins to reverse its update from a site with a feature shift.
 
     Parameters
     ----------
@@ -102,8 +108,8 @@ class Comparison(Stage):
     0.0
     """
 
-    witnesses: int = tuned(32, least=3)
-    entries: int = tuned(1 << 20, least=1 << 10)
+    witnesses: int = tuned(MOST_WITNESSES, least=3)
+    entries: int = tuned(MOST_ENTRIES, least=1 << 10)
     sketch: int | None = None
     iid_spread: float = tuned(0.07, least=0.001, most=1)
     most_heterogeneity: float = tuned(4.0, least=1)
@@ -121,51 +127,30 @@ class Comparison(Stage):
     def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
         """Add the `Directions`, unless too few nodes have moved to outvote one."""
         round_ = survivors.round_
-        if not survivors.expected(self.trim):
+        witnesses = Witnesses.draw(survivors, self, self.witnesses, self.entries, self.sketch)
+        if witnesses is None:
             return survivors, state._replace(last=None)
-        nodes, updates = unit_updates(survivors)
-        attackers = min(survivors.expected(self.trim), (len(nodes) - 1) // 2)
-        if attackers < 1:
-            return survivors, state._replace(last=None)
-        rng = generator(survivors.context.seed, self.name, round_=round_.number)
-        witnesses = np.sort(rng.permutation(len(nodes))[: self.witnesses])
-        trim = min(math.ceil(attackers * len(witnesses) / len(nodes)), (len(witnesses) - 1) // 2)
-        if self.sketch is None:
-            coordinates = self.entries // len(witnesses)
-        else:
-            coordinates = self.sketch
-
-        def cosines_of(senders: Sequence[int], values: Matrix) -> Cosines:
-            same_node = np.equal.outer(np.array(senders, np.uint64), np.array(nodes, np.uint64)[witnesses])
-            return Cosines(values, same_node, trim, min(round_.folding.dimension, coordinates))
-
-        moving = survivors.array_norms.max(axis=0) > 0
-        strata = draw_blocks(round_.folding.folded_shapes, moving, coordinates, rng, len(nodes))
+        nodes = witnesses.nodes
         last = state.last
-        last_updates = None if last is None else _comparable(last, round_)
-        rounds = [updates]
-        if last_updates is not None and round_.folding.overlaps(last_updates.folding):
-            rounds.append(last_updates)
-        present, *past = cosines_with_witnesses(rounds, witnesses, strata)
+        cosines, past = _measure(witnesses, last, round_)
+        state = _with_new_nodes(state, survivors, nodes, cosines)
+        state = _with_round(state, cosines, sampled=survivors.context.sampled)
+        if last is not None and past is not None and not cosines.have_direction():
+            consistency = past.consistency(np.array([node not in round_.stand_ins for node in last.nodes]))
+            if consistency is not None:
+                state = state._replace(consistency=state.consistency.after(max(0.0, consistency)))
 
-        cosines = cosines_of(nodes, present)
-        agreements = state.agreements
-        typical = state.typical
-        first_rounds = 3 if survivors.context.sampled else 1  # three outvote one sample that is full of attackers
-        if state.spread.rounds < first_rounds:
-            agreements = (*agreements, cosines.agreement())
-            typical = typical.union(compress(nodes, cosines.conformity > 1 / 2))
-        agreement = statistics.median_low(agreements or [0.0])
+        agreement = statistics.median_low(state.agreements or [0.0])
         least_deviation = self.iid_spread * agreement
         cosines = replace(cosines, least_deviation=least_deviation)
-        spread = state.spread.after(cosines.spread())
-        heterogeneity = float(np.clip(spread.value / self.iid_spread, 1, self.most_heterogeneity))
-        directions = Directions(nodes, cosines, {}, heterogeneity, agreement)
-        if last is not None and past:
-            past_cosines = replace(cosines_of(last.nodes, past[0]), least_deviation=least_deviation)
-            directions = self._with_hindsight(directions, last, past_cosines, typical)
-        this_round = _LastRound(round_.number, nodes, updates, cosines.conformity, cosines.lead(attackers))
-        return replace(survivors, directions=directions), _State(spread, this_round, agreements, typical)
+        heterogeneity = float(np.clip(state.spread.value / self.iid_spread, 1, self.most_heterogeneity))
+        directions = Directions(
+            nodes, cosines, {}, heterogeneity, agreement, consistency=state.consistency.value, settled=state.settled
+        )
+        if last is not None and past is not None:
+            directions = self._with_hindsight(directions, last, replace(past, least_deviation=least_deviation), state.typical)
+        this_round = _LastRound(round_.number, nodes, witnesses.updates, cosines.conformity, cosines.lead(witnesses.attackers))
+        return replace(survivors, directions=directions), state._replace(last=this_round)
 
     def _with_hindsight(
         self, directions: Directions, last: _LastRound, cosines: Cosines, typical: frozenset[int]
@@ -175,8 +160,11 @@ class Comparison(Stage):
         novelty = np.clip(cosines.change() / self.fresh_change, self.least_novelty, 1)
         scores = math.sqrt(novelty) * cosines.scores(last.conformity, last.lead, leeway)
         hindsight = dict(zip(last.nodes, scores.tolist(), strict=True))
-        mild_before = set(compress(last.nodes, cosines.oppose_mildly(directions.agreement)))
-        mild_now = set(compress(directions.nodes, directions.cosines.oppose_mildly(directions.agreement)))
+        before_convergence = directions.agreement
+        if directions.settled:  # the run never saw that agreement, but nodes agree with each other at most as with themselves
+            before_convergence = max(before_convergence, directions.consistency)
+        mild_before = set(compress(last.nodes, cosines.oppose_mildly(before_convergence)))
+        mild_now = set(compress(directions.nodes, directions.cosines.oppose_mildly(before_convergence)))
         return replace(directions, hindsight=hindsight, differing=(mild_before & mild_now) - typical)
 
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
@@ -188,11 +176,14 @@ class Comparison(Stage):
         return outcome
 
     def save(self, state: _State) -> RecordDict:
-        """Serialise the spread, the agreements, the typical nodes, and the last round's updates in their wire format."""
+        """Serialise what the run has shown so far, and the last round's updates in their wire format."""
         arrays: dict[str, npt.ArrayLike] = {
             "spread": state.spread,
             "agreements": np.array(state.agreements, float),
             "typical": ids_to_bytes(sorted(state.typical)),
+            "atypical": ids_to_bytes(sorted(_atypical(state))),
+            "consistency": state.consistency,
+            "settled": state.settled,
         }
         last = state.last
         if last is None:
@@ -210,25 +201,81 @@ class Comparison(Stage):
 
     def load(self, records: RecordDict) -> _State:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
-        state = super().load(records)
-        if not state:
+        arrays = super().load(records)
+        if not arrays:
             return _State()
-        values = state.pop("agreements", np.zeros(0))  # both since checkpoint format 8
-        ids = state.pop("typical", ids_to_bytes([]))
-        first_rounds = {"agreements": values, "typical": ids}
-        self.finite(first_rounds, signed=["agreements"], agreements=(values.size,), typical=(ids.size // 8, 8))
-        agreements = tuple(values.tolist())
-        typical = frozenset(ids_from_bytes(ids))
+        state = _State(
+            spread=EarlyMean(*self._take(arrays, "spread", (), shape=(3,))),
+            agreements=tuple(self._take(arrays, "agreements", (), shape=(np.size(arrays.get("agreements", ())),))),
+            typical=self._take_ids(arrays, "typical") or frozenset(),  # these two since checkpoint format 8, the next since 9
+            atypical=self._take_ids(arrays, "atypical"),
+            consistency=EarlyMean(*self._take(arrays, "consistency", EarlyMean(), shape=(3,))),
+            settled=bool(self._take(arrays, "settled", 0, shape=())),
+        )
         packed = records.array_records.get(f"{self.record}.updates")
         if packed is None:
-            return _State(EarlyMean(*self.finite(state, spread=(3,))["spread"].tolist()), None, agreements, typical)
-        m = max(1, np.size(state.get("conformity")))
-        arrays = np.size(state.get("factors")) // m
-        self.finite(state, spread=(3,), round=(), nodes=(m, 8), factors=(m, arrays), conformity=(m,), lead=(m,))
-        require(len(packed) in (m, m * arrays), f"updates of {self.name!r}", len(packed), f"those of {m} nodes")
-        updates = _Stored([*packed.values()], state["factors"])
-        last = _LastRound(int(state["round"]), ids_from_bytes(state["nodes"]), updates, state["conformity"], state["lead"])
-        return _State(EarlyMean(*state["spread"].tolist()), last, agreements, typical)
+            self.finite(arrays)
+            return state
+        return state._replace(last=self._load_last(arrays, packed))
+
+    def _take(self, arrays: dict[str, Any], name: str, default: npt.ArrayLike, shape: tuple[int, ...]) -> Any:
+        """Remove an array from a loaded state, validate it, and return its values."""
+        array = np.asarray(arrays.pop(name, default))
+        self.finite({name: array}, ["agreements"], **{name: shape})
+        return array.tolist()
+
+    def _take_ids(self, arrays: dict[str, Any], name: str) -> frozenset[int] | None:
+        if name not in arrays:
+            return None
+        ids = self._take(arrays, name, (), shape=(arrays[name].size // 8, 8))
+        return frozenset(ids_from_bytes(np.array(ids)))
+
+    def _load_last(self, arrays: dict[str, Any], packed: ArrayRecord) -> _LastRound:
+        require(bool(arrays), f"state of {self.name!r}", [], "the round, nodes and factors of its updates")
+        m = max(1, np.size(arrays.get("conformity", ())))
+        width = np.size(arrays.get("factors", ())) // m
+        self.finite(arrays, round=(), nodes=(m, 8), factors=(m, width), conformity=(m,), lead=(m,))
+        require(len(packed) in (m, m * width), f"updates of {self.name!r}", len(packed), f"those of {m} nodes")
+        updates = _Stored([*packed.values()], arrays["factors"])
+        return _LastRound(int(arrays["round"]), ids_from_bytes(arrays["nodes"]), updates, arrays["conformity"], arrays["lead"])
+
+
+def _with_round(state: _State, cosines: Cosines, *, sampled: bool) -> _State:
+    """Add a round's spread to the state, and its agreement if it is one of the first."""
+    first_rounds = 3 if sampled else 1  # three outvote one sample that is full of attackers
+    if state.spread.rounds < first_rounds:
+        state = state._replace(agreements=(*state.agreements, cosines.agreement()))
+    # A trained model carries the noise of its last steps, which all nodes undo together. So one more round counts here.
+    if state.spread.rounds <= first_rounds and not cosines.have_direction():
+        state = state._replace(settled=True)
+    return state._replace(spread=state.spread.after(cosines.spread()))
+
+
+def _with_new_nodes(state: _State, survivors: Survivors, nodes: Sequence[int], cosines: Cosines) -> _State:
+    """Sort the nodes that reply for the first time: by their direction if the round has one, and else by their length."""
+    atypical = _atypical(state)
+    new = frozenset(nodes) - state.typical - atypical
+    if cosines.have_direction():
+        ordinary = set(compress(nodes, cosines.conformity > 1 / 2))
+    else:
+        lengths = survivors.full_lengths
+        ordinary = set(compress(survivors.round_.nodes, lengths <= NORM_MARGIN * np.median(lengths)))
+    return state._replace(typical=state.typical | (new & ordinary), atypical=atypical | (new - ordinary))
+
+
+def _atypical(state: _State) -> frozenset[int]:
+    if state.atypical is None and state.last is not None:
+        return frozenset(state.last.nodes) - state.typical
+    return state.atypical or frozenset()
+
+
+def _measure(witnesses: Witnesses, last: _LastRound | None, round_: Round) -> tuple[Cosines, Cosines | None]:
+    """Return the cosines of this round's updates, and those of the last round's if they can be compared."""
+    if last is not None:
+        updates = _comparable(last, round_)
+        if updates is not None and round_.folding.overlaps(updates.folding):
+            return witnesses.cosines_beside(last.nodes, updates)
+    return witnesses.cosines(), None
 
 
 def _comparable(last: _LastRound, round_: Round) -> PackedUpdates | None:

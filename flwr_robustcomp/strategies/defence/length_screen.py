@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import compress
 from typing import Any, ClassVar
@@ -10,13 +12,28 @@ import numpy as np
 from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors.coding.masks import Mask
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.filters.length import length_limit
 from flwr_robustcomp.filters.weights import relative_sizes
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, LONGEST
+from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
+from flwr_robustcomp.strategies.defence.witnesses import Witnesses
+from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 
-__all__ = ["LengthScreen", "overlong", "without_overflows"]
+__all__ = ["NORM_MARGIN", "LengthScreen", "overlong", "without_overflows"]
+
+NORM_MARGIN = 1.5
+"""The factor on a norm that only estimates how long an honest update may be, such as the median."""
+
+
+@dataclass(frozen=True)
+class _NewSites:
+    """The nodes whose overlong updates could be those of a site that the model serves badly."""
+
+    nodes: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -28,14 +45,20 @@ class LengthScreen(Stage):
     ``lenient`` is set if a later stage clips norms. It then uses the largest median so far, so nodes that keep training
     are not dropped when others stop. An update whose norm is explained by its node's example count passes, to be clipped.
 
-    ``deferred`` is set if a later stage drops the long updates, once it knows their directions. The screen then sets the limit
-    as usual, but drops only beyond ``factor_of_two``.
+    The other flags let more updates pass, up to ``factor_of_two`` times the median:
+
+    - ``by_direction``: those that point the majority's way, as with more local epochs.
+    - ``admits_new_sites``: also those that have been about as long since their node's first reply. A trained model serves the
+      old sites so well that their median says little about a new one. Such updates may not share a direction, as a bug would.
+    - ``deferred``: all, because a later stage drops them.
     """
 
     factor: float | None = 5.0
     factor_of_two: float | None = 100.0
     lenient: bool = False
     deferred: bool = False
+    by_direction: bool = False
+    admits_new_sites: bool = False
 
     name: ClassVar[str] = "length-screen"
 
@@ -46,7 +69,7 @@ class LengthScreen(Stage):
         return self.factor
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Drop updates whose norm is far above the median. If ``lenient``, the state keeps the highest cut-off so far."""
+        """Drop updates whose norm is far above the median. The state keeps the highest cut-off, and each node's first norm."""
         factor = self.factor_for(survivors.asked)
         if factor is None:
             return without_overflows(survivors), state
@@ -55,16 +78,79 @@ class LengthScreen(Stage):
             limit = max(limit, float(state.get("limit", 0)))
             has_majority = survivors.asked >= FEWEST_DEFENDED
             if has_majority and limit < LONGEST:
-                state = {"limit": np.array(limit)}
+                state = {**state, "limit": np.array(limit)}
         cutoff = limit
-        if self.deferred and self.factor_of_two:
+        if (self.deferred or self.by_direction) and self.factor_of_two:
             cutoff = limit * self.factor_of_two / factor
         dropped = overlong(survivors, cutoff, by_claims=self.lenient) | _overflowing(survivors)
-        return _without(replace(survivors, limit=limit), dropped), state
+        survivors = replace(survivors, limit=limit)
+        if self.lenient and self.factor_of_two:
+            longest = min(limit * self.factor_of_two / factor, LONGEST)
+            first_lengths = survivors.by_node(np.minimum(survivors.full_lengths, longest)) | state.get("first", {})
+            state = {**state, "first": first_lengths}
+            survivors = survivors.with_note(_new_sites(survivors, first_lengths))
+        if self.by_direction and self.factor_of_two:
+            dropped |= self._unexplained(survivors)
+        return _without(survivors, dropped), state
+
+    def _unexplained(self, survivors: Survivors) -> Mask:
+        """Mark the overlong updates that have no excuse. Only a round with such updates measures their directions."""
+        nodes = survivors.round_.nodes
+        is_long = overlong(survivors, survivors.limit, by_claims=True)
+        if not is_long.any():
+            return is_long
+        witnesses = Witnesses.draw(without_overflows(survivors), self)
+        if witnesses is None:
+            return is_long
+        cosines = witnesses.cosines()
+        long_nodes = set(compress(nodes, is_long))
+        long_rows = np.array([node in long_nodes for node in witnesses.nodes])
+        excused = set(compress(witnesses.nodes, cosines.follow(~long_rows)))
+        new_sites = survivors.note(_NewSites)
+        if self.admits_new_sites and new_sites is not None:
+            excused |= new_sites.nodes.intersection(compress(witnesses.nodes, ~cosines.alike(long_rows)))
+        will_be_clipped = np.array([node in excused for node in nodes]) & ~survivors.spared
+        return np.asarray(is_long & ~will_be_clipped)
+
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+        """Tell the findings which overlong updates may be a new site's."""
+        evidence.new_sites = (survivors.note(_NewSites) or _NewSites()).nodes
+        return outcome
+
+    def save(self, state: Any) -> RecordDict:
+        """Serialise the cut-off and the nodes' first norms."""
+        arrays = dict(state)
+        first_lengths = arrays.pop("first", None)
+        if first_lengths:
+            arrays |= {"nodes": ids_to_bytes(first_lengths), "lengths": [*first_lengths.values()]}
+        return super().save(arrays)
 
     def load(self, records: RecordDict) -> Any:
-        """Load and validate the checkpointed cut-off: the highest norm limit for updates in any round so far."""
-        return self.checked(super().load(records), limit=())
+        """Load and validate the highest cut-off so far and, since checkpoint format 9, the nodes' first norms."""
+        state = super().load(records)
+        first = {name: state.pop(name) for name in ("nodes", "lengths") if name in state}
+        count = np.size(first.get("lengths", ()))
+        self.checked(state, limit=())
+        if self.finite(first, nodes=(count, 8), lengths=(count,)):
+            state["first"] = dict(zip(ids_from_bytes(first["nodes"]), first["lengths"].tolist(), strict=True))
+        return state
+
+
+def _new_sites(survivors: Survivors, first_lengths: Mapping[int, float]) -> _NewSites:
+    """Find the overlong updates that are about as long as their node's first, and under half as long as the model.
+
+    A new site adjusts the model. A site that does not load it, or that returns a difference for weights, would replace it.
+    """
+    round_ = survivors.round_
+    lengths = survivors.updates.lengths
+    longest = NORM_MARGIN * np.array([first_lengths[node] for node in round_.nodes])
+    steady = (survivors.limit < lengths) & (lengths <= longest)
+    if not steady.any():
+        return _NewSites()
+    array_norms = (vector_norm(round_.model[slot.name], 2) for slot in round_.layout.compressed)
+    model_norm = math.hypot(*filter(math.isfinite, array_norms))  # a mask can hold infinities
+    unfolded_norms = np.hypot.reduce(round_.array_norms() / np.sqrt(round_.folding.gains), axis=1)
+    return _NewSites(frozenset(compress(round_.nodes, steady & (unfolded_norms < model_norm / 2))))
 
 
 def overlong(survivors: Survivors, limit: float, *, by_claims: bool) -> Mask:

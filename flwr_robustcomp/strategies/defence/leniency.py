@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import logging
 import math
+import statistics
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import compress
 from typing import Any, ClassVar
 
 import numpy as np
+from flwr.app import RecordDict
 
+from flwr_robustcomp.filters.cosines import AGREEING
+from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.strategies.core.next_model import new_buffers
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.defence.length_screen import LengthScreen, overlong
+from flwr_robustcomp.strategies.defence.length_screen import NORM_MARGIN
 from flwr_robustcomp.strategies.defence.notes import Directions, RelaxedLimits
 from flwr_robustcomp.strategies.defence.stage import Notice, Stage, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
@@ -24,31 +28,36 @@ __all__ = ["Leniency"]
 
 @dataclass(frozen=True)
 class Leniency(Stage):
-    """Relax the limits if most nodes agreed when the run began, so that a site with another scanner still counts.
+    """Relax the limits where the updates are not mostly noise, so that a site with a feature shift still counts.
 
     Such a site moves other weights than the rest, and its update stays long while theirs shrink. Limits that follow the
-    majority take nearly all of it. Where the updates agree, honest nodes push back against harm, so `Reputation` can do those
-    limits' work. With h the `Directions.heterogeneity`, a round is lenient if
+    majority take nearly all of it. Where honest nodes push back against harm, `Reputation` can do those limits' work. With h
+    the `Directions.heterogeneity`, a round is lenient if
 
         Directions.agreement >= agreement sqrt(h),
 
     because scattered cosines blunt `Reputation`. Under running statistics, which hide harm from the honest nodes, the right
-    side is 2 ``agreement``. In a lenient round:
+    side is 2 ``agreement``.
+
+    On a trained model the nodes no longer agree. So a round is also lenient if `Directions.consistency` reaches that threshold
+    and 1/2. That does not hold under running statistics, from h = ``most_gain`` on, or while the median norm is over 1.5 times
+    its mean so far: the majority's updates grow if the model gets worse for them.
+
+    In a lenient round:
 
     - The later stages get the note `RelaxedLimits`.
-    - An update that was shortened to the share s gains the factor min(1 / s, most_gain / h) in weight, and at least 1. The mean
-      keeps all its bounds on norms, and the cap on weights still holds.
+    - An update that was shortened to the share s gains the factor min(1 / s, most_gain + 1 - h) in weight, and at least 1. The
+      mean keeps all its bounds on norms, and the cap on weights still holds.
     - Running statistics move from the nodes' median towards their mean, within the honest range.
 
-    In any round, this stage drops the updates beyond the length screen's limit, unless they point the majority's way. So a site
-    that trains for more epochs is only clipped. It also lowers the weight of up to t nodes that return the model unchanged.
+    In any round, this stage lowers the weight of up to t nodes that return the model unchanged.
 
     Parameters
     ----------
     agreement : float
         The least median cosine in the first round, among IID nodes.
     most_gain : float
-        The largest factor on the weight of a clipped update. It is divided by h, because among non-IID nodes the clipping
+        The largest factor on the weight of a clipped update. It falls as h grows, because among non-IID nodes the clipping
         radius already allows for a site that differs. An unchanged model's weight is divided by it.
 
     Examples
@@ -66,28 +75,51 @@ class Leniency(Stage):
     1.0
     """
 
-    agreement: float = tuned(0.2, least=0, most=1)
+    agreement: float = tuned(AGREEING, least=0, most=1)
     most_gain: float = tuned(3.0, least=1)
 
     name: ClassVar[str] = "leniency"
-    screens_lengths: ClassVar[bool] = True
     reads_directions: ClassVar[bool] = True
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Drop the overlong updates that go their own way, and relax the limits for the others."""
-        survivors = _without_overlong(survivors)
+        """Relax the limits. The state says whether the next round's length screen `admits_new_sites`."""
         survivors = self._discount_idle(survivors)
         directions = survivors.directions
-        if directions is None or directions.agreement < self.needed_agreement(survivors.round_, directions):
+        if directions is None:
             return survivors, state
-        gain = max(1.0, self.most_gain / directions.heterogeneity)
-        return survivors.restored(gain).with_note(RelaxedLimits()), state
+        median = float(statistics.median_low(survivors.full_lengths))
+        usual = EarlyMean(*state.get("norm", ())).after(median)
+        is_lenient = directions.agreement >= self.needed_agreement(survivors.round_, directions)
+        if not is_lenient and median <= NORM_MARGIN * usual.value:
+            is_lenient = self._is_consistent(survivors.round_, directions)
+        if is_lenient:
+            gain = max(1.0, self.most_gain + 1 - directions.heterogeneity)
+            survivors = survivors.restored(gain).with_note(RelaxedLimits())
+        return survivors, {**state, "norm": np.array(usual), "admits": np.array(float(is_lenient and directions.settled))}
+
+    def load(self, records: RecordDict) -> Any:
+        """Load and validate the state, which checkpoints have since format 9."""
+        state = super().load(records)
+        self.finite({name: state[name] for name in ("norm", "admits") if name in state}, norm=(3,), admits=())
+        return state
+
+    @staticmethod
+    def admits_new_sites(state: Any) -> bool:
+        """Whether the last round was lenient, in a run whose median norm says little because it began from a trained model."""
+        return isinstance(state, dict) and bool(state.get("admits"))
 
     def needed_agreement(self, round_: Round, directions: Directions) -> float:
         """Return the least agreement at which a round is lenient."""
         if round_.has_statistics:
             return 2 * self.agreement
         return math.sqrt(directions.heterogeneity) * self.agreement
+
+    def _is_consistent(self, round_: Round, directions: Directions) -> bool:
+        if round_.has_statistics or directions.heterogeneity >= self.most_gain:
+            return False
+        if directions.agreement < 0 and not directions.settled:  # one of a few nodes opposed the others' direction
+            return False
+        return directions.consistency >= max(1 / 2, self.needed_agreement(round_, directions))
 
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
         """Set the running statistics of a lenient round. Their median would ignore a site that differs."""
@@ -109,6 +141,8 @@ class Leniency(Stage):
             cost = "It may hold back a site whose inputs differ"
         needed = self.needed_agreement(survivors.round_, directions)
         reason = f"its agreement is {directions.agreement:.2f}, and {needed:.2f} is needed"
+        if RelaxedLimits in survivors.notes and directions.agreement < needed:
+            reason = f"its nodes repeat their own updates, with a consistency of {directions.consistency:.2f}"
         return [Notice(topic, f"The run is {topic}: {reason}. {cost} (docs/aggregation.md#sites-that-differ)", logging.INFO)]
 
     def _discount_idle(self, survivors: Survivors) -> Survivors:
@@ -122,16 +156,3 @@ class Leniency(Stage):
             return survivors
         nodes = compress(survivors.round_.nodes, idle & ~survivors.updates.believed)
         return survivors.weighted(dict.fromkeys(nodes, 1 / self.most_gain), self.name)
-
-
-def _without_overlong(survivors: Survivors) -> Survivors:
-    """Drop the updates beyond the length screen's limit, except those that are clipped and point the others' way."""
-    dropped = set(compress(survivors.round_.nodes, overlong(survivors, survivors.limit, by_claims=True)))
-    directions = survivors.directions
-    if dropped and directions is not None:
-        ordinary = np.array([node not in dropped for node in directions.nodes])
-        agreeing = set(compress(directions.nodes, directions.cosines.follow(ordinary)))
-        dropped -= agreeing.intersection(survivors.norm_factors)
-    if not dropped:
-        return survivors
-    return survivors.without(dropped, LengthScreen.name)

@@ -17,16 +17,13 @@ from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.defence.context import RunContext
-from flwr_robustcomp.strategies.defence.length_screen import overlong
+from flwr_robustcomp.strategies.defence.length_screen import NORM_MARGIN, overlong
 from flwr_robustcomp.strategies.defence.notes import RelaxedLimits
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.summation import clip_arrays
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
 __all__ = ["NORM_MARGIN", "ArrayLimit", "CoordinateLimit", "NormLimit"]
-
-NORM_MARGIN = 1.5
-"""The factor on a norm that only estimates how long an honest update may be, such as the median."""
 
 
 @dataclass(frozen=True)

@@ -20,6 +20,8 @@ class Directions:
     heterogeneity: float  # over the run so far: 1 for IID nodes, and more for others
     agreement: float = 0.0  # the `Cosines.agreement` when the run began
     differing: Collection[int] = ()  # the atypical nodes whose last and present updates both oppose this round mildly
+    consistency: float = 0.0  # the `Cosines.consistency` over the run so far
+    settled: bool = False  # whether the run began without a common direction, as it does from a trained model
 
 
 @dataclass(frozen=True)

@@ -29,8 +29,14 @@ _CHECKS = {
 
 _TELL_INPUTS = (
     "The first round is an estimate. Look at its examples: a trigger is on some that share one label, a watermark on those of "
-    "any label, and another device changes them all. Only a trigger is a reason to go back."
+    "any label, and another device changes them all. A trigger, or harm to the model, is a reason to go back."
 )
+
+_IF_SOUND = "A trusted node counts in full, and can ruin the model. Only if you know that its data and code are sound,"
+_TRUST_IN_ROSTER = "give it trusted = true in the roster."
+
+_MOST_HELD = 3
+"""If more nodes are held back, they share one line in the log, and do not each get their own setting."""
 
 _MOST_ENTRIES = 20
 """The most entries of a roster that is spelt out as a setting."""
@@ -45,12 +51,21 @@ class Remedies:
     takes_root: bool = False
     strict: bool = False  # whether the run already drops the nodes with other inputs
 
-    def for_node(self, finding: Finding, trustable: Collection[int]) -> str:
+    def for_node(self, finding: Finding, trustable: Collection[int], held: Collection[int] = ()) -> str:
         """Return what to check at a finding's node, and what to do if its data are the cause.
 
-        Wrong labels look just like rare data, so only clean examples can settle that. Trust is offered only for the
-        ``trustable`` nodes, whose updates point the others' way and so cannot turn the step.
+        Wrong labels look just like rare data, so only clean examples can settle that. Trust is safe for the ``trustable``
+        nodes, whose updates point the others' way and so cannot turn the step. For one that is ``held`` back, it is a risk.
         """
+        advice = self._checks(finding, trustable)
+        node = finding.node
+        if self.roster is None or finding.level == "broken" or node not in held or node in trustable:
+            return advice
+        if len(held) > _MOST_HELD:
+            return f"{advice} {_IF_SOUND} {_TRUST_IN_ROSTER}"
+        return f"{advice} {_IF_SOUND} {_trust([node], self.roster)}"
+
+    def _checks(self, finding: Finding, trustable: Collection[int]) -> str:
         if finding.kind == OTHER_INPUTS:
             return self._for_inputs()
         checks = [_CHECKS[cause] for cause in finding.causes]
@@ -95,7 +110,7 @@ class Remedies:
 
 def _trust(nodes: Collection[int], roster: Roster) -> str:
     if roster.in_file or len(roster.sites) + len(nodes) > _MOST_ENTRIES:  # every node can read the run config
-        return "give it trusted = true in the roster."
+        return _TRUST_IN_ROSTER
     sites = dict(roster.sites)
     for node in sorted(nodes):
         sites[roster.key(node)] = replace(roster[node], trusted=True)

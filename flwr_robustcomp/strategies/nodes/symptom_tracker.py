@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.finding import Finding, Level, ranked
-from flwr_robustcomp.strategies.nodes.symptoms import FAR_OUT, OTHER_INPUTS, Evidence, Symptom
+from flwr_robustcomp.strategies.nodes.symptoms import FAR_OUT, HUGE_NORM, OTHER_INPUTS, Evidence, Symptom
 
 __all__ = ["KINDS", "SymptomTracker", "times"]
 
@@ -72,6 +72,8 @@ class SymptomTracker(BaseModel):
     calm: dict[int, int] = {}  # for each open finding, the replies since one confirmed it
     onsets: dict[int, int] = {}  # the first round of each latest finding, or of those that it has replaced
     trustable: set[int] = set()  # the nodes with a finding whose symptoms have all been "aligned"
+    held: dict[int, int] = {}  # how many of a node's last replies in a row were held back
+    told_held: set[int] = set()  # the nodes whose latest finding says that they are held back
 
     def model_post_init(self, context: object, /) -> None:
         """Refuse a damaged checkpoint."""
@@ -80,9 +82,11 @@ class SymptomTracker(BaseModel):
             raise ValueError("a count belongs to no finding or symptom")
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
-        """Load a pickle. One of 0.5.0 has no onsets."""
+        """Load a pickle. One of 0.5.0 has no onsets, and one of 0.7.0 knows of no node that is held back."""
         super().__setstate__(state)
         vars(self).setdefault("onsets", {})
+        vars(self).setdefault("held", {})
+        vars(self).setdefault("told_held", set())
 
     @property
     def open_nodes(self) -> KeysView[int]:
@@ -105,6 +109,8 @@ class SymptomTracker(BaseModel):
         nodes = evidence.symptoms.keys() | filter(self.doubts, evidence.fresh)
         followed = [self._follow(node, round_, evidence.symptoms.get(node), trusted(node)) for node in nodes]
         changes = ranked(finding for finding in followed if finding is not None)
+        self.told_held -= {finding.node for finding in changes}
+        self.told_held |= {finding.node for finding in changes if finding.node in self.held and not finding.cleared}
         for i, finding in enumerate(changes):  # only now, because the advice names all trustable nodes
             if not finding.cleared:
                 changes[i] = replace(finding, advice=advice(finding))
@@ -114,8 +120,11 @@ class SymptomTracker(BaseModel):
     def _follow(self, node: int, round_: int, symptom: Symptom | None, trusted: bool) -> Finding | None:
         """Count one reply, and return the finding that it raises or clears, if any."""
         earlier = self.streaks.pop(node, [])
+        held_before = self.held.pop(node, 0)
         candidate = None
         if symptom is not None:
+            if symptom.share is not None:
+                self.held[node] = held_before + 1
             self.streaks[node] = [*earlier, (round_, symptom.kind)][-_REPLIES:]
             since = _since(symptom, self.streaks[node], trusted=trusted)
             if since is not None:
@@ -133,7 +142,8 @@ class SymptomTracker(BaseModel):
     def _follow_open(self, current: Finding, round_: int, symptom: Symptom | None, candidate: Finding | None) -> Finding | None:
         """Count a reply of a node with an open finding. A ``candidate`` replaces that at once, unless it is the milder one."""
         node = current.node
-        if symptom is not None and _confirms(symptom, current):
+        is_newly_held = current.level == "unusual" and self.held.get(node, 0) >= _REPLIES and node not in self.told_held
+        if symptom is not None and _confirms(symptom, current) and not is_newly_held:
             self.calm[node] = 0
             return None
         self.calm[node] += 1
@@ -151,6 +161,8 @@ class SymptomTracker(BaseModel):
 def _finding(node: int, symptom: Symptom, since: int, round_: int) -> Finding:
     kind = KINDS[symptom.kind]
     seen = kind.seen.format(ratio=times(symptom.ratio), array=repr(printable(symptom.array)), detail=symptom.detail)
+    if symptom.share is not None and kind.level == "unusual":
+        seen += f"; it has {symptom.share:.0%} of the weight that FedAvg would give it"
     return Finding(node, kind.level, symptom.kind, seen, since, kind.causes, round_)
 
 
@@ -159,6 +171,10 @@ def _confirms(symptom: Symptom, finding: Finding) -> bool:
     kind = KINDS[symptom.kind]
     if (finding.kind, symptom.kind) == ("aligned", "opposed"):
         return False
+    if finding.kind == OTHER_INPUTS and symptom.harmful:
+        return False
+    if finding.kind == "huge" and symptom.kind == "long":  # a node does not become a new site as the others converge
+        return symptom.ratio > HUGE_NORM
     return kind.level == finding.level and (symptom.kind == "held back" or not set(kind.causes).isdisjoint(finding.causes))
 
 

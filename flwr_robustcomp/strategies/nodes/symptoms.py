@@ -18,12 +18,13 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import printable
+from flwr_robustcomp.filters.cosines import AGREEING
 from flwr_robustcomp.strategies.finding import ROOT
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
 
-__all__ = ["FAR_OUT", "OTHER_INPUTS", "Evidence", "Move", "Symptom"]
+__all__ = ["FAR_OUT", "HUGE_NORM", "OTHER_INPUTS", "Evidence", "Move", "Symptom"]
 
 FAR_OUT = ("huge", "statistics")
 """The symptoms of which one reply can ruin the model."""
@@ -46,7 +47,7 @@ _SHORT_NORM = 0.02
 _ORDINARY_NORM = 1.2
 _LARGE_NODES_NORM = 2  # the least that fits a reported size of `_HUGE_SIZE`
 _MOST_ALIGNED_NORM = 5
-_HUGE_NORM = 20
+HUGE_NORM = 20
 
 # Its length, which is that multiple after allowing for the node's size.
 _TELLING_LENGTH = 0.7  # a shorter update's direction is too noisy to judge alone
@@ -70,6 +71,7 @@ _FEWEST_FOR_SPREAD = 5  # replies
 # The share of its update that the defence keeps, as a multiple of the usual share.
 _HELD_SHARE = 0.5
 _HELD_ORDINARY_SHARE = 0.25  # by chance, the reputation halves an ordinary update's weight for a few rounds
+_JUDGES = ("reputation", "root-witness")  # the stages that take weight for evidence of harm
 
 
 class Symptom(NamedTuple):
@@ -80,6 +82,8 @@ class Symptom(NamedTuple):
     array: str = ""
     detail: str = ""  # the error of a root that fails
     since: int | None = None  # the first round, if a stage has followed the node since then
+    share: float | None = None  # of the weight that FedAvg would give the update, if the defence holds it back
+    harmful: bool = False  # whether the other nodes push back against the update
 
 
 class Move(NamedTuple):
@@ -107,6 +111,7 @@ class Evidence:
     strict: bool = False  # whether it drops the nodes with other inputs
     excused: Collection[int] = ()  # the nodes that a stage has dropped for a cause that is no symptom
     moves: Mapping[int, Move] | None = None  # for `ChangeWatch`
+    new_sites: Collection[int] = ()  # the nodes whose updates have been overlong from the first, as a new site's are
 
     @np.errstate(all="ignore")  # a ratio of hostile values may be infinite or undefined
     def compare_variances(self, updates: Sequence[Update], model: Mapping[str, Tensor], new: ArrayRecord | None) -> None:
@@ -157,7 +162,10 @@ class Evidence:
         lone = {node: Symptom("lone array", array=name) for name, trainers in self.silenced.items() for node in trainers}
         huge = {node: symptom for node, symptom in of_updates.items() if symptom.kind == "huge"}
         of_stages = {node: symptom for node, symptom in (self.from_stages or {}).items() if report.norms.get(node)}
-        gravest = of_updates | of_stages | lone | self.symptoms | huge
+        for node in of_stages.keys() & of_updates.keys():
+            of_stages[node] = of_stages[node]._replace(share=of_updates[node].share)
+        harmful = {node: symptom for node, symptom in of_updates.items() if symptom.harmful}
+        gravest = of_updates | of_stages | harmful | lone | self.symptoms | huge
         if len(nodes) == 2:  # neither has a majority
             gravest |= {node: symptom._replace(kind="pair") for node, symptom in gravest.items() if symptom.kind in FAR_OUT}
         self.symptoms = {node: gravest[node] for node in self.fresh if node in gravest}
@@ -191,6 +199,8 @@ class _Peers:
         self.peak = evidence.peak
         self.agreement = evidence.agreement
         self.excused = evidence.excused
+        self.moves = evidence.moves or {}
+        self.all_examples = sum(report.examples.get(node, 1) for node in report.norms)
         self.clips_large_nodes = evidence.heard_root or not learns
 
         self.sizes = dict.fromkeys(norms, 1.0)
@@ -211,6 +221,9 @@ class _Peers:
         self.usual_agreement = statistics.median(self.agreement.values() or [0])
         deviation = _median(abs(cosine - self.usual_agreement) for cosine in self.agreement.values())
         self.far_cosine = max(_FAR_COSINE, _FAR_DEVIATIONS * deviation)
+        self.new_sites: Collection[int] = ()
+        if self.usual_agreement < AGREEING:  # as on a trained model
+            self.new_sites = evidence.new_sites
 
     def _relative_lengths(self) -> dict[int, float]:
         """Return the lengths of the fresh updates. A stale one is longer for no fault of its own."""
@@ -226,12 +239,29 @@ class _Peers:
         if node not in self.norms:
             return Symptom("unchanged")
         ratio = self.norms[node] / self.usual_norm
+        is_held_back = self._is_held_back(node, ratio)
+        symptom = self._symptom(node, ratio, is_held_back=is_held_back)
+        if symptom is None or not is_held_back:
+            return symptom
+        verdict = self.report.filtered.get(node)
+        is_blamed = verdict is not None and verdict.filter in _JUDGES
+        points_back = self.agreement.get(node, 0) < -self.usual_agreement / 2 < 0
+        return symptom._replace(share=self._share_of_fedavg(node), harmful=is_blamed or points_back)
+
+    def _share_of_fedavg(self, node: int) -> float:
+        """Return the coefficient of a node's update in the mean, over the node's share of the reported examples."""
+        move = self.moves.get(node)
+        examples = self.report.examples.get(node, 1)
+        if move is None or not examples:
+            return self.report.survived.get(node, 0.0)
+        return move.pull / move.norm * self.all_examples / examples
+
+    def _symptom(self, node: int, ratio: float, *, is_held_back: bool) -> Symptom | None:
         size = self.sizes[node]
         is_long = self.lengths.get(node, 0) > _LONG_LENGTH and ratio > _ORDINARY_NORM * max(size, 1)
-        is_held_back = self._is_held_back(node, ratio)
         is_aligned = self.agreement.get(node, 0) > max(_ALIGNED_COSINE, _ALIGNED_SHARE * self.usual_agreement)
 
-        if ratio > _HUGE_NORM * max(size, 1) and self.norms[node] > _NEAR_PEAK * self.peak:
+        if ratio > HUGE_NORM * max(size, 1) and self.norms[node] > _NEAR_PEAK * self.peak and node not in self.new_sites:
             return Symptom("huge", ratio)
         if self._is_opposed(node):
             return Symptom("opposed", ratio)
@@ -263,7 +293,8 @@ class _Peers:
 
     def _is_held_back(self, node: int, ratio: float) -> bool:
         share = self.report.survived.get(node, 1)
-        if share != 0 and self.sizes[node] >= _LARGE_SIZE and self.clips_large_nodes:
+        size_explains = self.sizes[node] >= _LARGE_SIZE and ratio <= _ORDINARY_NORM * self.sizes[node]
+        if share != 0 and size_explains and self.clips_large_nodes:
             return False  # large nodes are clipped for no fault of their own
         if node in self.excused:
             return False

@@ -195,6 +195,7 @@ class Server:
             asked=len(asked) - len(screened.abstentions),
             private=self.private,
             full_norms=screened.full_norms,
+            stand_ins=frozenset(screened.staleness),
             needs_terms=self.host is not None and not self.host.stays_packed,
         )
 

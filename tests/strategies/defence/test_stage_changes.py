@@ -196,3 +196,11 @@ def test_the_norm_bound_holds_without_any_one_stage(removed):
             updates[:2] *= factor
             step = aggregate(updates, sizes=[1e6, 1e6, 1, 1, 1, 1, 100])
             assert np.linalg.norm(step) <= bound * np.linalg.norm(updates[2:], axis=1).max() * (1 + 1e-6)
+
+
+@pytest.mark.parametrize("declared", [True, False])
+def test_a_declared_default_stage_blocks_no_chain_that_lacks_it(declared, caplog):
+    strategy = RobustCompressed(compressor=Arraywise(), strict=True, stages={"leniency": declared})
+    assert "leniency" not in [stage.name for stage in strategy.clipping]
+    Aggregator(stages={"catch-up": declared})
+    assert "stages.leniency" in caplog.text and "stages.catch-up" in caplog.text

@@ -1,0 +1,74 @@
+"""`Witnesses`, the sample of a round's updates and coordinates on which directions are compared."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.filters.cosines import Cosines
+from flwr_robustcomp.randomness import generator
+from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates, Stratum, cosines_with_witnesses, draw_blocks
+from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.survivors import Survivors
+from flwr_robustcomp.strategies.defence.unit_updates import unit_updates
+
+__all__ = ["MOST_ENTRIES", "MOST_WITNESSES", "Witnesses"]
+
+MOST_WITNESSES = 32
+MOST_ENTRIES = 1 << 20
+
+
+@dataclass(frozen=True)
+class Witnesses:
+    """The m updates of a round that have a direction, and the w of them with which each is compared."""
+
+    nodes: list[int]
+    updates: PackedUpdates  # at unit length
+    attackers: int  # among the m
+    rows: npt.NDArray[np.intp]  # (w,)
+    strata: Sequence[Stratum]  # the coordinates to read
+    dimension: int  # about their number
+
+    @classmethod
+    def draw(
+        cls,
+        survivors: Survivors,
+        stage: Stage,
+        count: int = MOST_WITNESSES,
+        entries: int = MOST_ENTRIES,
+        sketch: int | None = None,
+    ) -> Witnesses | None:
+        """Draw a stage's secret sample; None if too few nodes have moved to outvote one. `Comparison` explains the limits."""
+        round_ = survivors.round_
+        if not survivors.expected(stage.trim):
+            return None
+        nodes, updates = unit_updates(survivors)
+        attackers = min(survivors.expected(stage.trim), (len(nodes) - 1) // 2)
+        if attackers < 1:
+            return None
+        rng = generator(survivors.context.seed, stage.name, round_=round_.number)
+        rows = np.sort(rng.permutation(len(nodes))[:count])
+        coordinates = sketch or entries // len(rows)
+        moving = survivors.array_norms.max(axis=0) > 0
+        strata = draw_blocks(round_.folding.folded_shapes, moving, coordinates, rng, len(nodes))
+        return cls(nodes, updates, attackers, rows, strata, min(round_.folding.dimension, coordinates))
+
+    def cosines(self) -> Cosines:
+        """Return the cosines of this round's updates with the witnesses."""
+        (present,) = cosines_with_witnesses([self.updates], self.rows, self.strata)
+        return self._labelled(self.nodes, present)
+
+    def cosines_beside(self, nodes: Sequence[int], updates: PackedUpdates) -> tuple[Cosines, Cosines]:
+        """Return the `cosines`, and those of an earlier round's ``updates``. The witnesses are decoded once for both."""
+        present, past = cosines_with_witnesses([self.updates, updates], self.rows, self.strata)
+        return self._labelled(self.nodes, present), self._labelled(nodes, past)
+
+    def _labelled(self, senders: Sequence[int], values: Matrix) -> Cosines:
+        same_node = np.equal.outer(np.array(senders, np.uint64), np.array(self.nodes, np.uint64)[self.rows])
+        trim = min(math.ceil(self.attackers * len(self.rows) / len(self.nodes)), (len(self.rows) - 1) // 2)
+        return Cosines(values, same_node, trim, self.dimension)

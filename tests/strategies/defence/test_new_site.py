@@ -1,0 +1,135 @@
+"""A site joins a model that already fits the others, whose updates are short and have no direction in common."""
+
+import pickle
+import re
+import tomllib
+
+import numpy as np
+import pytest
+import torch
+
+from flwr_robustcomp import Aggregator
+from tests.strategies.defence.test_default import D, Run
+from tests.strategies.defence.test_leniency import converging, spied
+from tests.support.federation import Federation, noise
+
+
+def converged(round_, first=1.0, consistency=0.8, m=5, d=D):
+    """Return updates that only repeat their own node's. The first is so many times as long."""
+    rows = np.sqrt(consistency) * noise(9, 9, shape=(m, d)) + np.sqrt(1 - consistency) * noise(round_, shape=(m, d))
+    rows[0] *= first
+    return rows
+
+
+def trained(rounds, weights=1000.0, **options):
+    run = Run(**options)
+    run.model = {"w": torch.full_like(run.model["w"], weights)}
+    for rows in rounds:
+        run.play(rows)
+    return run
+
+
+@pytest.mark.parametrize(("consistency", "lenient"), [(0.4, False), (0.6, True)])
+def test_a_run_is_lenient_once_the_nodes_repeat_themselves(consistency, lenient):
+    filters, seen = spied()
+    trained((converged(round_, consistency=consistency) for round_ in range(3)), filters=filters)
+    assert seen == [False, lenient, lenient]
+
+
+def test_that_leniency_ends_while_the_majoritys_updates_have_grown():
+    filters, seen = spied()
+    trained((length * converged(round_) for round_, length in enumerate([1, 1, 1, 2, 1])), filters=filters)
+    assert seen == [False, True, True, False, True]
+
+
+@pytest.mark.parametrize(
+    ("lengths", "options", "counts"),
+    [
+        ((12, 12, 12), {}, True),
+        ((1, 1, 12), {}, False),
+        ((12, 12, 30), {}, False),
+        ((300, 300, 300), {}, False),
+        ((12, 12, 12), {"weights": 20.0}, False),
+        ((12, 12, 12), {"strict": True}, False),
+        ((12, 12, 12), {"length_screen": 5}, False),
+    ],
+)
+def test_an_overlong_update_counts_if_it_was_so_from_the_first_and_is_short_beside_the_model(lengths, options, counts):
+    run = trained((converged(round_, length) for round_, length in enumerate(lengths)), **options)
+    assert run.shares[0] == pytest.approx(counts * 3 / 12, rel=0.1)
+
+
+def test_a_resumed_run_admits_the_site_as_the_whole_one_does():
+    whole = trained([])
+    resumed = trained([])
+    for round_, length in enumerate([12, 12, 12, 30, 12]):
+        resumed.resume()
+        np.testing.assert_array_equal(whole.play(converged(round_, length)), resumed.play(converged(round_, length)))
+    assert resumed.shares[0] > 0
+
+
+@pytest.mark.parametrize("bits", [2, 0.25])
+def test_the_site_counts_under_compression(bits):
+    def fit(model, node, round_):
+        return {"w": model["w"] - converged(round_, 12, 0.9, d=2**17)[node].astype(np.float32).reshape(256, -1)}
+
+    federation = Federation(fit, bits=bits)
+    federation.run({"w": 50 * noise(0, shape=(256, 512))})
+    assert federation.strategy.reports[-1].survived[1000] > 0.2
+
+
+@pytest.mark.parametrize(("at_first", "kept"), [(0.5, True), (3, False)])
+def test_new_ids_neither_give_an_excuse_nor_take_it(at_first, kept):
+    aggregate = Aggregator(seed=0)
+    for round_ in range(10):
+        aggregate = pickle.loads(pickle.dumps(aggregate))
+        aggregate(converging(0.5, round_, at_first), nodes=np.arange(5) + 100 * (round_ > 2))
+    assert (aggregate.weights[100] > 0.1) == kept
+
+
+@pytest.mark.parametrize(("length", "kept"), [(2, True), (1, False)])
+def test_only_a_site_that_began_long_may_oppose_converged_nodes(length, kept):
+    def rows(round_):
+        updates = converged(round_)
+        updates[0] = length * (updates[0] - 0.3 * updates[1:].sum(axis=0))
+        return updates
+
+    assert (trained(map(rows, range(8))).shares[0] > 0.5) == kept
+
+
+@pytest.mark.parametrize(("options", "share"), [({}, "7%"), ({"strict": True}, "0%")])
+def test_a_site_that_is_held_back_is_named_with_its_share_and_a_roster_line_that_works(options, share):
+    rounds = [converged(round_, 30) for round_ in range(5)]
+    (finding,) = trained(rounds, **options).report.findings
+    assert (finding.node, finding.level) == (1000, "unusual")
+    assert f" {share} " in finding.seen and "new site" in finding.likely
+
+    line = re.search(r'robustcomp\.strategy\.roster = ".*"', finding.advice)[0]
+    trusting = trained(rounds, **options, **tomllib.loads(line)["robustcomp"]["strategy"])
+    assert trusting.shares[0] == 1
+    assert not any(report.alarm for report in trusting.strategy.reports)
+
+
+def test_a_finding_is_renewed_once_when_its_site_comes_to_be_held_back():
+    run = trained(converged(round_, 2.5 if round_ < 5 else 12) for round_ in range(12))
+    lines = {report.round_: report.roster_warning for report in run.strategy.reports if report.roster_warning}
+    assert {round_: "FedAvg" in line for round_, line in lines.items()} == {3: False, 8: True}
+
+
+def test_a_site_that_becomes_huge_later_is_broken():
+    run = trained(converged(round_, 1 if round_ < 2 else 30) for round_ in range(5))
+    assert [finding.level for finding in run.report.findings] == ["broken"]
+
+
+def test_harm_comes_before_other_inputs():
+    def kinds(sign):
+        def fit(model, node, round_):
+            update = noise(1) + 0.3 * noise(round_, node)
+            update[:, :40] *= node == 0
+            return {"w": model["w"] - update * (sign if node == 0 else 1)}
+
+        federation = Federation(fit, compressor="identity")
+        federation.run(rounds=8)
+        return {finding.kind for report in federation.strategy.reports for finding in report.findings}
+
+    assert (kinds(1), kinds(-1)) == ({"other inputs"}, {"opposed"})
