@@ -7,7 +7,7 @@ import functools
 import logging
 import random
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -39,7 +39,7 @@ class DataSet:
     read: Callable[[Path], list[Site]]
     hidden: int
     optimiser: Callable[..., torch.optim.Optimizer]
-    newcomer: int  # the site that a model of the others serves worst
+    newcomer: int  # the site that joins the trained model
     batch_norm: bool = False
 
 
@@ -186,17 +186,19 @@ def _summary(options: argparse.Namespace, name: str, case: str) -> str:
         changes = np.subtract(mean(case, "default").sites, mean("scratch", "default").sites)
         return f"against the whole run, the default's worst site has {changes.min():+.1f}"
     if case in FAULTS:
+        servers = [server for server in SERVERS if server != "fedavgm"]
         sound = mean("absent", "fedavg").pooled
-        return f"the sound sites alone {sound:.1f}; " + _listed([mean(case, server).pooled for server in SERVERS])
-    runs = [mean(case, server) for server in SERVERS]
-    pooled = _listed([run.pooled for run in runs])
+        return f"the sound sites alone {sound:.1f}; " + _listed({server: mean(case, server).pooled for server in servers})
+    runs = {server: mean(case, server) for server in SERVERS}
+    pooled = _listed({server: run.pooled for server, run in runs.items()})
     if case == "scratch":
-        return f"{pooled}; the worst site: " + _listed([min(run.sites) for run in runs])
-    return f"{pooled}; the new site: " + _listed([run.sites[DATA_SETS[name].newcomer] for run in runs])
+        return f"{pooled}; the worst site: " + _listed({server: min(run.sites) for server, run in runs.items()})
+    newcomer = DATA_SETS[name].newcomer
+    return f"{pooled}; the new site: " + _listed({server: run.sites[newcomer] for server, run in runs.items()})
 
 
-def _listed(figures: Sequence[float]) -> str:
-    return ", ".join(f"{server} {figure:.1f}" for server, figure in zip(SERVERS, figures, strict=True))
+def _listed(figures: Mapping[str, float]) -> str:
+    return ", ".join(f"{server} {figure:.1f}" for server, figure in figures.items())
 
 
 def main() -> None:

@@ -21,7 +21,7 @@ from flwr_robustcomp.filters.cosines import Cosines
 from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.defence.limits import NORM_MARGIN
+from flwr_robustcomp.strategies.defence.length_screen import NORM_MARGIN
 from flwr_robustcomp.strategies.defence.notes import Directions
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
