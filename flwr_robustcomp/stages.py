@@ -16,7 +16,7 @@ Examples
 >>> from flwr_robustcomp import configured_strategy
 >>> from flwr_robustcomp.stages import Reputation
 >>> strategy = configured_strategy(FedAvg(), {}, stages={"reputation": Reputation(memory=0.9), "catch-up": False})
->>> strategy.clipping[-1].name
+>>> strategy.defence_stages[-1].name
 'overreach'
 """
 

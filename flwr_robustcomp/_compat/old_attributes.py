@@ -9,8 +9,10 @@ from types import SimpleNamespace
 from typing import Any
 
 from flwr_robustcomp._compat.pickles import Account
+from flwr_robustcomp._compat.strategies import CHAIN_FIELDS
 
 __all__ = [
+    "aggregator",
     "checkpointed",
     "compression_mod",
     "decompressed",
@@ -146,15 +148,29 @@ def packed_strategy(strategy: Any) -> None:
 
 
 def robust_compressed(strategy: Any) -> None:
-    if "step_state" in (state := vars(strategy)) and "rule" not in state:
+    state = vars(strategy)
+    if isinstance(state.get("_chain"), _ours("strategies.defence.chain:StageChain")):
+        return
+    if "step_state" in state and "rule" not in state:
         _add(strategy, carried=state.pop("step_state"), rule=_ours("rules:Mean")(), root=None, length_screen=None)
     if "roster" not in state:
         strategy.roster = strategy.history.roster = _ours("roster:load_roster")(None)
-    _add(strategy, weighting="equal", _warned=set(), _connected=[], _auto_screen=False)
+    _add(strategy, _warned=set(), _connected=[])
     if "_default_weighting" not in state:
         _add(strategy, _former_stages=True)
     if "_agreement" in state:
         strategy._states = {"filters": state.pop("_agreement")}
+    private = ("stage_changes", "default_filters", "default_weighting", "auto_screen", "unchanged_stages", "former_stages")
+    fields = CHAIN_FIELDS | {f"_{name}": name for name in private}
+    stored = {field: state.pop(name) for name, field in fields.items() if name in state}
+    strategy._chain = dataclasses.replace(strategy._chain, **stored)
+
+
+def aggregator(aggregator: Any) -> None:
+    strategy = vars(aggregator).pop("_strategy", None)
+    if strategy is not None:
+        facts = _ours("strategies.defence.chain:RunFacts")(strategy.packing.compressors, strategy.seed, logged=strategy._warned)
+        _add(aggregator, _chain=strategy._chain, _states=strategy._states, _facts=facts)
 
 
 def decompressed(wrapper: Any) -> None:

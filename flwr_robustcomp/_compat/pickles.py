@@ -54,6 +54,7 @@ UPGRADES: dict[str, dict[str, _Upgrade]] = {
     "simulations.scenario.flower_app": {"FlowerApp": _later("default_settings")},
     "simulations.scenario.scenario": {"Scenario": _later("default_settings")},
     "simulations.scenario.suite": {"Suite": _later("default_settings"), "SuiteStrategy": _later("default_settings")},
+    "strategies.aggregator.aggregator": {"Aggregator": _later("aggregator")},
     "strategies.base": {"CompressedStrategy": _adding(radius=None)},
     "strategies.decompressed": {"Decompressed": _later("decompressed")},
     "strategies.downlink.nodes": {"Nodes": _later("nodes")},

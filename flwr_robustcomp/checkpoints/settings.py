@@ -10,11 +10,13 @@ from typing import Any
 from flwr.serverapp.strategy import Strategy
 
 from flwr_robustcomp._compat.defaults import Release, with_former_defaults
+from flwr_robustcomp._compat.strategies import CHAIN_FIELDS
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.flower.builtin import is_user_code, layers_of
 from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.registry import OURS
+from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 
 __all__ = ["differences", "settings_of", "warn_of_changes"]
@@ -31,17 +33,20 @@ def settings_of(strategy: Strategy) -> dict[str, Any]:
     for layer in map(server_of, layers_of(strategy)):
         classes = [cls for cls in type(layer).__mro__ if "__init__" in vars(cls) and not is_user_code(cls)]
         names = {name for cls in classes for name in inspect.signature(vars(cls)["__init__"]).parameters}
-        held = vars(layer) | (
-            {"arrivals": layer.arrivals, "policy": layer.history.policy} if isinstance(layer, PackedStrategy) else {}
-        )
+        held = dict(vars(layer))
+        if isinstance(layer, PackedStrategy):
+            held |= {"arrivals": layer.arrivals, "policy": layer.history.policy}
+        if isinstance(layer, RobustCompressed):
+            held |= {name: getattr(layer, name) for name in CHAIN_FIELDS}
         options = {name: _as_json(value) for name, value in held.items() if name in names.difference(_NOT_COMPARED)}
-        if registered := [name for cls in classes for name in OURS if OURS[name] is cls]:
+        registered = [name for cls in classes for name in OURS if OURS[name] is cls]
+        if registered:
             options["name"] = registered[0]
         if "filters" in options:
-            filters = vars(layer)["filters"]
-            options["filters"] = "+".join(stage.name for stage in (*filters, *vars(layer).get("clipping", ())))
+            filters = held["filters"]
+            options["filters"] = "+".join(stage.name for stage in (*filters, *held.get("clipping", ())))
             settings["filters"] = {stage.name: _as_json(stage) for stage in filters}
-            settings["stages"] = {stage.name: _parameters_of(stage) for stage in vars(layer).get("clipping", ())}
+            settings["stages"] = {stage.name: _parameters_of(stage) for stage in held.get("clipping", ())}
         if isinstance(layer, PackedStrategy):
             settings |= _as_json(layer.packing) | {"downlink": _as_json(layer.outgoing.downlink)}
         settings["strategy"] |= options
@@ -70,7 +75,8 @@ def differences(stored: Mapping[str, Any], current: Mapping[str, Any], prefix: s
     """Return ``key = stored value (now current value)`` for each setting that both have, with unequal values."""
     lines = []
     for key in sorted(stored.keys() & current.keys()):
-        before, now = stored[key], current[key]
+        before = stored[key]
+        now = current[key]
         if isinstance(before, Mapping) and isinstance(now, Mapping):
             lines += differences(before, now, f"{prefix}{key}.")
         elif (before or None) != (now or None):  # 0 stands for None in TOML
@@ -81,7 +87,8 @@ def differences(stored: Mapping[str, Any], current: Mapping[str, Any], prefix: s
 def warn_of_changes(stored: Mapping[str, Any] | Release, current: Mapping[str, Any]) -> None:
     """Warn of settings that differ from the checkpoint's. For old checkpoints, ``stored`` is the release that wrote them."""
     if not isinstance(stored, str):
-        if changes := differences(stored, current):
+        changes = differences(stored, current)
+        if changes:
             LOG.warning("The run resumes with other settings than its checkpoint's: %s", ", ".join(changes))
     elif "strategy" not in current["app"]:  # a scenario has taken over the former defaults
         unchanged = ("name",) if stored == "0.1.0" else ("name", "trim", "rotate")
@@ -91,7 +98,8 @@ def warn_of_changes(stored: Mapping[str, Any] | Release, current: Mapping[str, A
             for field, table in tables.items()
             if isinstance(table, dict)
         }
-        if changes := differences(with_former_defaults(written, stored), current):
+        changes = differences(with_former_defaults(written, stored), current)
+        if changes:
             LOG.warning(
                 "The checkpoint is of version %s, whose defaults were %s; see the changelog", stored, ", ".join(changes)
             )

@@ -70,12 +70,18 @@ class Opposition(Filter):
         return np.asarray(self._unopposed(vectors, trim))
 
     def _lean_combine(self, vectors: Vectors, trim: int) -> Matrix:
-        return (self._unopposed if type(self).combine is Opposition.combine else self.combine)(vectors, trim)
+        if type(self).combine is not Opposition.combine:
+            return self.combine(vectors, trim)
+        return self._unopposed(vectors, trim)
 
     def _unopposed(self, vectors: Vectors, trim: int) -> Matrix:
-        trusted = False if vectors.weights is None else vectors.weights.trusted
-        judged, suspicion = np.flatnonzero(np.where(trusted, 0, vectors.norms)), np.zeros(len(vectors))
-        if trim := max(0, min(trim, (judged.size - 1) // 2)):
+        is_judged = vectors.norms != 0
+        if vectors.weights is not None:
+            is_judged &= ~vectors.weights.trusted
+        judged = np.flatnonzero(is_judged)
+        suspicion = np.zeros(len(vectors))
+        trim = max(0, min(trim, (judged.size - 1) // 2))
+        if trim:
             suspicion[judged] = self.excess(vectors.agreement[judged], trim, vectors.dimension)
         return selection(least_suspect(vectors, suspicion, trim), len(vectors))
 
@@ -86,5 +92,6 @@ class Opposition(Filter):
         values. That deviation counts as at least 1 / sqrt(``dimension``), where ``dimension`` is the length of an update.
         """
         majority = np.sort(agreement)[trim:]
-        typical, spread = float(np.median(majority)), max(float(majority.std()), dimension**-0.5)
+        typical = float(np.median(majority))
+        spread = max(float(majority.std()), dimension**-0.5)
         return np.asarray(min(-_MIRROR * abs(typical), typical - self.deviations * spread) - agreement)

@@ -107,7 +107,8 @@ def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) ->
         server_round = next(value for value in given if isinstance(value, int))
         arrays = next((value for value in given if isinstance(value, ArrayRecord)), ArrayRecord())
         grid: Any = next((value for value in given if hasattr(value, "get_node_ids")), None)
-        self._sampled, self.outgoing.paused = False, True
+        self._sampled = False
+        self.outgoing.paused = True
         try:
             messages = list(configure(self, *args, **options))
         finally:
@@ -198,7 +199,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         super().__init_subclass__(**options)
         adapt_aggregate_train(cls)
         for name in ("configure_train", "configure_evaluate"):
-            if not str((method := getattr(cls, name)).__module__).startswith("flwr_robustcomp."):
+            method = getattr(cls, name)
+            if not str(method.__module__).startswith("flwr_robustcomp."):
                 setattr(cls, name, _tracking(method, training=name == "configure_train"))
 
     def __init__(
@@ -227,7 +229,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             weight_required=weight_required,
             arrays_key=self.arrayrecord_key,
         )
-        self._serve(transport := Transport(receiver, on_round=on_round, policy=policy, downlink=downlink, arrivals=arrivals))
+        transport = Transport(receiver, on_round=on_round, policy=policy, downlink=downlink, arrivals=arrivals)
+        self._serve(transport)
         transport.evaluation.weight_required = self.evaluate_metrics_aggr_fn is not median_metrics  # medians use no weights
         require(radius is None or radius > 0, "radius", radius, "positive or None")
         self.radius = radius
@@ -251,14 +254,16 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         Returns the new model, projected if ``radius`` is set (None if the round is skipped), and client and report metrics.
         """
         result = self._server.aggregate_train(server_round, replies, self._aggregation_plan())
-        report, screened = result.report, result.screened
+        report = result.report
+        screened = result.screened
         if result.arrays is None or result.outcome is None:
             arrays, metrics = self._skip(report, screened, report.skipped or "", quorum=report.quorum)
             return arrays, MetricRecord({**result.metrics, **metrics}) if result.metrics else metrics
         self.carried = result.outcome.state  # a skipped round keeps the previous state
         if result.metrics is not None:
             return result.arrays, MetricRecord({**result.metrics, **self.history.publish(report, screened)})
-        if (conclude := own_ending(self, "conclude")) is not None:
+        conclude = own_ending(self, "conclude")
+        if conclude is not None:
             kept = [(update, w) for update, w in zip(screened.accepted, result.outcome.weights, strict=True) if w > 0]
             return conclude(report, screened, wire.from_arrays(result.arrays), [u for u, _ in kept], [w for _, w in kept])
         return result.arrays, self._publish(report, screened)
@@ -284,7 +289,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
         ``quorum`` is false if the round counts towards the limit of consecutive failures that aborts the run.
         """
-        if (skip := own_ending(self, "skip")) is not None:
+        skip = own_ending(self, "skip")
+        if skip is not None:
             return skip(report, screened, why, quorum=quorum)
         return None, self.history.publish(replace(report, kept=(), skipped=why, quorum=quorum), screened)
 
@@ -303,7 +309,9 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             After ``policy.patience`` consecutive rounds without a quorum.
         """
         config.update(self._train_config)
-        host, need, self._sampled = self._server.host, self._need(), True
+        host = self._server.host
+        need = self._need()
+        self._sampled = True
         if host is not None:
             vars(self).update(host.sampling())
             if server_round == 1:
@@ -328,7 +336,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return messages
 
     def _check_shapes(self) -> None:
-        expected, host = self.receiver.expected, self._server.host
+        expected = self.receiver.expected
+        host = self._server.host
         if any(request.layout != expected.layout for request in expected.personal.values()):
             sender = type(self if host is None else host.strategy).__name__
             raise ConfigurationError(
@@ -345,7 +354,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
         def check(strategy: CompressedStrategy, nodes: int) -> None:
             strategy.check_nodes(nodes)
-            if (first := self.arrivals.enough(nodes)) < nodes:
+            first = self.arrivals.enough(nodes)
+            if first < nodes:
                 # All Byzantine clients can be among the first to reply: the trim is for all nodes, and the replies are fewer.
                 trims = [strategy.trim, *strategy._aggregation_plan().trims]
                 strategy.with_trim(max(trim_of(trim, nodes) for trim in trims)).check_nodes(first)
@@ -375,7 +385,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def with_trim(self, trim: int) -> Self:
         """Return a shallow copy that expects ``trim`` Byzantine nodes: for checking node counts, not for running rounds."""
-        (other := copy.copy(self)).trim = trim
+        other = copy.copy(self)
+        other.trim = trim
         return other
 
     def configure_evaluate(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
@@ -410,10 +421,12 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def restore(self, state: RecordDict) -> None:
         """Resume from a checkpoint made by `state`. An invalid state raises `ConfigurationError` and changes nothing."""
-        carried, seed = tensors_in(state, self.state_record), self._seed_in(state)
+        carried = tensors_in(state, self.state_record)
+        seed = self._seed_in(state)
         self.check_carried(carried)
         self._server.transport.restore(state)
-        self.carried, self.seed = carried, seed
+        self.carried = carried
+        self.seed = seed
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless the checkpoint state is valid for this strategy and model."""
@@ -430,8 +443,10 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def _seed_in(self, state: RecordDict) -> int | None:
         """Return the checkpoint's random seed, or the current seed if it has none; None if the strategy has no seed."""
-        if self.seed is None or not isinstance(record := state.get(self.seed_record), ConfigRecord):
+        record = state.get(self.seed_record)
+        if self.seed is None or not isinstance(record, ConfigRecord):
             return self.seed
-        if type(seed := record.get("seed")) is not int or not 0 <= seed < 2**64:
+        seed = record.get("seed")
+        if type(seed) is not int or not 0 <= seed < 2**64:
             raise ConfigurationError(f"seed of {self.seed_record!r} must be an integer in [0, 2**64), got {shown(seed)}")
         return seed

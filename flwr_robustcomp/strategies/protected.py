@@ -43,7 +43,9 @@ class Facade(StandsFor):
         super()._adopt(strategy)
 
     def _owner(self, name: str) -> object:
-        return self.defence if not hasattr(self.strategy, name) and hasattr(self.defence, name) else self.strategy
+        if not hasattr(self.strategy, name) and hasattr(self.defence, name):
+            return self.defence
+        return self.strategy
 
 
 class Protected(Facade, Strategy):
@@ -85,11 +87,11 @@ class Protected(Facade, Strategy):
 
     def _through(self, method: Callable[..., T], arguments: tuple[Any, ...], args: Any, options: Any) -> T:
         """Return ``method(*arguments)``. If it calls the app's strategy, ``args`` and ``options`` are added to that call."""
-        self._host.call = {"args": args, "options": options}
+        self._host.extra_arguments = (args, options)
         try:
             return method(*arguments)
         finally:
-            self._host.call = {}
+            self._host.extra_arguments = Host.extra_arguments
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid, *args: Any, **options: Any

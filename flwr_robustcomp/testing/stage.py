@@ -127,5 +127,5 @@ def check_stage(stage: Stage, *, besides: Collection[str] = (), examples: int = 
     >>> check_stage(default_defence()[0], examples=1)
     """
     require(isinstance(stage, Stage), "stage", stage, "an instance of Stage")
-    require(not stage.learns, "stage", stage.name, "one that needs no root")
+    require(not stage.uses_root, "stage", stage.name, "one that needs no root")
     hold_all(STAGE_PROMISES, stage, besides, examples)

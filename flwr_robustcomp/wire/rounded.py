@@ -52,10 +52,15 @@ def write(values: Values, dtype: str, kind: Kind = Kind.VALUES) -> Array:
     `Kind.ROUND` sends no values, and tells the node to round its own copy. `Kind.REST` sends only the lower 17 bits of each
     float32, which make the node's rounded copy exact.
     """
-    parts, coder = [bytes([kind])], zlib.compressobj(memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
+    parts = [bytes([kind])]
     if kind is not Kind.ROUND:
-        bits = (values if kind is Kind.REST else nearest(values).astype(np.float32, copy=False)).view(np.uint32)
-        planes = (bits, bits >> 8, bits >> 16 & 1) if kind is Kind.REST else (bits >> 23, bits >> 24 & 0x80 | bits >> 16 & 0x7F)
+        if kind is Kind.REST:
+            bits = values.view(np.uint32)
+            planes = [bits, bits >> 8, bits >> 16 & 1]
+        else:
+            bits = nearest(values).astype(np.float32, copy=False).view(np.uint32)
+            planes = [bits >> 23, bits >> 24 & 0x80 | bits >> 16 & 0x7F]  # the exponent, then the sign and the mantissa
+        coder = zlib.compressobj(memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
         for plane in planes:  # each gets its own codes
             parts += [coder.compress(plane.astype(np.uint8).tobytes()), coder.flush(zlib.Z_BLOCK)]
         parts.append(coder.flush())
@@ -68,10 +73,12 @@ def read(array: Array, old: Values | None = None) -> Values:
     ``old`` is the node's current copy of the array, needed if the Array modifies it instead of replacing it. A Huffman code
     needs at least one bit per symbol, so the received size bounds the memory allocated.
     """
-    shape, data = tuple(array.shape), array.data
+    shape = tuple(array.shape)
+    data = array.data
     if array.dtype not in DTYPE_NAMES or not 0 < len(shape) <= 32 or not all(type(n) is int and n > 0 for n in shape):
         raise WireError(f"a rounded array must have entries and a floating dtype, got {shape[:8]} of {array.dtype[:32]!r}")
-    size, working = math.prod(shape), working_name(array.dtype)
+    size = math.prod(shape)
+    working = working_name(array.dtype)
     if old is not None and (old.shape, old.dtype.name) != (shape, working):
         raise WireError(f"a rounded array must be {old.shape[:8]} of {old.dtype}, got {shape[:8]} of {array.dtype}")
     values: Values
@@ -91,10 +98,12 @@ def read(array: Array, old: Values | None = None) -> Values:
 
 
 def _planes(data: bytes, count: int, size: int) -> Values:
-    if (total := count * size) > 8 * len(data):
+    total = count * size
+    if total > 8 * len(data):
         raise WireError(f"a rounded array of {len(data)} bytes has at most {8 * len(data) // count} entries, got {size}")
     try:
-        planes = (coder := zlib.decompressobj()).decompress(memoryview(data)[1:], total + 1)
+        coder = zlib.decompressobj()
+        planes = coder.decompress(memoryview(data)[1:], total + 1)
     except zlib.error as error:
         raise WireError(f"a rounded array cannot be decoded: {error}") from error
     if len(planes) != total or not coder.eof or coder.unused_data:

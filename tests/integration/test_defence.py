@@ -7,7 +7,7 @@ from flwr.app import ConfigRecord
 from flwr_robustcomp import Checkpointed, Settings, configured_mod
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.strategies.defence.earlier.agreement import RECORD, Agreement
+from flwr_robustcomp.strategies.defence.agreement import RECORD, Agreement
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from tests.support.federation import Federation, noise

@@ -38,9 +38,12 @@ class ClockedGrid(PassingGrid):
         sent = list(messages)
         replies = {reply.metadata.reply_to_message_id: reply for reply in self._grid.send_and_receive(sent)}
         for message in sent:
-            reply = replies[key := message.metadata.message_id]
-            size = array_bytes(message.content) + (0 if reply.has_error() else array_bytes(reply.content))
-            self._due[key] = self._now + self._seconds(self.partition_of[message.metadata.dst_node_id], size), reply
+            reply = replies[message.metadata.message_id]
+            size = array_bytes(message.content)
+            if not reply.has_error():
+                size += array_bytes(reply.content)
+            delay = self._seconds(self.partition_of[message.metadata.dst_node_id], size)
+            self._due[message.metadata.message_id] = (self._now + delay, reply)
         return [message.metadata.message_id for message in sent]
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:

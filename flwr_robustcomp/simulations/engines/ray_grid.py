@@ -33,7 +33,8 @@ from flwr_robustcomp.simulations.scenario import RunConfig
 
 __all__ = ["RayGrid"]
 
-_POLL_SECONDS, _PATIENCE = 0.2, 60.0
+_POLL_SECONDS = 0.2
+_PATIENCE = 60.0
 """Seconds between two looks at the cluster while actors start, and until the log says that they wait for CPUs."""
 
 
@@ -116,7 +117,8 @@ class RayGrid(LocalGrid):
         self._call_of: dict[str, Any] = {}
         self._replies: dict[str, Message] = {}
         try:
-            if on_cluster := is_cluster(self._ray, ray_address):
+            on_cluster = is_cluster(self._ray, ray_address)
+            if on_cluster:
                 check_workers(self._ray)
             self._start(num_workers, reserving=on_cluster, gpus=gpus)
             self._host(client_app)
@@ -126,7 +128,10 @@ class RayGrid(LocalGrid):
 
     def _start(self, asked: int | None, *, reserving: bool, gpus: bool) -> None:
         """Start as many of the ``asked`` actors as the cluster holds, which may change meanwhile. Locally, all are started."""
-        ray, some_gpu = self._ray, 1e-4 if gpus and gpu_share(self._ray, 1) else 0.0
+        ray = self._ray
+        some_gpu = 0.0
+        if gpus and gpu_share(ray, 1):
+            some_gpu = 1e-4  # so that only the machines with a GPU count
         workers = min(asked or capacity(ray, some_gpu) or 1, len(self.partition_of))
         share = gpu_share(ray, workers) if gpus else 0.0
         actor = ray.remote(num_cpus=int(reserving), num_gpus=share)(_ShardActor)
@@ -150,8 +155,11 @@ class RayGrid(LocalGrid):
 
     def _host(self, client_app: ClientApp | str) -> None:
         """Deal the nodes out to the actors."""
-        ray, nodes, workers = self._ray, len(self.partition_of), len(self._actors)
-        folder, config = driver_folder(ray), ray.put(self.run_config)
+        ray = self._ray
+        nodes = len(self.partition_of)
+        workers = len(self._actors)
+        folder = driver_folder(ray)
+        config = ray.put(self.run_config)
         calls = [
             actor.host.remote(folder, client_app, range(i, nodes, workers), nodes, self.run.run_id, config)
             for i, actor in enumerate(self._actors)
@@ -201,7 +209,8 @@ class RayGrid(LocalGrid):
         wanted = set(message_ids)
         if not wanted.isdisjoint(self._replies):  # it came in one batch with a reply that was pulled
             return True
-        if calls := self._calls(wanted):
+        calls = self._calls(wanted)
+        if calls:
             self._ray.wait(calls, timeout=timeout)
         return bool(calls)
 

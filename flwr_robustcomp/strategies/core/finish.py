@@ -18,17 +18,9 @@ from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.packing.spared import is_non_negative
 from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.strategies.core.next_model import agreed_ties, finite_norm, is_finite_model, project
-from flwr_robustcomp.strategies.core.round import Round
+from flwr_robustcomp.strategies.core.round import NextModel, Round
 
 __all__ = ["Finish", "NextModel"]
-
-
-@dataclass(frozen=True)
-class NextModel:
-    """The next global model, and its l2 distance from the previous one, not counting buffers such as BatchNorm statistics."""
-
-    arrays: ArrayRecord
-    step: float | None
 
 
 @dataclass(frozen=True)

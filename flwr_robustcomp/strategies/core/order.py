@@ -9,18 +9,16 @@ from __future__ import annotations
 import functools
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TypeVar
-
-from torch import Tensor
+from typing import Any, TypeVar, cast
 
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.replies.common import Update
 
 __all__ = ["by_content", "in_content_order"]
 
-S = TypeVar("S")
+Aggregate = TypeVar("Aggregate", bound=Callable[..., Outcome])
 
 _SAMPLE = 256
 """About how many bytes of a payload are hashed to sort the updates. All bytes are hashed only if two such hashes collide."""
@@ -49,15 +47,13 @@ def _digest(update: Update, *, sampled: bool) -> bytes:
     return digest.digest()
 
 
-def in_content_order(
-    aggregate: Callable[[S, Round, Mapping[str, Tensor]], Outcome],
-) -> Callable[[S, Round, Mapping[str, Tensor]], Outcome]:
+def in_content_order(aggregate: Aggregate) -> Aggregate:
     """Decorate ``aggregate`` to receive the updates sorted by payload hash. Its outcome is put back in node id order."""
 
     @functools.wraps(aggregate)
-    def reordered(self: S, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
+    def reordered(self: object, round_: Round, *args: Any, **options: Any) -> Outcome:
         ordered = replace(round_, updates=by_content(round_.updates, private=round_.private))
-        outcome = aggregate(self, ordered, state)
+        outcome = aggregate(self, ordered, *args, **options)
         weights = dict(zip(ordered.nodes, outcome.weights, strict=True))
         return replace(
             outcome,
@@ -67,4 +63,4 @@ def in_content_order(
             filtered=dict(sorted(outcome.filtered.items())),
         )
 
-    return reordered
+    return cast("Aggregate", reordered)

@@ -7,10 +7,10 @@ import math
 import operator
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
+from flwr.app import ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp._compat.renamed import renamed_field
@@ -33,10 +33,7 @@ from flwr_robustcomp.strategies.replies.sort_norm import sort_norm
 from flwr_robustcomp.strategies.report import Rejection, Verdict
 from flwr_robustcomp.strategies.server_step import LARGEST_STEP
 
-if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.core.finish import NextModel
-
-__all__ = ["Outcome", "Round", "SkippedRound", "check_outcome"]
+__all__ = ["NextModel", "Outcome", "Round", "SkippedRound", "check_outcome"]
 
 
 @dataclass(frozen=True)
@@ -259,6 +256,14 @@ class Round:
         for row, update in zip(rows, self.updates, strict=True):
             row.copy_(decompress_spans(update.payloads, self.spans, dtype))
         return rows
+
+
+@dataclass(frozen=True)
+class NextModel:
+    """The next global model, and its l2 distance from the previous one, not counting buffers such as BatchNorm statistics."""
+
+    arrays: ArrayRecord
+    step: float | None
 
 
 @renamed_field("aside", "buffers")

@@ -1,4 +1,4 @@
-"""Checks that the filters and the rule of a `RobustCompressed` can work. Each raises `ConfigurationError`."""
+"""Checks that the settings of a `StageChain` can work. Each raises `ConfigurationError`."""
 
 from __future__ import annotations
 
@@ -9,16 +9,30 @@ from flwr_robustcomp.filters import Filter, fitted
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.chains import own_budgets, walk
 from flwr_robustcomp.filters.vectors import specimen
+from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.rules import Rule
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, check_leaves
 
-__all__ = ["check_filters", "check_round_size"]
+__all__ = ["check_filters", "check_round_size", "checked_seed", "root_filters"]
 
 _MOST_NODES = 30_000
 """The maximum number of nodes in a round. Their Gram matrix, if a filter needs it, takes 7 GB."""
 
 _MANY = 1000
 """A large dummy number of updates, used to test whether a filter drops updates or only clips them."""
+
+
+def checked_seed(seed: int | None) -> int:
+    """Return the setting ``seed``, or a secret one for None."""
+    if seed is None:
+        return secret_seed()
+    require(isinstance(seed, int) and seed >= 0, "seed", seed, "an integer from 0, or None")
+    return seed
+
+
+def root_filters(filters: Sequence[Filter]) -> list[str]:
+    """Return the names of the filters that use the root's update or its loss."""
+    return [filter_.name for filter_ in filters if {"root", "losses"} & set(filter_.looks_at)]
 
 
 def check_filters(filters: Sequence[Filter], inputs: Collection[str]) -> None:

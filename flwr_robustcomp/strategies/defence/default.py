@@ -16,7 +16,7 @@ from flwr_robustcomp.strategies.defence.catch_up import CatchUp
 from flwr_robustcomp.strategies.defence.comparison import Comparison
 from flwr_robustcomp.strategies.defence.inputs import InputScreen, InputWatch
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
-from flwr_robustcomp.strategies.defence.leniency import Leniency
+from flwr_robustcomp.strategies.defence.leniency import IdleDiscount, Leniency
 from flwr_robustcomp.strategies.defence.limits import ArrayLimit, CoordinateLimit, NormLimit
 from flwr_robustcomp.strategies.defence.lookalikes import Lookalikes, LookalikeScreen
 from flwr_robustcomp.strategies.defence.overreach import Overreach
@@ -24,7 +24,17 @@ from flwr_robustcomp.strategies.defence.reputation import Reputation
 from flwr_robustcomp.strategies.defence.size_fading import SizeFading
 from flwr_robustcomp.strategies.defence.stage import Stage
 
-__all__ = ["LEARNT", "STAGES", "WITNESS", "Chain", "default_defence", "in_running_order", "parse_chain", "with_root_stage"]
+__all__ = [
+    "DEFENCE",
+    "LEARNT",
+    "STAGES",
+    "WITNESS",
+    "Chain",
+    "default_defence",
+    "in_running_order",
+    "parse_chain",
+    "with_root_stage",
+]
 
 Chain = str | Filter | Stage | Sequence[Filter | Stage | str]
 """A defence specification: filters followed by stages, as objects, names or import paths. Strings may be joined by ``+``."""
@@ -60,6 +70,9 @@ def default_defence(*, strict: bool = False) -> tuple[Stage, ...]:
     return tuple(stage for stage in stages if not (strict and isinstance(stage, Leniency)))
 
 
+DEFENCE = "+".join(stage.name for stage in default_defence())
+"""The default chain of filters and stages, as names joined by "+"."""
+
 WITNESS = "root-witness"
 """The stage that weights the nodes by a root."""
 
@@ -72,7 +85,7 @@ STAGES = ChainMap[str, Any](
         {
             WITNESS: "strategies.root.witness:RootWitness",
             LEARNT: "strategies.defence.earlier.learnt_weights:LearntWeights",
-            "array-clipping": "strategies.defence.earlier.clipping:ArrayClipping",
+            "array-clipping": "strategies.defence.limits:ArrayClipping",
             "coordinate-clipping": "strategies.defence.earlier.clipping:CoordinateClipping",
             "excess": "strategies.defence.earlier.clipping:Excess",
             "extrapolation": "strategies.defence.earlier.extrapolation:Extrapolation",
@@ -88,8 +101,16 @@ def in_running_order(stages: Sequence[Stage], sketch: int | None) -> list[Stage]
     """Move the stages that change the sum to the end, and the `Comparison` before its first reader.
 
     That stage is added unless it is listed, and works on ``sketch`` coordinates unless it has a number of its own.
+    `Leniency` brings `IdleDiscount` along.
     """
-    ordered = sorted(stages, key=lambda stage: stage.runs_last)
+    ordered = _with_comparison(sorted(stages, key=lambda stage: stage.runs_last), sketch)
+    leniency = next((stage for stage in ordered if isinstance(stage, Leniency)), None)
+    if leniency is not None:
+        ordered.insert(ordered.index(leniency), IdleDiscount(leniency.trim, 1 / leniency.most_gain))
+    return ordered
+
+
+def _with_comparison(ordered: list[Stage], sketch: int | None) -> list[Stage]:
     reader = next((stage for stage in ordered if stage.reads_directions), None)
     comparison = next((stage for stage in ordered if isinstance(stage, Comparison)), None)
     if comparison is None:
@@ -114,13 +135,13 @@ def parse_chain(chain: Chain, trim: int | float) -> tuple[tuple[Filter, ...], tu
     require(len(set(running)) == len(running), "filters", running, "stages with different names")
     require((*filters, *stages) == tuple(built), "filters", chain, f"a chain with {'+'.join(names)} at its end")
     for stage in stages[1:]:
-        require(not stage.learns, "filters", chain, f"a chain with {stage.name} before the other stages")
+        require(not stage.uses_root, "filters", chain, f"a chain with {stage.name} before the other stages")
     return filters, stages
 
 
 def with_root_stage(stages: Sequence[Stage], trim: int | float) -> tuple[Stage, ...]:
     """Put the stage that uses a root before the others, unless there are none, or one of them uses it."""
-    if not stages or any(stage.learns for stage in stages):
+    if not stages or any(stage.uses_root for stage in stages):
         return tuple(stages)
     return (STAGES[WITNESS](trim), *stages)
 

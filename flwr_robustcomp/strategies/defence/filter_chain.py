@@ -27,7 +27,7 @@ from flwr_robustcomp.strategies.defence.survivors import Cause, Filtered, Surviv
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.defence.earlier.agreement import Agreement
+    from flwr_robustcomp.strategies.defence.agreement import Agreement
 
 __all__ = ["FilterChain", "HonestMajority", "Sketch", "SketchedRuns", "agreement_class", "reported_vectors"]
 
@@ -165,7 +165,7 @@ def agreement_class(filters: Sequence[Filter], compressors: Sequence[Compressor]
     """Return the class that tracks the nodes' agreement, if a filter looks at that."""
     if not any("agreement" in filter_.looks_at for filter_ in filters):
         return None
-    from flwr_robustcomp.strategies.defence.earlier import agreement, probation  # noqa: PLC0415 - not for the default
+    from flwr_robustcomp.strategies.defence import agreement, probation  # noqa: PLC0415 - not for the default
 
     if all(isinstance(compressor, Arraywise | Identity) for compressor in compressors):
         return agreement.Agreement

@@ -94,7 +94,7 @@ class InputWatch(Stage):
     --------
     >>> from flwr_robustcomp import Arraywise, RobustCompressed
     >>> strategy = RobustCompressed(compressor=Arraywise(), stages={"input-watch": {"notable": 8.0}})
-    >>> [stage.notable for stage in strategy.clipping if stage.name == "input-watch"]
+    >>> [stage.notable for stage in strategy.defence_stages if stage.name == "input-watch"]
     [8.0]
     """
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from itertools import compress
 from typing import Any, ClassVar
@@ -17,7 +17,7 @@ from flwr_robustcomp.filters.length import length_limit
 from flwr_robustcomp.filters.weights import relative_sizes
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, LONGEST
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.stage import Excuse, Stage
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.defence.witnesses import Witnesses
@@ -45,20 +45,20 @@ class LengthScreen(Stage):
     ``lenient`` is set if a later stage clips norms. It then uses the largest median so far, so nodes that keep training
     are not dropped when others stop. An update whose norm is explained by its node's example count passes, to be clipped.
 
-    The other flags let more updates pass, up to ``factor_of_two`` times the median:
+    Up to ``factor_of_two`` times the median, an update also passes if it has one of the ``excuses``:
 
-    - ``by_direction``: those that point the majority's way, as with more local epochs.
-    - ``admits_new_sites``: also those that have been about as long since their node's first reply. A trained model serves the
-      old sites so well that their median says little about a new one. Such updates may not share a direction, as a bug would.
-    - ``deferred``: all, because a later stage drops them.
+    - "direction": it points the majority's way, as with more local epochs.
+    - "new site": it has been about as long since its node's first reply. A trained model serves the old sites so well that
+      their median says little about a new one. Such updates may not share a direction, as they would with a common bug.
+
+    With ``deferred``, all such updates pass, because a stage of the user's drops them.
     """
 
     factor: float | None = 5.0
     factor_of_two: float | None = 100.0
     lenient: bool = False
     deferred: bool = False
-    by_direction: bool = False
-    admits_new_sites: bool = False
+    excuses: Collection[Excuse] = ()
 
     name: ClassVar[str] = "length-screen"
 
@@ -80,7 +80,7 @@ class LengthScreen(Stage):
             if has_majority and limit < LONGEST:
                 state = {**state, "limit": np.array(limit)}
         cutoff = limit
-        if (self.deferred or self.by_direction) and self.factor_of_two:
+        if (self.deferred or self.excuses) and self.factor_of_two:
             cutoff = limit * self.factor_of_two / factor
         dropped = overlong(survivors, cutoff, by_claims=self.lenient) | _overflowing(survivors)
         survivors = replace(survivors, limit=limit)
@@ -89,7 +89,7 @@ class LengthScreen(Stage):
             first_lengths = survivors.by_node(np.minimum(survivors.full_lengths, longest)) | state.get("first", {})
             state = {**state, "first": first_lengths}
             survivors = survivors.with_note(_new_sites(survivors, first_lengths))
-        if self.by_direction and self.factor_of_two:
+        if self.excuses:
             dropped |= self._unexplained(survivors)
         return _without(survivors, dropped), state
 
@@ -105,9 +105,11 @@ class LengthScreen(Stage):
         cosines = witnesses.cosines()
         long_nodes = set(compress(nodes, is_long))
         long_rows = np.array([node in long_nodes for node in witnesses.nodes])
-        excused = set(compress(witnesses.nodes, cosines.follow(~long_rows)))
+        excused: set[int] = set()
+        if "direction" in self.excuses:
+            excused.update(compress(witnesses.nodes, cosines.follow(~long_rows)))
         new_sites = survivors.note(_NewSites)
-        if self.admits_new_sites and new_sites is not None:
+        if "new site" in self.excuses and new_sites is not None:
             excused |= new_sites.nodes.intersection(compress(witnesses.nodes, ~cosines.alike(long_rows)))
         will_be_clipped = np.array([node in excused for node in nodes]) & ~survivors.spared
         return np.asarray(is_long & ~will_be_clipped)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 import math
 import statistics
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
 from itertools import compress
 from typing import Any, ClassVar
 
 import numpy as np
 from flwr.app import RecordDict
+from torch import Tensor
 
 from flwr_robustcomp.filters.cosines import AGREEING
 from flwr_robustcomp.filters.early_mean import EarlyMean
@@ -19,11 +20,10 @@ from flwr_robustcomp.strategies.core.next_model import new_buffers
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.length_screen import NORM_MARGIN
 from flwr_robustcomp.strategies.defence.notes import Directions, RelaxedLimits
-from flwr_robustcomp.strategies.defence.stage import Notice, Stage, tuned
+from flwr_robustcomp.strategies.defence.stage import Excuse, Notice, Stage, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 
-__all__ = ["Leniency"]
+__all__ = ["IdleDiscount", "Leniency"]
 
 
 @dataclass(frozen=True)
@@ -50,15 +50,13 @@ class Leniency(Stage):
       mean keeps all its bounds on norms, and the cap on weights still holds.
     - Running statistics move from the nodes' median towards their mean, within the honest range.
 
-    In any round, this stage lowers the weight of up to t nodes that return the model unchanged.
-
     Parameters
     ----------
     agreement : float
         The least median cosine in the first round, among IID nodes.
     most_gain : float
         The largest factor on the weight of a clipped update. It falls as h grows, because among non-IID nodes the clipping
-        radius already allows for a site that differs. An unchanged model's weight is divided by it.
+        radius already allows for a site that differs. The weight of up to t nodes that do not train is divided by it.
 
     Examples
     --------
@@ -82,8 +80,7 @@ class Leniency(Stage):
     reads_directions: ClassVar[bool] = True
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Relax the limits. The state says whether the next round's length screen `admits_new_sites`."""
-        survivors = self._discount_idle(survivors)
+        """Relax the limits. The state holds the mean of the median norms, and what `length_excuses` needs."""
         directions = survivors.directions
         if directions is None:
             return survivors, state
@@ -103,10 +100,11 @@ class Leniency(Stage):
         self.finite({name: state[name] for name in ("norm", "admits") if name in state}, norm=(3,), admits=())
         return state
 
-    @staticmethod
-    def admits_new_sites(state: Any) -> bool:
-        """Whether the last round was lenient, in a run whose median norm says little because it began from a trained model."""
-        return isinstance(state, dict) and bool(state.get("admits"))
+    def length_excuses(self, state: Any) -> Collection[Excuse]:
+        """Excuse a new site too after a lenient round, if the run's median norm says little because it began settled."""
+        if isinstance(state, dict) and state.get("admits"):
+            return {"direction", "new site"}
+        return {"direction"}
 
     def needed_agreement(self, round_: Round, directions: Directions) -> float:
         """Return the least agreement at which a round is lenient."""
@@ -121,12 +119,11 @@ class Leniency(Stage):
             return False
         return directions.consistency >= max(1 / 2, self.needed_agreement(round_, directions))
 
-    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
-        """Set the running statistics of a lenient round. Their median would ignore a site that differs."""
+    def next_buffers(self, round_: Round, survivors: Survivors, outcome: Outcome) -> Mapping[str, Tensor] | None:
+        """Return the running statistics of a lenient round. Their median would ignore a site that differs."""
         if RelaxedLimits not in survivors.notes or outcome.buffers is not None or not round_.has_statistics:
-            return outcome
-        trim = max(survivors.context.trim, 1)
-        return replace(outcome, buffers=new_buffers(round_.updates, round_.layout, round_.model, outcome.weights, trim=trim))
+            return None
+        return new_buffers(round_.updates, round_.layout, round_.model, outcome.weights, trim=max(survivors.context.trim, 1))
 
     def round_notices(self, survivors: Survivors) -> Iterable[Notice]:
         """Say whether the run is lenient, and what that costs."""
@@ -145,14 +142,23 @@ class Leniency(Stage):
             reason = f"its nodes repeat their own updates, with a consistency of {directions.consistency:.2f}"
         return [Notice(topic, f"The run is {topic}: {reason}. {cost} (docs/aggregation.md#sites-that-differ)", logging.INFO)]
 
-    def _discount_idle(self, survivors: Survivors) -> Survivors:
-        """Lower the weight of a few zero updates, which only slow the others down. Believed sizes stay.
 
-        Dropping them would use up the t drops of the later stages, and so shield an attacker. More than t include an honest
-        node that has stopped, and then the nodes that still move may be the attackers.
-        """
+@dataclass(frozen=True)
+class IdleDiscount(Stage):
+    """Leave a few zero updates, which only slow the others down, a ``share`` of their weight. It comes with `Leniency`.
+
+    Dropping them would use up the t drops of the later stages, and so shield an attacker. More than t include an honest node
+    that has stopped, and then the nodes that still move may be the attackers.
+    """
+
+    share: float = 1.0
+
+    name: ClassVar[str] = "idle-discount"
+
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Weight the updates, except those whose sizes are believed. Reports name the stage that a user can remove."""
         idle = survivors.full_norms == 0
         if np.count_nonzero(idle) > survivors.expected(self.trim):
-            return survivors
+            return survivors, state
         nodes = compress(survivors.round_.nodes, idle & ~survivors.updates.believed)
-        return survivors.weighted(dict.fromkeys(nodes, 1 / self.most_gain), self.name)
+        return survivors.weighted(dict.fromkeys(nodes, self.share), Leniency.name), state

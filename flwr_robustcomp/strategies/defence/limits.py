@@ -1,4 +1,4 @@
-"""The default stages that limit an update's norm, its arrays and its coordinates.
+"""The stages that limit an update's norm, its arrays and its coordinates.
 
 With t attackers, any t + 1 nodes include an honest one. So each limit follows from the (t + 1)-th largest value.
 """
@@ -23,7 +23,7 @@ from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.summation import clip_arrays
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
-__all__ = ["NORM_MARGIN", "ArrayLimit", "CoordinateLimit", "NormLimit"]
+__all__ = ["NORM_MARGIN", "ArrayClipping", "ArrayLimit", "CoordinateLimit", "NormLimit"]
 
 
 @dataclass(frozen=True)
@@ -145,6 +145,35 @@ class ArrayLimit(Stage):
         """Load and validate the last radii."""
         state = super().load(records)
         return self.finite(state, radii=(np.size(state.get("radii")),))
+
+
+@dataclass(frozen=True)
+class ArrayClipping(Stage):
+    """Clip each array as `ArrayLimit` does, but with a factor in the range ``margins``. It runs before rules such as Krum."""
+
+    margins: tuple[float, float] = (1.1, 2.0)
+    small_model_margin: float = 20.0
+
+    name: ClassVar[str] = "array-clipping"
+
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Compute and apply the clipping factor of each array. The state holds the clipping radii."""
+        m = len(survivors.round_)
+        if not survivors.expected(self.trim):
+            return survivors, state
+        norms = survivors.array_norms  # (m, arrays)
+        rank, median = np.sort(norms, axis=0)[[-1 - survivors.attackers(self.trim), (m - 1) // 2]]
+        spread = np.divide(rank, np.maximum(median, rank / 2), out=np.ones_like(rank), where=rank > 0)
+        radii = rank * np.clip(np.square(spread), *self.margins)
+        if is_small_model(survivors.round_.layout.shapes):
+            radii = rank * self.small_model_margin
+        survivors, radii = clip_arrays(survivors, radii, state.get("radii"), self)
+        return survivors, {"radii": radii}
+
+    def load(self, records: RecordDict) -> Any:
+        """Load and validate the clipping radii from a checkpoint."""
+        state = super().load(records)
+        return self.checked(state, radii=(np.size(state.get("radii")),))
 
 
 @dataclass(frozen=True)

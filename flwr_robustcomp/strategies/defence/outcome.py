@@ -25,7 +25,7 @@ from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.report import Verdict
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
 
-__all__ = ["Step", "compute_step", "outcome_of", "skipped_round", "with_reports"]
+__all__ = ["Step", "compute_step", "outcome_of", "skipped_round", "with_buffers_and_reports"]
 
 
 class Step(NamedTuple):
@@ -119,13 +119,18 @@ def _unclipped_shares(survivors: Survivors) -> Matrix:
     return survivors.kept_shares
 
 
-def with_reports(outcome: Outcome, stages: Sequence[Stage], round_: Round, survivors: Survivors, evidence: Evidence) -> Outcome:
-    """Let each of the ``stages`` that have run add to the outcome, and to the ``evidence`` for findings."""
+def with_buffers_and_reports(
+    outcome: Outcome, stages: Sequence[Stage], round_: Round, survivors: Survivors, evidence: Evidence
+) -> Outcome:
+    """Let each of the ``stages`` that have run set the buffers, and add to the report and to the ``evidence`` for findings."""
     lone_arrays = survivors.note(LoneArrays)
     if lone_arrays is not None and survivors.is_clipped:
         evidence.silenced = lone_arrays.trainers
     evidence.excused = (survivors.note(ExcusedDrops) or ExcusedDrops()).nodes
     for stage in reversed(stages):
+        buffers = stage.next_buffers(round_, survivors, outcome)
+        if buffers is not None:
+            outcome = replace(outcome, buffers=buffers)
         outcome = stage.add_to_report(round_, survivors, outcome, evidence)
     return outcome
 

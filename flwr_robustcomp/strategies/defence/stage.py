@@ -4,25 +4,28 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, RecordDict
+from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.filters.base import check_trim
-from flwr_robustcomp.strategies.core.finish import NextModel
-from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
 from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.parameters import check_tuned, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 
-__all__ = ["Notice", "Stage", "StepCorrection", "tuned"]
+__all__ = ["Excuse", "Notice", "Stage", "StepCorrection", "tuned"]
 
+Excuse = Literal["direction", "new site"]
+"""A reason for which `LengthScreen` lets an overlong update pass, to be clipped."""
 
 StepCorrection = Callable[[NextModel, Any], tuple[NextModel, Any]]
 """(the next model, a stage's state) -> the corrected model, and the next state."""
@@ -36,6 +39,7 @@ class Notice(NamedTuple):
     level: int = logging.WARNING
 
 
+@renamed_method("learns", "uses_root")
 @dataclass(frozen=True)
 class Stage(ABC):
     """Base class for a step of the `RobustCompressed` defence, which drops updates or scales their arrays.
@@ -75,7 +79,7 @@ class Stage(ABC):
 
     trim: int | float = 0
     name: ClassVar[str]
-    learns: ClassVar[bool] = False  # whether it weights the nodes by a root, and so is listed first
+    uses_root: ClassVar[bool] = False  # whether it weights the nodes by a root, and so is listed first
     is_limit: ClassVar[bool] = False  # whether it only bounds lengths, so that an earlier stage may preview its effect
     limits_norms: ClassVar[bool] = False  # whether it clips long updates, so that reported sizes can count
     needs_screen: ClassVar[bool] = True  # whether the length screen is on by default beside it
@@ -111,15 +115,23 @@ class Stage(ABC):
         """Return the stage to run in this one's place among ``chain``. Most stages need no such preparation."""
         return self
 
+    def length_excuses(self, state: Any) -> Collection[Excuse]:
+        """Return the excuses that the length screen accepts, given the stage's last state, or None before it has one."""
+        return ()
+
+    def next_buffers(self, round_: Round, survivors: Survivors, outcome: Outcome) -> Mapping[str, Tensor] | None:
+        """Return the model's next buffers, or None to leave them to others. It is called just before `add_to_report`."""
+        return None
+
     def step_correction(self, survivors: Survivors) -> StepCorrection | None:
-        """Return a function to call once the strategy has taken the step of the final ``survivors``, if any."""
+        """Return a function that may change the model once the strategy has taken the step of the final ``survivors``."""
         return None
 
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
         """Add what the stage has seen to the ``evidence`` for findings, and return the outcome with its additions.
 
         ``round_`` has all updates, and ``survivors`` are the final ones. The stages report in reverse order, so an earlier
-        stage has the last word.
+        stage has the last word. This is no place to change the model.
         """
         return outcome
 

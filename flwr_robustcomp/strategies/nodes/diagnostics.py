@@ -102,7 +102,7 @@ class NodeWatch(BaseModel):
         evidence: Evidence | None = None,
         *,
         believed: bool = False,
-        learns: bool = False,
+        uses_root: bool = False,
         takes_root: bool = False,
         steps: Iterable[float] = (),
         way_back: WayBack | None = None,
@@ -111,7 +111,7 @@ class NodeWatch(BaseModel):
         """Record a round; return its report with the findings, warnings and alarm.
 
         ``roster`` is None for a strategy that takes none. ``believed`` says that nodes are weighted by their reported example
-        counts, ``learns`` that clean examples revise the weights, and ``takes_root`` that they could. ``steps`` are the norms
+        counts, ``uses_root`` that clean examples set the weights, and ``takes_root`` that they could. ``steps`` are the norms
         of the latest steps, and ``changes`` those of the nodes, this round's included.
         """
         evidence = evidence or Evidence()
@@ -121,7 +121,7 @@ class NodeWatch(BaseModel):
         if evidence.private:
             remedies = Remedies()
         else:
-            remedies = Remedies(roster, learns, takes_root, evidence.strict)
+            remedies = Remedies(roster, uses_root, takes_root, evidence.strict)
         news = self.findings.update(
             report.round_,
             evidence,
@@ -139,11 +139,11 @@ class NodeWatch(BaseModel):
         if self.unproven and report.step:
             self.unproven = max(0.0, self.unproven - report.step)
         warning = "\n".join(lines) or None
-        sizes_are_settled = believed or learns or "roster" in self.told
+        sizes_are_settled = believed or uses_root or "roster" in self.told
         if remedies.roster is not None and not (news or report.skipped or sizes_are_settled):
             warning = self._size_warning(report, remedies.roster, evidence, remedies)
         minority_warning = None
-        if report.spread is not None and "minority" not in self.told and not learns:
+        if report.spread is not None and "minority" not in self.told and not uses_root:
             minority_warning = self._minority_warning(report)
         if minority_warning:
             self.told.add("minority")
@@ -161,7 +161,9 @@ class NodeWatch(BaseModel):
         incident = self._incident(first.round_)
         if incident is not None:
             may_be_effect = onset > incident.good_round + 1 and not {*nodes} <= {*incident.suspects}
-            return _AFTER_COLLAPSE.format(incident.good_round + 1) if may_be_effect else first.advice
+            if may_be_effect:
+                return _AFTER_COLLAPSE.format(incident.good_round + 1)
+            return first.advice
         if way_back is None or first.node == ROOT:
             return first.advice
         command = None
@@ -218,7 +220,9 @@ class NodeWatch(BaseModel):
 
     def _incident(self, round_: int) -> Incident | None:
         """Return the incident that a round belongs to, if any."""
-        return self.collapse if self.collapse is not None and self.collapse.lasts(round_) else None
+        if self.collapse is not None and self.collapse.lasts(round_):
+            return self.collapse
+        return None
 
     def prolong_collapse(self, round_: int) -> None:
         """Note that the model has not recovered by a round."""

@@ -53,7 +53,7 @@ class RunHistory:
 
     sampled: bool | None = None  # whether the latest round left out available nodes; None before the first
 
-    learns = False  # whether clean examples set the weights
+    uses_root = False  # whether clean examples set the weights
     takes_root = False  # whether they would, if the user gave some
     exclusion = Exclusion()  # `Checkpointed` sets this and the next two
     rolled_back: RolledBack | None = None  # until the next report has it
@@ -281,7 +281,7 @@ class RunHistory:
     def _add_findings(self, report: RoundReport, screened: Screened) -> RoundReport:
         """Return the report with its findings, warnings and alarm, and begin the next round's evidence."""
         evidence = self.evidence
-        evidence.examine(report, screened, learns=self.learns)
+        evidence.examine(report, screened, uses_root=self.uses_root)
         self.evidence = Evidence(evidence.peak)
         self.changes.update(report.round_, evidence)
         sizes = report.examples.values()
@@ -289,7 +289,7 @@ class RunHistory:
         notable = evidence.symptoms or evidence.collapse or report.alarm or report.trimmed or sizes_differ
         if not notable and not self._has_node_watch:
             return report
-        setup = {"believed": self.believed, "learns": self.learns, "takes_root": self.takes_root}
+        setup = {"believed": self.believed, "uses_root": self.uses_root, "takes_root": self.takes_root}
         return self.node_watch.judge(
             report, self.roster, evidence, steps=self._watch.norms, way_back=self.way_back, changes=self.changes, **setup
         )

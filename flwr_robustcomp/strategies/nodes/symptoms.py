@@ -152,13 +152,13 @@ class Evidence:
         elif opposed:
             self.symptoms[ROOT] = Symptom("root opposed")
 
-    def examine(self, report: RoundReport, screened: Screened, *, learns: bool = False) -> None:
-        """Complete the ``symptoms``, in O(m log m) for m replies. ``learns`` says that clean examples set the weights."""
+    def examine(self, report: RoundReport, screened: Screened, *, uses_root: bool = False) -> None:
+        """Complete the ``symptoms``, in O(m log m) for m replies. ``uses_root`` says that clean examples set the weights."""
         nodes = report.norms or report.kept
         self.fresh = [node for node in nodes if node not in report.staleness or node in report.overdue]
         if self.heard_root:
             self.fresh.append(ROOT)
-        of_updates = self._compare_updates(report, {**report.norms, **screened.norms, **screened.full_norms}, learns)
+        of_updates = self._compare_updates(report, {**report.norms, **screened.norms, **screened.full_norms}, uses_root)
         lone = {node: Symptom("lone array", array=name) for name, trainers in self.silenced.items() for node in trainers}
         huge = {node: symptom for node, symptom in of_updates.items() if symptom.kind == "huge"}
         of_stages = {node: symptom for node, symptom in (self.from_stages or {}).items() if report.norms.get(node)}
@@ -175,12 +175,12 @@ class Evidence:
             if "NaN" in rejection.detail and rejection.node_id in screened.asked:
                 self.symptoms[rejection.node_id] = Symptom("diverged")
 
-    def _compare_updates(self, report: RoundReport, norm_of: Mapping[int, float], learns: bool) -> dict[int, Symptom]:
+    def _compare_updates(self, report: RoundReport, norm_of: Mapping[int, float], uses_root: bool) -> dict[int, Symptom]:
         """Return the symptoms in the updates' norms, directions and surviving shares, and move the ``peak``."""
         norms = {node: norm_of[node] for node in report.norms if norm_of[node] > 0}
         if not norms:
             return {}
-        peers = _Peers(report, norms, self, learns=learns)
+        peers = _Peers(report, norms, self, uses_root=uses_root)
         median = _median(norms.values())
         if self.peak > 0:
             self.peak = max(_PEAK_DECAY * self.peak, min(median, _PEAK_GROWTH * self.peak))
@@ -193,7 +193,7 @@ class Evidence:
 class _Peers:
     """Compares each update of a round with the usual one. ``norms`` are those of the updates that are not zero."""
 
-    def __init__(self, report: RoundReport, norms: Mapping[int, float], evidence: Evidence, *, learns: bool) -> None:
+    def __init__(self, report: RoundReport, norms: Mapping[int, float], evidence: Evidence, *, uses_root: bool) -> None:
         self.report = report
         self.norms = norms
         self.peak = evidence.peak
@@ -201,7 +201,7 @@ class _Peers:
         self.excused = evidence.excused
         self.moves = evidence.moves or {}
         self.all_examples = sum(report.examples.get(node, 1) for node in report.norms)
-        self.clips_large_nodes = evidence.heard_root or not learns
+        self.clips_large_nodes = evidence.heard_root or not uses_root
 
         self.sizes = dict.fromkeys(norms, 1.0)
         usual_size = _median(report.examples[node] for node in report.norms if report.examples.get(node))
@@ -216,7 +216,7 @@ class _Peers:
             self.lengths = self._relative_lengths()
 
         self.usual_share = _median(report.survived.get(node, 1) for node in report.norms)
-        if learns and self.usual_share == 0:  # a root may exclude most nodes
+        if uses_root and self.usual_share == 0:  # a root may exclude most nodes
             self.usual_share = 1.0
         self.usual_agreement = statistics.median(self.agreement.values() or [0])
         deviation = _median(abs(cosine - self.usual_agreement) for cosine in self.agreement.values())

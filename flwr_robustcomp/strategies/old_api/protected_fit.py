@@ -32,7 +32,7 @@ from flwr_robustcomp.strategies.old_api.replies import (
     parameters_in,
     request_to,
 )
-from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
+from flwr_robustcomp.strategies.old_api.strategy import OldCall, OldStrategy
 from flwr_robustcomp.strategies.protected import Facade
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.wire.dense import each_stored, record_of
@@ -72,23 +72,25 @@ class _LazyTensors(UserList[bytes]):
 
 
 class OldHost(Host):
-    """Lets this package's round loop (`Server`) drive a user's strategy of Flower's old API, ``flwr.server.strategy``.
-
-    The `call` dictionary carries what only the old API has. `OldStrategy` puts the client ``manager`` and a round's ``results``
-    and ``failures`` there, and reads back the strategy's ``metrics``, which need not be numbers.
-    """
+    """Lets this package's round loop (`Server`) drive a user's strategy of Flower's old API, ``flwr.server.strategy``."""
 
     method: ClassVar[str] = "aggregate_fit"
     base: ClassVar[type] = OldFedAvg
     zeroes_integers: ClassVar[bool] = True  # FedAvg casts each reply's weight to the array's dtype
     evaluation_is_weighted = True
 
+    @functools.cached_property
+    def old_call(self) -> OldCall:
+        """The arguments and results that `Server` cannot carry between `OldStrategy` and this host."""
+        return OldCall()
+
     def sampling(self) -> dict[str, Any]:
         """Return the strategy's sampling options; all zero under `DecompressedFit`, so that only the strategy awaits nodes."""
         return super().sampling() if self.wrapper is None else dict.fromkeys(SAMPLING, 0)
 
     def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
-        core, parameters = self.core, parameters_in(arrays)
+        core = self.core
+        parameters = parameters_in(arrays)
         if self._restarts_optimiser(server_round):  # else it would continue from its last result, before `Finish` corrected it
             model = [array.numpy() for array in readable(arrays).values()]
             vars(core).update(
@@ -98,16 +100,16 @@ class OldHost(Host):
         def available(nodes: Iterable[int], needed: int) -> list[int]:
             return self._ledger.available(server_round, nodes, max(needed, len(list(grid.get_node_ids()))))
 
-        clients = AvailableClients(self.call["manager"], available)
+        clients = AvailableClients(self.old_call.manager, available)
         return self._messages("train", server_round, self.strategy.configure_fit(server_round, parameters, clients), config)
 
     def evaluate_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
         """Call the strategy's ``configure_evaluate``, and return its instructions as messages."""
-        asked = self.strategy.configure_evaluate(server_round, parameters_in(arrays), self.call["manager"])
+        asked = self.strategy.configure_evaluate(server_round, parameters_in(arrays), self.old_call.manager)
         return self._messages("evaluate", server_round, asked, config)
 
     def _messages(self, kind: str, server_round: int, asked: Any, config: ConfigRecord) -> list[Message]:
-        self.call["proxies"] = {node_of(proxy): proxy for proxy, _ in asked or ()}
+        self.old_call.proxies = {node_of(proxy): proxy for proxy, _ in asked or ()}
         distinct = {id(ins.parameters): ins.parameters for _, ins in asked or ()}
         models = {identity: model_of(parameters) for identity, parameters in distinct.items()}
         messages = []
@@ -121,17 +123,18 @@ class OldHost(Host):
         if self._failures(defended) and not self.core.accept_failures:
             return Combined(None, {}, NO_RESULT, quorum=False, counted=False)
         combined = super().combine_packed(defended)
-        self.call["metrics"] = combined.metrics
+        self.old_call.metrics = combined.metrics
         return replace(combined, metrics={})
 
     def aggregate(self, server_round: int, handed: Handed) -> Aggregate:
         """Call the strategy's ``aggregate_fit``."""
-        sent, results = self._sent(), []
+        sent = self._sent()
+        results = []
         for node, reply in handed.replies.items():
             tensors: Any = _LazyTensors(reply.content.array_records[handed.key])
             size: Any = reply.content["metrics"][WEIGHT_KEY]
             result = FitRes(self._status, Parameters(tensors, "numpy.ndarray"), size, metrics_of(reply.content, sent.get(node)))
-            results.append((self.call["proxies"][node], result))
+            results.append((self.old_call.proxies[node], result))
         given = [(result.num_examples, dict(result.metrics)) for _, result in results]
 
         def sum_up(pairs: _Pairs, *args: Any, **options: Any) -> Mapping[str, Any]:
@@ -142,7 +145,7 @@ class OldHost(Host):
         with self._hooks(
             {_FIT_METRICS: sum_up} if getattr(self.core, _FIT_METRICS, None) or handed.decoded.differences else {}
         ):
-            parameters, self.call["metrics"] = self.strategy.aggregate_fit(
+            parameters, self.old_call.metrics = self.strategy.aggregate_fit(
                 server_round, results, self._failures(handed.decoded)
             )
         return None if parameters is None else _named(parameters, handed.decoded), {}
@@ -156,20 +159,22 @@ class OldHost(Host):
     def _metrics(
         self, decoded: AcceptedUpdates, chosen: _Pairs | None = None, key: str | None = None, function: Any = None
     ) -> Mapping[str, Any]:
-        if not (function := function or getattr(self.core, _FIT_METRICS)):
+        function = function or getattr(self.core, _FIT_METRICS)
+        if not function:
             return {}
         if chosen is None:
-            sent, screened = self._sent(), decoded.screened
+            sent = self._sent()
+            screened = decoded.screened
             updates = (*screened.accepted, *screened.abstentions)
             chosen = [(sent[u.node_id].num_examples, metrics_of(u.message.content, sent[u.node_id])) for u in updates]
         return _summed_up(function, chosen, _FIT_METRICS)
 
     def _sent(self) -> dict[int, FitRes]:
-        return {node_of(proxy): result for proxy, result in self.call["results"]}
+        return {node_of(proxy): result for proxy, result in self.old_call.results}
 
     @property
     def _status(self) -> Any:
-        return self.call["results"][0][1].status
+        return self.old_call.results[0][1].status
 
     def _failures(self, decoded: AcceptedUpdates) -> list[Any]:
         """Return Flower's failures and one for each rejected result; none under differential privacy, where all nodes count."""
@@ -177,28 +182,32 @@ class OldHost(Host):
         faults = [
             WireError(f"node {r.node_id} ({r.reason}): {r.detail}") for r in decoded.screened.rejected if r.node_id in sent
         ]
-        return [] if self.private else [*self.call["failures"], *faults]
+        return [] if self.private else [*self.old_call.failures, *faults]
 
     def _evaluate(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         contents = {reply.node_id: reply.message.content for reply in accepted if "loss" in reply.metrics}
         results = [
             (proxy, replace(result, metrics=metrics_of(contents[node_of(proxy)], result)))
-            for proxy, result in self.call["results"]
+            for proxy, result in self.old_call.results
             if node_of(proxy) in contents
         ]
         results = results if any(result.num_examples for _, result in results) else []  # their mean would divide by zero
-        lost = [WireError("an evaluation was rejected")] * (len(self.call["results"]) - len(results))
-        function = getattr(self.core, name := "evaluate_metrics_aggregation_fn", None)
+        lost = [WireError("an evaluation was rejected")] * (len(self.old_call.results) - len(results))
+        name = "evaluate_metrics_aggregation_fn"
+        function = getattr(self.core, name, None)
         with self._hooks({name: functools.partial(_summed_up, function, name=name)} if function else {}):
-            loss, summary = self.strategy.aggregate_evaluate(server_round, results, [*self.call["failures"], *lost])
-        self.call["metrics"] = {**(summary or {}), "robustcomp.evaluated": len(results)}
+            loss, summary = self.strategy.aggregate_evaluate(server_round, results, [*self.old_call.failures, *lost])
+        self.old_call.metrics = {**(summary or {}), "robustcomp.evaluated": len(results)}
         return numbers_of({**(summary or {}), "loss": None if loss is None else float(loss)})
 
 
 def _named(parameters: Parameters, decoded: AcceptedUpdates) -> ArrayRecord:
     """Convert a strategy's result to an ArrayRecord, with the names of the model if it has as many arrays."""
-    model, names = model_of(parameters), decoded.expected.model
-    return record_of(zip(names, model.values(), strict=True)) if len(model) == len(names) else model
+    model = model_of(parameters)
+    names = decoded.expected.model
+    if len(model) == len(names):
+        return record_of(zip(names, model.values(), strict=True))
+    return model
 
 
 def _summed_up(function: Callable[[_Pairs], Mapping[str, Scalar]], pairs: _Pairs, name: str) -> dict[str, Scalar]:

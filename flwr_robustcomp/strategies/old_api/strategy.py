@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, cast
+from dataclasses import dataclass, field
+from typing import Any
 
 from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import Strategy
@@ -39,12 +40,25 @@ from flwr_robustcomp.strategies.old_api.replies import (
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.wire import bundle
 
-__all__ = ["OldStrategy"]
+__all__ = ["OldCall", "OldStrategy"]
 
 ConfigFn = Callable[[int], dict[str, Scalar]]
 EvaluateFn = Callable[[int, list[Any], dict[str, Scalar]], tuple[float, dict[str, Scalar]] | None]
 
 _ROUND = "server-round"
+
+
+@dataclass
+class OldCall:
+    """What only the old API has, of the call in progress."""
+
+    # The arguments, for a hosted strategy
+    manager: Any = None
+    results: list[Any] = field(default_factory=list)
+    failures: list[Any] = field(default_factory=list)
+    # Its answers
+    proxies: dict[int, ClientProxy] = field(default_factory=dict)  # the sampled clients, by node
+    metrics: Mapping[str, Any] | None = None  # which need not be numbers
 
 
 class OldStrategy(OldApiStrategy):
@@ -109,10 +123,10 @@ class OldStrategy(OldApiStrategy):
         return self.strategy
 
     @property
-    def _call(self) -> dict[str, Any]:
-        """The dictionary for passing the client manager, results and failures to a wrapped old-API strategy, if any."""
+    def _call(self) -> OldCall:
+        """The call that a hosted old-API strategy sees; without one, a new call that nobody reads."""
         host = getattr(getattr(self._packed, "_server", None), "host", None)
-        return {"results": [], "failures": []} if host is None else cast("dict[str, Any]", host.call)
+        return getattr(host, "old_call", OldCall())
 
     def initialize_parameters(self, client_manager: ClientManager) -> Parameters | None:
         """Return the initial parameters; log the configuration."""
@@ -129,7 +143,9 @@ class OldStrategy(OldApiStrategy):
         return evaluation
 
     def _evaluated(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
-        return None if self.evaluate_fn is None else self.evaluate_fn(server_round, parameters_to_ndarrays(parameters), {})
+        if self.evaluate_fn is None:
+            return None
+        return self.evaluate_fn(server_round, parameters_to_ndarrays(parameters), {})
 
     def _config(self, kind: str, server_round: int) -> dict[str, Scalar]:
         function = self.on_fit_config_fn if kind == "train" else self.on_evaluate_config_fn
@@ -160,7 +176,8 @@ class OldStrategy(OldApiStrategy):
     ) -> tuple[float | None, dict[str, Scalar]]:
         """Aggregate the evaluation results through the wrapped strategy; its ``loss`` metric is returned as the loss."""
         summary, hosted_metrics = self._aggregate("evaluate", server_round, results, failures)
-        loss = (metrics := scalars_of(summary)).pop("loss", None)
+        metrics = scalars_of(summary)
+        loss = metrics.pop("loss", None)
         return (loss if isinstance(loss, int | float) else None), {**metrics, **hosted_metrics}
 
     def _aggregate(
@@ -170,12 +187,15 @@ class OldStrategy(OldApiStrategy):
 
         Those metrics come from a wrapped strategy of the old API, and are empty if there is none.
         """
-        (call := self._call).update(results=list(results), failures=list(failures), metrics={})
+        call = self._call
+        call.results = list(results)
+        call.failures = list(failures)
+        call.metrics = None
         try:
             aggregate = getattr(self._packed, f"aggregate_{kind}")
-            return aggregate(server_round, self._replies(kind, self._asked[kind], results, failures)), call["metrics"] or {}
+            return aggregate(server_round, self._replies(kind, self._asked[kind], results, failures)), dict(call.metrics or {})
         finally:
-            del call["results"]
+            call.results = []
 
     def _replies(self, kind: str, requests: Mapping[int, Message], results: list[Any], failures: list[Any]) -> list[Message]:
         if kind == "train":
@@ -186,15 +206,19 @@ class OldStrategy(OldApiStrategy):
         self, kind: str, server_round: int, parameters: Parameters, manager: ClientManager
     ) -> list[tuple[ClientProxy, Any]]:
         """Call ``configure_<kind>``, remember its messages, and return them as (client, instruction) pairs."""
-        (call := self._call).update(manager=manager, proxies=None)
-        config, grid = self._config(kind, server_round), _OldGrid(self, kind, server_round, parameters, manager)
+        call = self._call
+        call.manager = manager
+        call.proxies = {}
+        config = self._config(kind, server_round)
+        grid = _OldGrid(self, kind, server_round, parameters, manager)
         configure = getattr(self._packed, f"configure_{kind}")
         messages = list(configure(server_round, model_of(parameters), ConfigRecord(dict(config)), grid))
         self._asked[kind] = {message.metadata.dst_node_id: message for message in messages}
-        if call["proxies"] is None:
-            grid.proxies, grid.config = {node_of(proxy): proxy for proxy in grid.all().values()}, config
+        if messages and not call.proxies:
+            grid.proxies = {node_of(proxy): proxy for proxy in grid.all().values()}
+            grid.config = config
         else:
-            grid.proxies = call["proxies"]
+            grid.proxies = call.proxies
         return grid.instructions(messages)
 
 
@@ -206,7 +230,10 @@ class _OldGrid(AvailableClients):
 
     def __init__(self, adapter: OldStrategy, kind: str, server_round: int, model: Parameters, manager: ClientManager) -> None:
         super().__init__(manager, lambda nodes, _needed: nodes)
-        self._adapter, self._kind, self._round, self._model = adapter, kind, server_round, model
+        self._adapter = adapter
+        self._kind = kind
+        self._round = server_round
+        self._model = model
         self._bundle: OneSlot[Parameters] = OneSlot()
 
     def instructions(self, messages: Sequence[Message]) -> list[tuple[ClientProxy, Any]]:
@@ -218,7 +245,8 @@ class _OldGrid(AvailableClients):
         ]
 
     def _parameters(self, content: RecordDict) -> Parameters:
-        if (arrays := next(iter(content.array_records.values()), None)) is None:
+        arrays = next(iter(content.array_records.values()), None)
+        if arrays is None:
             return self._model
         if HEADER not in content:
             return parameters_in(arrays)
@@ -234,13 +262,14 @@ class _OldGrid(AvailableClients):
 
     def send_and_receive(self, messages: Sequence[Message], *, timeout: float | None) -> list[Message]:
         """Resend the model to clients that could not decode it; return their replies, which replace their recorded failures."""
-        method, call = "fit" if self._kind == "train" else self._kind, self._adapter._call
+        method = "fit" if self._kind == "train" else self._kind
+        call = self._adapter._call
         with ThreadPoolExecutor() as pool:
             asked = [(p, pool.submit(getattr(p, method), ins, timeout, self._round)) for p, ins in self.instructions(messages)]
         came = [(proxy, future.result()) for proxy, future in asked if future.exception() is None]
         results = [pair for pair in came if pair[1].status.code == Code.OK]
         failures = [*filter(None, (future.exception() for _, future in asked)), *(p for p in came if p not in results)]
-        replaced = [failure for failure in call["failures"] if isinstance(failure, BaseException)][: len(asked)]
-        call["failures"] = [failure for failure in call["failures"] if failure not in replaced] + failures
-        call["results"] += results
+        replaced = [failure for failure in call.failures if isinstance(failure, BaseException)][: len(asked)]
+        call.failures = [failure for failure in call.failures if failure not in replaced] + failures
+        call.results += results
         return self._adapter._replies(self._kind, {sent.metadata.dst_node_id: sent for sent in messages}, results, failures)

@@ -94,7 +94,10 @@ class EvaluationReceiver:
 
     def enough(self, arrivals: Arrivals) -> int | None:
         """Return the number of valid replies to wait for, or None for all."""
-        return None if (first := arrivals.fewer(len(self.nodes))) is None else max(first, self.fewest)
+        first = arrivals.fewer(len(self.nodes))
+        if first is None:
+            return None
+        return max(first, self.fewest)
 
     def is_answer(self, reply: Message) -> bool:
         """Whether a reply's content is valid, and does not abstain."""
@@ -116,7 +119,8 @@ class EvaluationReceiver:
         inbox = Inbox(requests, self._read, self.votes)
         inbox.take_all(replies, None if arrivals is None else self.enough(arrivals))
         accepted, self.rejected = inbox.close()
-        if late := sorted(requests.keys() - inbox.came.keys()):
+        late = sorted(requests.keys() - inbox.came.keys())
+        if late:
             LOG.log(INFO if arrivals and arrivals.asynchronous else WARNING, "aggregate_evaluate: %s", late_in_words(late))
         for rejection in self.rejected:
             LOG.warning("aggregate_evaluate: rejected node %d (%s): %s", rejection.node_id, rejection.reason, rejection.detail)
@@ -126,7 +130,9 @@ class EvaluationReceiver:
         if self.weight_required and accepted and not any(reply.metrics[self.weight_key] for reply in accepted):
             LOG.warning("aggregate_evaluate: no metrics, because every reply has %r = 0", self.weight_key)
             return []
-        if late and 0 < (votes := sum(map(self.votes, accepted))) < min(self.fewest, len(requests) - self._attackers):
+        votes = sum(map(self.votes, accepted))
+        needed = min(self.fewest, len(requests) - self._attackers)
+        if late and 0 < votes < needed:
             why = f"{votes} replies came in time, and it takes {self.fewest} to outvote the attackers that trim expects"
             LOG.warning("aggregate_evaluate: no metrics, because %s", why)
             return []
@@ -155,8 +161,10 @@ class EvaluationReceiver:
 
     def _parse(self, node_id: int, message: Message) -> Evaluation:
         limits = self._limits.get(node_id, EVALUATION)
-        check_size(size := size_of(message, limits), limits)
-        if len(records := size.metric_records) != 1:
+        size = size_of(message, limits)
+        check_size(size, limits)
+        records = size.metric_records
+        if len(records) != 1:
             raise Rejected(Reason.RECORDS, f"an evaluation reply holds one MetricRecord, got {len(records)}")
         metrics, dropped = read_metrics(records[0], self.weight_key, self.weight_required)
         return Evaluation(node_id, message, metrics, tuple(dropped))

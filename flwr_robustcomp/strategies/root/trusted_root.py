@@ -12,6 +12,7 @@ from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Filter
 from flwr_robustcomp.strategies.core.round import Round
+from flwr_robustcomp.strategies.defence.checks import root_filters
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.root.reference import AskedRoot
@@ -108,21 +109,15 @@ class TrustedRoot:
         return asked(self, round_, filters, longest)
 
 
-def root_filters(filters: Sequence[Filter]) -> list[str]:
-    """Return the names of the filters that use the root's update or its loss."""
-    return [filter_.name for filter_ in filters if {"root", "losses"} & set(filter_.looks_at)]
-
-
 def checked_root(
-    root: RootFunction | TrustedRoot | None, filters: Sequence[Filter], *, learns: bool | str = False
+    root: RootFunction | TrustedRoot | None, filters: Sequence[Filter], stage: str | None = None
 ) -> TrustedRoot | None:
-    """Return ``root`` as a `TrustedRoot` or None; raise `ConfigurationError` unless a filter uses it or a stage ``learns``."""
+    """Return ``root`` as a `TrustedRoot` or None; raise `ConfigurationError` unless a filter or the named ``stage`` uses it."""
     trusted = TrustedRoot.of(root)
     looking = root_filters(filters)
     allowed = "left out where no filter looks at it, as root-witness, fl-trust and zeno do"
-    require(trusted is None or bool(learns or looking), "root", root, allowed)
-    if learns:
-        stage = learns if isinstance(learns, str) else "learnt-weights"
+    require(trusted is None or bool(stage or looking), "root", root, allowed)
+    if stage:
         require(trusted is not None, "root", root, f"a function that trains on clean examples, for {stage}")
         require(not looking, "filters", looking, f"left out beside {stage}, which judges by the root itself")
     return trusted

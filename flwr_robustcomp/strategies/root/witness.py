@@ -139,7 +139,7 @@ class RootWitness(Stage):
     limits: tuple[Stage, ...] = field(default=(), repr=False)  # and these: the later stages that limit the candidate
 
     name: ClassVar[str] = "root-witness"
-    learns: ClassVar[bool] = True
+    uses_root: ClassVar[bool] = True
     runs_first: ClassVar[bool] = True  # a majority that the root excludes must not set the length screen
 
     def __post_init__(self) -> None:
@@ -315,16 +315,19 @@ class RootWitness(Stage):
         """Return the largest multiple of the usual norm that the root allows."""
         return max(self.most, self.ordinary)
 
+    def next_buffers(self, round_: Round, survivors: Survivors, outcome: Outcome) -> Mapping[str, Tensor] | None:
+        """Return the root's buffers within the nodes' middle third, if the root was heard."""
+        return (survivors.note(RootVerdict) or RootVerdict()).buffers
+
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
-        """Report the nodes' weights and any fault of the root, and set the buffers."""
+        """Report the nodes' weights and any fault of the root."""
         verdict = survivors.note(RootVerdict)
         if verdict is None:
             return outcome
         evidence.hear_root(verdict.cosines, verdict.failure, opposed=verdict.opposed)
         sizes = counted_sizes(survivors)
         credited = dict.fromkeys(sizes, 0.0) | survivors.by_node(survivors.credited_sizes)
-        buffers = outcome.buffers if verdict.buffers is None else verdict.buffers
-        return replace(outcome, sizes=sizes, credited_sizes=credited, buffers=buffers, threshold=None)
+        return replace(outcome, sizes=sizes, credited_sizes=credited, threshold=None)
 
     def step_correction(self, survivors: Survivors) -> StepCorrection | None:
         """Return `after_step` for this round, unless no node has moved."""

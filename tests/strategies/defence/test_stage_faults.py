@@ -42,7 +42,7 @@ def test_up_to_trim_replies_that_make_a_stage_raise_are_dropped_and_no_other(see
     aggregate(updates(nodes, odd))
     assert {node for node, weight in aggregate.weights.items() if not weight} == odd
     assert "ValueError: no logarithm of zero at test_stage_faults.py" in caplog.text
-    assert aggregate._strategy._states["mine"] == {"calls": 1}
+    assert aggregate._states["mine"] == {"calls": 1}
 
 
 def test_a_stage_that_needs_many_updates_still_loses_only_the_odd_one():

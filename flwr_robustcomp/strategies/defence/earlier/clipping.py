@@ -1,4 +1,4 @@
-"""The stages that clipped arrays and coordinates in releases 0.3.0 to 0.5.0."""
+"""The stages that clipped coordinates in releases 0.3.0 to 0.5.0. Their pickles also look for `ArrayClipping` here."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 from typing import Any, ClassVar, cast
 
 import numpy as np
-from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors.by_array import Clipping
 from flwr_robustcomp.filters import Vectors
@@ -14,46 +13,12 @@ from flwr_robustcomp.filters.base import least_suspect
 from flwr_robustcomp.filters.vectors import agreement_of
 from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.strategies.defence.earlier.survivors import extended
+from flwr_robustcomp.strategies.defence.limits import ArrayClipping
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.summation import clip_arrays, clipped_sum
+from flwr_robustcomp.strategies.defence.summation import clipped_sum
 from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
 
 __all__ = ["ArrayClipping", "CoordinateClipping", "Excess"]
-
-
-@dataclass(frozen=True)
-class ArrayClipping(Stage):
-    """Clip each array (layer) of each update separately, to a radius set by the other updates' norms for that array.
-
-    With t expected attackers, the radius is a multiple of the (t + 1)-th largest norm, which is at most an honest norm. So
-    attackers cannot concentrate an update in one sensitive array, nor move an array by themselves. The multiple adapts to the
-    honest spread: it is (that norm / the median norm)^2, limited to the range ``margins``. If at most t updates are non-zero,
-    the previous round's radii are reused.
-
-    For a small model (`is_small_model`) the multiple is the much looser ``small_model_margin``. Such a model is often linear,
-    with an intercept that offsets the weights of unscaled features; clipping only one of the two breaks that balance.
-    """
-
-    margins: tuple[float, float] = (1.1, 2.0)
-    small_model_margin: float = 20.0
-
-    name: ClassVar[str] = "array-clipping"
-
-    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Compute and apply the clipping factor of each array. The state holds the clipping radii."""
-        m = len(survivors.round_)
-        if not survivors.expected(self.trim):
-            return survivors, state
-        norms = survivors.array_norms  # (m, arrays)
-        rank, median = np.sort(norms, axis=0)[[-1 - survivors.attackers(self.trim), (m - 1) // 2]]
-        spread = np.divide(rank, np.maximum(median, rank / 2), out=np.ones_like(rank), where=rank > 0)
-        radii = rank * (self.small_model_margin if _is_small(survivors) else np.clip(np.square(spread), *self.margins))
-        survivors, radii = clip_arrays(survivors, radii, state.get("radii"), self)
-        return survivors, {"radii": radii}
-
-    def load(self, records: RecordDict) -> Any:
-        """Load and validate the clipping radii from a checkpoint."""
-        return self.checked(state := super().load(records), radii=(np.size(state.get("radii")),))
 
 
 @dataclass(frozen=True)
@@ -77,7 +42,8 @@ class CoordinateClipping(Stage):
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Choose the settings for clipping each coordinate to the majority's range. They are applied later, in the sum."""
         kept = np.flatnonzero(survivors.weights)
-        if not (trim := survivors.attackers(self.trim, kept.size)) or _is_small(survivors):
+        trim = survivors.attackers(self.trim, kept.size)
+        if not trim or _is_small(survivors):
             return survivors, state
         vectors = cast("Vectors", survivors.filtered.vectors)
         clipping = Clipping(trim, min(self.widest, 1 + _widening(vectors.subset(kept), trim)))
@@ -101,8 +67,10 @@ class Excess(Stage):
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Drop the updates that lose far more to clipping than the others. If none is dropped, the cached sum stays valid."""
-        kept, trim = np.flatnonzero(survivors.weights), survivors.attackers(self.trim)
-        if (left := trim - (len(survivors.round_) - kept.size)) <= 0 or not survivors.is_clipped:
+        kept = np.flatnonzero(survivors.weights)
+        trim = survivors.attackers(self.trim)
+        left = trim - (len(survivors.round_) - kept.size)
+        if left <= 0 or not survivors.is_clipped:
             return survivors, state
         norms = survivors.round_.array_norms()[kept]
         lengths = np.hypot.reduce(norms, axis=1, keepdims=True)
@@ -110,9 +78,11 @@ class Excess(Stage):
         lost = cuts.sum(axis=1)
         vectors = cast("Vectors", survivors.filtered.vectors).subset(kept)
         suspicion = lost - np.sort(lost)[-1 - trim] - self.share
-        if not (dropped := np.delete(np.arange(kept.size), least_suspect(vectors, suspicion, left))).size:
+        dropped = np.delete(np.arange(kept.size), least_suspect(vectors, suspicion, left))
+        if not dropped.size:
             return survivors, state
-        nodes, names = survivors.round_.nodes, survivors.array_names
+        nodes = survivors.round_.nodes
+        names = survivors.array_names
         causes = {nodes[kept[i]]: Cause(self.name, names[cuts[i].argmax()]) for i in dropped}
         survivors = survivors.without(causes, self.name)
         return replace(survivors, causes={**survivors.causes, **causes}), state

@@ -21,8 +21,8 @@ from flwr_robustcomp.strategies.core.filtering import LONGEST
 from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.next_model import stepped
 from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.agreement import RECORD, Agreement
 from flwr_robustcomp.strategies.defence.context import RunContext
-from flwr_robustcomp.strategies.defence.earlier.agreement import RECORD, Agreement
 from flwr_robustcomp.strategies.defence.earlier.root_reputation import Evidence, Reputation, Standing, middle_third
 from flwr_robustcomp.strategies.defence.earlier.survivors import Grant, Learnt, extended
 from flwr_robustcomp.strategies.defence.filter_chain import FilterChain
@@ -52,7 +52,8 @@ _PROBE = 0.75
 Near its start, the root cannot see what an update breaks. At its end, attackers who overshoot make honest updates look harmful.
 """
 
-_BRAKING, _SHORTEST = (0.2, 1.2), 0.1
+_BRAKING = (0.2, 1.2)
+_SHORTEST = 0.1
 """The step shrinks to the last value as its updates' mean cosine falls through so many standard deviations below zero."""
 
 _FALLBACK = f"{RECORD}.without-root"
@@ -87,7 +88,7 @@ class LearntWeights(Stage):
     reads_sizes: bool = field(default=True, repr=False)
 
     name: ClassVar[str] = "learnt-weights"
-    learns: ClassVar[bool] = True
+    uses_root: ClassVar[bool] = True
     needs_screen: ClassVar[bool] = False
 
     def for_chain(self, chain: Sequence[Stage], context: RunContext) -> Stage:
@@ -97,7 +98,8 @@ class LearntWeights(Stage):
 
     def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
         """Try the present weights on the root, and revise them. If it fails, run the stages that this one replaces."""
-        round_, trim = survivors.round_, survivors.expected(self.trim)
+        round_ = survivors.round_
+        trim = survivors.expected(self.trim)
         before = state.reputation.of(round_.nodes)
         usual = float(np.clip(state.root_norm, *middle_third(survivors.full_lengths))) or state.root_norm
         survivors = replace(survivors, limit=min(survivors.limit, self.most * usual))
@@ -133,7 +135,8 @@ class LearntWeights(Stage):
 
     def _tried(self, survivors: Survivors) -> tuple[Tensor, Mapping[str, Tensor]]:
         """Let the root train from a model on the way of these updates' step; return its update and its model."""
-        round_, root = survivors.round_, cast("TrustedRoot", self.root)
+        round_ = survivors.round_
+        root = cast("TrustedRoot", self.root)
         step = round_.packed_sum(survivors.weights.tolist())
         buffers = {slot.name: round_.model[slot.name] for slot in round_.layout.uncompressed}
         finish = Finish(round_, round_.model, survivors.expected(self.trim))
@@ -146,10 +149,13 @@ class LearntWeights(Stage):
     @np.errstate(over="ignore")  # a ratio of hostile norms may be infinite, and is then clipped
     def _granted(self, survivors: Survivors, standing: Standing, usual: float) -> Survivors:
         """Give the updates the weights and lengths of this standing, and drop those without weight."""
-        updates, nodes, norms = survivors.updates, survivors.round_.nodes, survivors.full_lengths
+        updates = survivors.updates
+        nodes = survivors.round_.nodes
+        norms = survivors.full_lengths
         trusted = np.zeros(len(nodes), np.bool_) if updates.weights is None else updates.weights.trusted
         vouched = _MARGIN * np.sort(norms)[-1 - survivors.expected(self.trim)]
-        factors, curbed = np.where(trusted, 1.0, standing.factors), standing.curbed >= 0.5
+        factors = np.where(trusted, 1.0, standing.factors)
+        curbed = standing.curbed >= 0.5
         ordinary = min(_ORDINARY * usual, vouched or usual)
         credit = factors**2  # a node in doubt must not make up for its weight by its norm or its size
         limits = np.where(curbed, np.interp(credit, (0, 1), (min(ordinary, usual), ordinary)), self.most * usual)
@@ -180,13 +186,16 @@ class LearntWeights(Stage):
         """Return the largest multiple of the usual norm that the root allows."""
         return self.most
 
+    def next_buffers(self, round_: Round, survivors: Survivors, outcome: Outcome) -> Mapping[str, Tensor] | None:
+        """Return the buffers that the root has bounded."""
+        return _learnt(survivors).buffers
+
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: symptoms.Evidence) -> Outcome:
-        """Report the learnt sizes, and set the buffers."""
+        """Report the learnt sizes."""
         learnt = _learnt(survivors)
         evidence.agreement = learnt.agreement
         sizes = dict.fromkeys(outcome.norms, 0.0) | survivors.by_node(learnt.sizes(extended(survivors)))
-        buffers = outcome.buffers if learnt.buffers is None else learnt.buffers
-        return replace(outcome, sizes=sizes, buffers=buffers, threshold=None)
+        return replace(outcome, sizes=sizes, threshold=None)
 
     def round_notices(self, survivors: Survivors) -> Iterable[Notice]:
         """Warn if the root has failed, or excludes more nodes than expected."""
@@ -207,9 +216,11 @@ class LearntWeights(Stage):
 
     def load(self, records: RecordDict) -> _State:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
-        if not (state := super().load(records)):
+        state = super().load(records)
+        if not state:
             return _State(Reputation(), 0.0)
-        fields, signed = len(Standing._fields), state.get("standing", np.zeros(()))
+        fields = len(Standing._fields)
+        signed = state.get("standing", np.zeros(()))
         finite = {name: np.where(np.isfinite(array), array, -1) for name, array in (state | {"standing": abs(signed)}).items()}
         self.checked(finite, nodes=(signed.size // fields, 8), standing=(signed.size // fields, fields), scalars=(3,))
         nodes = ids_from_bytes(state["nodes"])
@@ -228,7 +239,9 @@ def _learnt(survivors: Survivors) -> Learnt:
 
 def _evidence(survivors: Survivors, update: Tensor) -> Evidence:
     """Compare the packed updates with the root's ``update``, which is scaled to unit length in place."""
-    updates, norms, norm = survivors.updates, survivors.full_lengths, vector_norm(update, 2)
+    updates = survivors.updates
+    norms = survivors.full_lengths
+    norm = vector_norm(update, 2)
     require(0 < norm <= LONGEST, "norm of the root's update", norm, "above 0 and finite")
     update.div_(norm)
     products = sum(rough_dots(s.compressor, payloads, update[s.start : s.stop]) for s, payloads in survivors.round_.by_span())
@@ -238,7 +251,8 @@ def _evidence(survivors: Survivors, update: Tensor) -> Evidence:
 
 def _alignment(survivors: Survivors) -> Matrix:
     """Return each update's cosine with the sum of the others' directions, or 0 if that is negative; shape (m,)."""
-    products, moving = cast("Vectors", survivors.filtered.vectors).cross_cosines(), survivors.updates.norms > 0
+    products = cast("Vectors", survivors.filtered.vectors).cross_cosines()
+    moving = survivors.updates.norms > 0
     squares = products.sum() + moving.sum() - 2 * products - moving
     return np.asarray(np.clip(products / np.sqrt(np.maximum(squares, 1e-12)), 0, 1))
 

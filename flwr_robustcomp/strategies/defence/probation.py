@@ -10,7 +10,7 @@ from pydantic import Field
 
 from flwr_robustcomp.filters import Matrix, Opposition, Vectors
 from flwr_robustcomp.filters.vectors import agreement_of
-from flwr_robustcomp.strategies.defence.earlier.agreement import SUDDEN, Agreement
+from flwr_robustcomp.strategies.defence.agreement import SUDDEN, Agreement
 
 __all__ = ["Probation"]
 
@@ -46,7 +46,8 @@ class Probation(Agreement, frozen=True):
     def after(self, round_: int, nodes: Sequence[int], vectors: Vectors, trim: int, dimension: int) -> Self:
         """Return a copy with this round's cosines and suspects added. History is cleared if ``round_`` has not advanced."""
         past = self if round_ > self.last_round else type(self)()
-        ids, cosines = np.array(nodes, object), np.clip(agreement_of(vectors, trim), -1, 1)
+        ids = np.array(nodes, object)
+        cosines = np.clip(agreement_of(vectors, trim), -1, 1)
         agreed_in = {node: last for node, last in past.agreed_in.items() if round_ - last <= _RECENT}
         turned = agreed_in.keys() & set(ids[Opposition(deviations=SUDDEN).excess(cosines, trim, dimension) > 0])
         agreed_in = {node: last for node, last in agreed_in.items() if node not in turned}

@@ -1,0 +1,310 @@
+"""`Aggregator`: the default defence as a function of dense updates or models, for training loops outside Flower."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from flwr_robustcomp.compressors import Identity
+from flwr_robustcomp.errors import require
+from flwr_robustcomp.filters.base import check_trim
+from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.strategies.aggregator.arguments import checked_nodes, checked_shapes, listed, one_for_each, plain
+from flwr_robustcomp.strategies.aggregator.form import Form
+from flwr_robustcomp.strategies.aggregator.screening import Inputs, UpdateReader, common_form, read_inputs
+from flwr_robustcomp.strategies.aggregator.whole_models import WATCHED_ROUNDS, Sample, look_like_models, sample_of
+from flwr_robustcomp.strategies.core.next_model import new_buffers
+from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.strategies.defence.catch_up import CatchUp
+from flwr_robustcomp.strategies.defence.chain import RunFacts, StageChain
+from flwr_robustcomp.strategies.defence.changes import StageChanges
+from flwr_robustcomp.strategies.defence.checks import check_filters, checked_seed
+from flwr_robustcomp.strategies.defence.default import Chain, default_defence
+from flwr_robustcomp.strategies.defence.inputs import InputWatch
+from flwr_robustcomp.strategies.nodes.symptoms import Evidence
+from flwr_robustcomp.strategies.policy import Policy
+from flwr_robustcomp.strategies.replies.common import Update
+from flwr_robustcomp.strategies.report import Reason, Rejection
+from flwr_robustcomp.strategies.root.trusted_root import checked_root
+
+__all__ = ["Aggregator"]
+
+Vector = Tensor | npt.NDArray[Any]
+Arrays = Vector | Sequence[Vector] | Mapping[str, Vector]
+"""A model or an update: a flat vector, a list of arrays or a state dict."""
+
+_DENSE = Packing.of(Identity(), None, None)
+
+_WHOLE_MODELS = (
+    "The vectors look like whole models, which the defence takes for updates and hardly protects. "
+    "Pass the model that the nodes started from: aggregate(models, model=model)"
+)
+
+
+class Aggregator:
+    """The default defence without a Flower run: it takes a round's updates or models, and returns their robust mean.
+
+    It runs the stages of `RobustCompressed`, which remember earlier rounds. So make one for each run, and call it once a round.
+    With whole models, also pass the ``model`` that they were trained from. To resume a run, pickle the object.
+
+    Parameters
+    ----------
+    trim : int or float
+        Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of a round's vectors.
+    shapes : iterable of sequences of int, optional
+        The shapes of the model's arrays, in their order within a flat vector. Without them, a vector is one array, and
+        attackers can spend their whole length on one layer. State dicts and lists of arrays have their own.
+    momentum : bool
+        Whether the stage "catch-up" adds momentum among unequal nodes, as on a server under FedAvg. Vectors do not show whether
+        that is safe: the clients and your optimiser must have no momentum across rounds, and the model no BatchNorm
+        whose statistics are left out.
+    strict : bool
+        Whether to drop the nodes whose inputs the others lack, and keep the strict limits in every run, against backdoors.
+        That can drop an honest site with another scanner. With flat vectors, it needs ``shapes`` to see the inputs.
+    filters, stages : optional
+        Another chain than the default, and changes to single stages of the chain, as in `RobustCompressed`. A chain of your own
+        takes the place of ``momentum`` and ``strict``.
+    seed : int, optional
+        Seeds the samples of nodes and coordinates. Secret by default.
+
+    Attributes
+    ----------
+    weights : dict
+        Each node's coefficient in the last mean, before arrays and coordinates were clipped; 0 if it was dropped or abstained.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp import Aggregator
+    >>> aggregate = Aggregator(trim=1)
+    >>> aggregate(np.array([[1.0, 2.0], [1.0, 2.0], [-100.0, 50.0]]))
+    array([1., 2.])
+    >>> aggregate.weights
+    {0: 0.5, 1: 0.5, 2: 0.0}
+    >>> models = [{"w": np.array([4.0])}, {"w": np.array([4.0])}, {"w": np.array([90.0])}]
+    >>> Aggregator(trim=1)(models, model={"w": np.array([5.0])})
+    {'w': array([4.])}
+    """
+
+    _form: Form | None = None  # of the first round's inputs
+    _rejected: Mapping[Hashable, str] = {}  # why, by node, in the last round
+    _last_step: Sample | None = None  # while the inputs may still turn out to be models
+    _has_seen_models = False
+
+    def __init__(
+        self,
+        trim: int | float = 0.2,
+        *,
+        shapes: Iterable[Sequence[int]] | None = None,
+        momentum: bool = False,
+        strict: bool = False,
+        filters: Chain | None = None,
+        stages: StageChanges | None = None,
+        seed: int | None = None,
+    ) -> None:
+        require(isinstance(strict, bool | np.bool_), "strict", strict, "True or False")
+        require(isinstance(momentum, bool | np.bool_), "momentum", momentum, "True or False")
+        if filters is None:
+            chain = [stage for stage in default_defence(strict=strict) if momentum or not isinstance(stage, CatchUp)]
+            filters = [stage for stage in chain if stage.name != InputWatch.name]  # nobody would read its findings
+        else:
+            require(not momentum, "momentum", momentum, 'left out beside filters, which can list "catch-up"')
+            require(not strict, "strict", strict, "left out beside filters, which can list the strict stages")
+        self.weights: dict[Hashable, float] = {}
+        check_trim(plain(trim))
+        self._facts = RunFacts(_DENSE.compressors, checked_seed(plain(seed)))
+        self._chain = StageChain(plain(trim), stage_changes=stages).built(self._facts, filters)
+        checked_root(None, self._chain.filters, self._chain.root_stage)
+        check_filters(self._chain.filters, ["signs"])
+        self._states: Mapping[str, Any] = {}  # of the stages, by name
+        self._shapes = None if shapes is None else checked_shapes(shapes)
+        self._rounds = 0
+        self._warning: str | None = None  # why the last round had a weaker defence, or no step
+        self._ids: dict[Hashable, int] = {}  # the stages know a node by an integer
+        self._model: Tensor | None = None  # (d,): where the steps have led from zero; None if the calls pass a model
+
+    def __call__(
+        self,
+        vectors: Iterable[Arrays],
+        *,
+        model: Arrays | None = None,
+        sizes: Iterable[float] | None = None,
+        nodes: Iterable[Hashable] | None = None,
+    ) -> Any:
+        """Aggregate a round.
+
+        Parameters
+        ----------
+        vectors : m flat vectors, lists of arrays or state dicts, of NumPy or torch; or one array of shape (m, d)
+            The nodes' updates or gradients, or their whole models if ``model`` is given. One that is malformed or not finite is
+            dropped. If too few are left, the step is zero. The log says why.
+        model : flat vector, list of arrays or state dict, optional
+            The model that the nodes have trained in this round. Pass it in every call of a run, or in none.
+        sizes : m numbers from 0, optional
+            The numbers of examples that the nodes report. With 0, a node abstains. An invalid size drops its node.
+        nodes : m distinct ids, optional
+            By default the vectors' positions. Pass ids if nodes are sampled or change their order.
+
+        Returns
+        -------
+        flat vector, list of arrays or state dict
+            The next model, with the types, dtypes and devices of ``model``. Without one, the step, with those of most vectors.
+            Buffers, such as BatchNorm's statistics and counters, are aggregated as in `RobustCompressed`.
+
+        Raises
+        ------
+        ConfigurationError
+            If half of the vectors or sizes are malformed, for a wrong model or id, or for too few vectors for ``trim``. The
+            call then changes nothing.
+        """
+        before = copy.copy(self)
+        result = self._advance(vectors, model, sizes, nodes)
+        for node, why in self._rejected.items():
+            if node not in before._rejected:
+                LOG.warning("Node %r is rejected from round %d on: %s", node, self._rounds, why)
+        if self._warning not in (None, before._warning):
+            LOG.warning("Defence from round %d on: %s", self._rounds, self._warning)
+        if self._has_seen_models and not before._has_seen_models:
+            LOG.warning(_WHOLE_MODELS)
+        return result
+
+    def preview(
+        self,
+        vectors: Iterable[Arrays],
+        *,
+        model: Arrays | None = None,
+        sizes: Iterable[float] | None = None,
+        nodes: Iterable[Hashable] | None = None,
+    ) -> Any:
+        """Return what a call would return, and remember nothing. An adaptive attack tries its vectors with this."""
+        return copy.copy(self)._advance(vectors, model, sizes, nodes)
+
+    def _advance(
+        self, vectors: Iterable[Arrays], model: Arrays | None, sizes: Iterable[float] | None, nodes: Iterable[Hashable] | None
+    ) -> Any:
+        """Return a round's result. Attributes are replaced at the end and never changed in place, so a shallow copy is safe."""
+        if isinstance(vectors, Tensor | np.ndarray):
+            require(vectors.ndim > 1, "the shape of vectors", tuple(vectors.shape), "(m, d)")
+        given = listed("vectors", vectors)
+        whole = model is not None
+        form = self._form_of(given, model)
+        if sizes is None:
+            sizes = [1.0] * len(given)
+        inputs = read_inputs(form, given, one_for_each("sizes", sizes, len(given)))
+        like = model if whole else inputs.usual
+        require(like is not None, "vectors[0]", type(given[0]).__name__, f"a {form.kind} that fits, if all nodes abstain")
+        start = self._start(form.read("model", like), whole=whole)
+
+        if nodes is None and self._ids:
+            require(set(self._ids) == set(range(len(given))), "nodes", None, "given, because earlier rounds had other nodes")
+        senders = checked_nodes(nodes, len(given))
+        ids = dict(self._ids)
+        for node in senders:
+            ids.setdefault(node, len(ids))
+
+        # A flat vector holds no statistics, and differences do not show them.
+        reader = UpdateReader(start, whole=whole, detects_statistics=whole and form.kind != "flat vector")
+        round_ = self._round(reader, inputs, [ids[node] for node in senders])
+        states = dict(self._states)
+        outcome = _aggregate(self._chain, round_, states, replace(self._facts, sampled=len(given) < len(ids)))
+        step = outcome.step if isinstance(outcome.step, Tensor) else outcome.step.dense()
+        position = round_.layout.flatten(start) - step
+        result = form.write(round_.layout.join(position if whole else step, outcome.buffers or {}), like)
+
+        weight_of = dict(zip(round_.nodes, outcome.weights, strict=True))
+        reasons = {rejection.node_id: rejection.detail for rejection in round_.rejected}
+        self.weights = {node: weight_of.get(ids[node], 0.0) for node in senders}
+        self._rejected = {node: reasons[ids[node]] for node in senders if ids[node] in reasons}
+        self._states = states
+        self._form = form
+        self._rounds = round_.number
+        self._warning = outcome.weakened
+        self._ids = ids
+        if not whole:
+            self._model = position
+            self._watch_for_models(round_, step)
+        return result
+
+    def _form_of(self, vectors: Sequence[Arrays], model: Arrays | None) -> Form:
+        """Return the form that this round's inputs must have. The first call fixes it, and whether they are whole models."""
+        if self._rounds and self._model is None:
+            require(model is not None, "model", None, "given, as in earlier rounds")
+        elif self._rounds:
+            require(
+                model is None, "model", type(model).__name__, "left out, as in earlier rounds, or given to a new Aggregator"
+            )
+        if self._form is not None:
+            return self._form
+        if model is not None:
+            return Form.of("model", model).with_shapes(self._shapes)
+        return common_form(vectors).with_shapes(self._shapes)
+
+    def _start(self, arrays: Mapping[str, Tensor], *, whole: bool) -> dict[str, Tensor]:
+        """Return the round's model in at least float32. ``arrays`` are that model if ``whole``, and else an update."""
+        layout = Layout.of(arrays)
+        buffers = {slot.name: arrays[slot.name] for slot in layout.uncompressed}
+        if whole:
+            weights = layout.flatten(arrays)
+        else:
+            buffers = {name: torch.zeros_like(array) for name, array in buffers.items()}
+            weights = torch.zeros(layout.dim, dtype=layout.working_dtype) if self._model is None else self._model
+        start = buffers | {slot.name: weights[slot.start : slot.stop].reshape(slot.shape) for slot in layout.compressed}
+        return {name: start[name] for name in layout.order}
+
+    def _round(self, reader: UpdateReader, inputs: Inputs, ids: Sequence[int]) -> Round:
+        """Return the round that a server would make of the inputs. ``ids`` has their node ids, in order."""
+        replies = [reader(ids[i], arrays, inputs.sizes[i]) for i, arrays in inputs.arrays.items()]
+        replies += [Rejection(ids[i], Reason.ARRAYS, why) for i, why in inputs.malformed.items()]
+        return Round(
+            self._rounds + 1,
+            _DENSE,
+            reader.layout,
+            _DENSE.spans(reader.layout, reading=True),
+            reader.start,
+            [reply for reply in replies if isinstance(reply, Update)],
+            [reply for reply in replies if isinstance(reply, Rejection)],
+            Policy(),
+            absent=inputs.abstentions,
+            asked=len(replies),
+        )
+
+    def _watch_for_models(self, round_: Round, step: Tensor) -> None:
+        """Note whether the updates of one of the first rounds look like whole models."""
+        if self._last_step is not None:
+            samples = [sample_of(Identity().decompress(update.payloads[0])) for update in round_.updates]
+            self._has_seen_models = look_like_models(samples, self._last_step)
+        self._last_step = None
+        if round_.number < WATCHED_ROUNDS and not self._has_seen_models:
+            self._last_step = sample_of(step)
+
+
+def _aggregate(chain: StageChain, round_: Round, states: dict[str, Any], facts: RunFacts) -> Outcome:
+    """Run the stages, and aggregate the buffers. Where a server would skip the round, the step is zero and the buffers stay."""
+    why = "no vector is finite" if round_.asked else "all nodes abstain"
+    if round_.updates:
+        try:
+            return _with_buffers(chain.run(round_, {}, states, facts, Evidence()), round_, defended=bool(chain.trim))
+        except SkippedRound as skipped:
+            why = str(skipped)
+    count = round_.asked + round_.absent
+    require(2 * chain.trim < count, "trim", chain.trim, f"less than half of the {count} vectors")
+    zero = torch.zeros(round_.layout.dim, dtype=round_.layout.dtype)
+    buffers = {slot.name: round_.model[slot.name] for slot in round_.layout.uncompressed}
+    return Outcome(zero, [0.0] * len(round_), weakened=f"the step is zero, because {why}", buffers=buffers)
+
+
+def _with_buffers(outcome: Outcome, round_: Round, *, defended: bool) -> Outcome:
+    """Add the buffers as a server does, unless the stages have: medians, or weighted means if no attacker is expected."""
+    if outcome.buffers is not None:
+        return outcome
+    weights = None if defended else outcome.weights
+    return replace(outcome, buffers=new_buffers(round_.updates, round_.layout, round_.model, weights))

@@ -1,0 +1,394 @@
+"""`Host`, which runs the app's strategy inside a `Server` and keeps faulty client replies from crashing the run."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import numpy as np
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import FedAvg
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.errors import in_words, printable, where
+from flwr_robustcomp.flower import LOG, private_copy
+from flwr_robustcomp.strategies.core.finish import NextModel
+from flwr_robustcomp.strategies.core.round import SkippedRound
+from flwr_robustcomp.strategies.flower.builtin import (
+    flower_class,
+    is_finite_state,
+    is_optimiser,
+    is_overridden,
+    layers_of,
+    sampling_of,
+)
+from flwr_robustcomp.strategies.flower.dense_replies import readable, with_content
+from flwr_robustcomp.strategies.flower.handing_over import (
+    CHECK,
+    FLOWERS_MEAN,
+    aggregate_metrics,
+    check_leniently,
+    conform,
+    has_check,
+    mean_metrics,
+    odd_ones,
+)
+from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further, with_names_of
+from flwr_robustcomp.strategies.flower.private import check_model, is_private, leave_out
+from flwr_robustcomp.strategies.flower.stopping import ends_run
+from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
+from flwr_robustcomp.strategies.nodes.ledger import Ledger
+from flwr_robustcomp.strategies.replies.evaluation import Evaluation
+from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
+from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
+from flwr_robustcomp.strategies.report import Reason, Rejection, listed
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.hosting.handed import Handed
+
+__all__ = ["NO_RESULT", "Aggregate", "Combined", "Host", "attributes_of", "reject"]
+
+Aggregate = tuple[ArrayRecord | None, Any]
+"""The return value of a strategy's ``aggregate_train``: arrays and metrics."""
+
+NO_RESULT = "the inner strategy gave no result"
+
+
+@dataclass(frozen=True)
+class Combined:
+    """The result of aggregation: the next model, or the reason why the round is skipped.
+
+    ``quorum`` is false if the skipped round counts towards the limit of consecutive failures that aborts the run. ``counted``
+    is false if the round's report should list no update as kept. ``failed`` is set if the app's strategy has ``raised``, or
+    computed values that are not finite.
+    """
+
+    model: NextModel | None = None
+    metrics: Mapping[str, Any] | None = None
+    skipped: str | None = None
+    quorum: bool = True
+    counted: bool = True
+    failed: bool = False
+    raised: bool = False
+
+
+class Host:
+    """Runs the app's strategy (Message API), which samples, builds the messages, and aggregates updates and metrics.
+
+    The strategy's class decides how a round is aggregated. Flower's own means and optimisers get the defence's mean, computed
+    on the compressed updates. Any other ``aggregate_train`` is called with dense replies (`DenseAggregation`). It
+    runs on the app's object, once a round, and again only after it has failed.
+
+    Attributes
+    ----------
+    wrapper : str or None
+        The name of the class that decompresses for an undefended strategy, such as `Decompressed`; None with a defence.
+    differences : bool
+        Whether the nodes reply with updates instead of weights.
+    replaced : bool
+        Whether the defence's rule or server step replaces Flower's aggregation.
+    extra_arguments : tuple
+        The further positional and keyword arguments that the strategy's ``start`` has passed to the call in progress.
+    """
+
+    method: ClassVar[str] = "aggregate_train"
+    base: ClassVar[type] = FedAvg
+    zeroes_integers: ClassVar[bool] = False  # whether the mean of an integer array is 0
+    extra_arguments: tuple[Sequence[Any], Mapping[str, Any]] = ((), {})
+
+    def __init__(self, strategy: Any, ledger: Ledger, *, wrapper: str | None = None, differences: bool = False) -> None:
+        self.wrapper = wrapper
+        self.differences = differences
+        self.replaced = False
+        self._ledger = ledger
+        self._nodes = 0
+        self._warned: set[str] = set()
+        self.adopt(strategy)
+
+    def adopt(self, strategy: Any) -> None:
+        """Run ``strategy`` from now on."""
+        self.strategy = strategy
+        if self.private:  # the noise and the accountant count on a fixed number of sampled nodes
+            self._ledger.policy = replace(self._ledger.policy, quarantine_after=None)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state for pickling, without the arguments of the call in progress, which may hold a Grid."""
+        return {name: value for name, value in vars(self).items() if name not in ("extra_arguments", "old_call")}
+
+    @property
+    def core(self) -> Any:
+        """The innermost strategy, with all wrappers removed."""
+        return layers_of(self.strategy)[-1]
+
+    @property
+    def nodes(self) -> int:
+        """The largest number of connected nodes so far. It is counted only if the strategy `has_own_code`."""
+        return self._nodes
+
+    @property
+    def private(self) -> bool:
+        """Whether the strategy is wrapped for differential privacy."""
+        return is_private(self.strategy)
+
+    @property
+    def has_own_code(self) -> bool:
+        """Whether the app overrides the training aggregation method, in the strategy or in one of its wrappers."""
+        return any(is_overridden(layer, self.method, CHECK) for layer in layers_of(self.strategy))
+
+    @property
+    def keeps_iterate(self) -> bool:
+        """Whether the strategy is an optimiser whose iterate may differ from the model, as a look-ahead's does."""
+        return is_optimiser(self.core) and self.has_own_code and not self.private
+
+    @property
+    def may_sum(self) -> bool:
+        """Whether the app's custom aggregation might treat the replies' arrays as increments to sum, as SCAFFOLD does."""
+        return self.has_own_code and not (self.differences or self.replaced or self.private)
+
+    @property
+    def evaluation_is_weighted(self) -> bool:
+        """Whether evaluation replies need example counts. Without a defence, Flower's mean is replaced by medians."""
+        function = getattr(self.core, "evaluate_metrics_aggr_fn", None)
+        overrides = any(is_overridden(layer, "aggregate_evaluate") for layer in layers_of(self.strategy))
+        if self.wrapper:
+            return overrides or function is not FLOWERS_MEAN
+        return not overrides and function is not median_metrics
+
+    @property
+    def stays_packed(self) -> bool:
+        """Whether the defence's mean is all that the strategy needs of the updates."""
+        return self.replaced or (self.averages and self.strategy is self.core and not self.has_own_code)
+
+    @property
+    def averages(self) -> bool:
+        """Whether Flower's part of the strategy sees the replies only through their weighted mean."""
+        inherited = getattr(flower_class(self.core), self.method)
+        return not self.private and (inherited is getattr(self.base, self.method) or is_optimiser(self.core))
+
+    def sampling(self) -> dict[str, Any]:
+        """Return the strategy's current sampling options and record keys, by their names in Flower's Message API."""
+        return {"min_train_nodes": 1, "min_available_nodes": 1} | sampling_of(self.core)
+
+    def _run(self, method: str, *args: Any) -> Any:
+        further, options = self.extra_arguments
+        return getattr(self.strategy, method)(*args, *further, **options)
+
+    def train_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
+        """Return the training messages that the app's strategy builds."""
+        messages = self._configure_train(server_round, arrays, config, grid)
+        if self.has_own_code:
+            self._nodes = max(self._nodes, len(list(grid.get_node_ids())))
+        return messages
+
+    def _restarts_optimiser(self, server_round: int) -> bool:
+        return is_optimiser(self.core) and (server_round == 1 or not self.keeps_iterate)
+
+    def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
+        """Call ``configure_train`` with the model in NumPy-compatible dtypes; the messages get the original dtypes back."""
+        check_model(self.strategy, wire.shared_tensors(arrays))
+        given = readable(arrays)
+        if self._restarts_optimiser(server_round) and isinstance(self.core.current_arrays, ArrayRecord):
+            self.core.current_arrays = given  # or FedAvgM would continue from its last result, before `Finish`
+        messages = list(self._run("configure_train", server_round, given, config, grid))
+        if given is not arrays:
+            for message in messages:
+                message.content.update({key: arrays for key, record in message.content.items() if record is given})
+        return messages
+
+    def evaluate_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
+        """Return the evaluation messages that the app's strategy builds."""
+        return list(self._run("configure_evaluate", server_round, arrays, config, grid))
+
+    def screen(self, screened: Screened, expected: RoundRequest, trim: int, *, warn: bool) -> None:
+        """Reject replies whose metrics would break the app's strategy, and clip outlying non-model arrays, in place.
+
+        Clipping assumes ``trim`` attackers. With ``warn``, log if clients seem to send updates where weights are expected.
+        """
+        leave_out(screened, self.strategy, None if self.wrapper is None else expected.weight_key)
+        if warn and not self.differences and (self.wrapper or self.has_own_code):
+            from flwr_robustcomp.strategies.flower.reply_advice import warn_of_updates  # noqa: PLC0415 - for own code
+
+            warn_of_updates(screened.accepted, expected, self.wrapper)
+        if trim and self.has_own_code and not self.private:
+            from flwr_robustcomp.strategies.hosting.attachments import clip_further_arrays  # noqa: PLC0415 - for own code
+
+            contents = [private_copy(update.message.content) for update in screened.accepted]
+            changed, faulty = clip_further_arrays(contents, trim)
+            screened.accepted = [
+                replace(update, message=with_content(update.message, content))
+                for update, content in zip(screened.accepted, contents, strict=True)
+            ]
+            reject(screened, {screened.accepted[index].node_id: why for index, why in faulty.items()})
+            self.warn_once("further records", changed)
+
+    def attempt(self, combine: Callable[[], Combined], *, may_retry: bool = False) -> Combined:
+        """Aggregate once, and restore the strategy's attributes if that fails.
+
+        An exception that `ends_run` is raised, unless the caller ``may_retry`` without the replies that may have caused it.
+        """
+        before = [(layer, attributes_of(layer)) for layer in layers_of(self.strategy)]
+        try:
+            with np.errstate(over="ignore", invalid="ignore"):  # overflow is detected afterwards
+                combined = combine()
+        except SkippedRound as skipped:
+            combined = Combined(skipped=str(skipped), counted=False)
+        except Exception as error:  # noqa: BLE001 - the app's code, on what clients chose to send
+            if not may_retry:
+                self._raise_or_log(error)
+            why = f"the inner strategy raised {in_words(error)}"
+            combined = Combined(skipped=why, quorum=False, counted=False, failed=True, raised=True)
+        if combined.failed:
+            for layer, attributes in before:
+                vars(layer).clear()
+                vars(layer).update(attributes)
+        return combined
+
+    def _raise_or_log(self, error: Exception) -> None:
+        """Raise the exception of the strategy's last attempt if it `ends_run`; otherwise log its traceback."""
+        if ends_run(error, layers_of(self.strategy)):
+            raise error
+        LOG.warning("Where the inner strategy raised:\n%s", where(error))
+
+    def undoing(self, largest: int, *, needed: bool) -> Callable[[], None]:
+        """Return a function that undoes what the app's code changes in place from now on, in arrays up to ``largest`` entries.
+
+        That takes a copy of its state. So the function does nothing unless it is ``needed``, because the code may run again.
+        """
+        if not needed:
+            return lambda: None
+        from flwr_robustcomp.strategies.flower.variables import Variables  # noqa: PLC0415 - only where replies differ
+
+        return Variables([vars(layer) for layer in layers_of(self.strategy)], largest).restore
+
+    def combine_packed(self, defended: KeptUpdates) -> Combined:
+        """Do what a stock mean or optimiser does, from the defence's mean."""
+        if self.replaced or not is_optimiser(self.core):
+            model: NextModel | None = defended.mean()
+        else:
+            optimised = wire.from_arrays(self.optimise(self.core, defended))
+            model = defended.finish(optimised.items(), defended.buffers)
+        return self.checked(defended, model, self._metrics(defended))
+
+    def aggregate(self, server_round: int, handed: Handed) -> Aggregate:
+        """Call the strategy's ``aggregate_train``."""
+
+        def sum_up(contents: Sequence[RecordDict], key: str | None = None, *args: Any, **options: Any) -> Mapping[str, Any]:
+            handed.note_aggregate()
+            function = with_further(self.core.train_metrics_aggr_fn, args, options)
+            return self._metrics(handed.decoded, functools.partial(handed.as_sent, contents), key, function)
+
+        replies = list(handed.replies.values())
+        if self.wrapper is None:
+            replies.extend(handed.errors())
+        with self._hooks({"train_metrics_aggr_fn": sum_up}, replies):
+            result: Aggregate = self._run(self.method, server_round, replies)
+        return result
+
+    def optimise(self, optimiser: Any, defended: KeptUpdates) -> ArrayRecord:
+        """Let a stock optimiser take its step, on a single reply that holds the defence's mean."""
+        content = RecordDict({"arrays": defended.unfinished_mean(), "metrics": MetricRecord({optimiser.weighted_by_key: 1})})
+        reply = with_content(defended.screened.accepted[0].message, content)
+        hooks: dict[str, Callable[..., Any]] = {"train_metrics_aggr_fn": lambda *_: None}
+        if has_check():
+            hooks[CHECK] = lambda replies, **_: (replies, [])
+        with Hooks(optimiser, hooks):
+            arrays: ArrayRecord = optimiser.aggregate_train(defended.finish.round_.number, [reply])[0]
+        return arrays
+
+    def _metrics(
+        self, decoded: AcceptedUpdates, chosen: Any = None, key: str | None = None, function: Any = None
+    ) -> Mapping[str, Any]:
+        """Call the strategy's metrics function on what the nodes sent. ``chosen`` supplies the replies that it has picked."""
+        function = function or self.core.train_metrics_aggr_fn
+        key = key or decoded.expected.weight_key
+        if function is FLOWERS_MEAN and self.wrapper is not None:
+            return median_metrics(decoded.as_sent(bare=True), key)  # of all, not of Krum's choice
+        if function is FLOWERS_MEAN and chosen is None:
+            return mean_metrics([update.metrics for update in decoded.replied], key, "train_metrics_aggr_fn")
+        read_replies = chosen or decoded.as_sent
+        sent = read_replies(bare=function in (FLOWERS_MEAN, median_metrics))
+        return aggregate_metrics(function, sent, key, "train_metrics_aggr_fn")
+
+    def _hooks(self, functions: Mapping[str, Callable[..., Any]], replies: Sequence[Message] = ()) -> Hooks:
+        """Return a context in which a FedAvg has these metrics functions, and accepts the ``replies`` even if they differ."""
+        core = self.core
+        if not isinstance(core, self.base):
+            return Hooks(core, {})
+        functions = {name: with_names_of(getattr(core, name, None), function) for name, function in functions.items()}
+        # With differences, the check also restores a hook that the app has replaced: `Handed.note_aggregate` needs it.
+        if replies and (self.differences or not conform(replies, self.core.weighted_by_key)) and has_check():
+            functions = {**functions, CHECK: functools.partial(check_leniently, self.core)}
+        return Hooks(core, functions)
+
+    def checked(self, decoded: AcceptedUpdates, model: NextModel | None, metrics: Mapping[str, Any]) -> Combined:
+        """Return the round's result; it has failed if the model (then None) or the strategy's state is not finite."""
+        if model is not None and is_finite_state(self.core, decoded.expected.model):
+            return Combined(model, metrics)
+        if model is None:
+            what = "the inner strategy's result"
+        else:
+            what = "what the inner strategy carries to the next round"
+        return Combined(None, metrics, f"{what} is not finite", counted=self.wrapper is not None, failed=True)
+
+    def sum_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
+        """Call the strategy's ``aggregate_evaluate``; if it raises, retry without the replies that differ from the majority.
+
+        If that fails too, return the metrics' medians, unless the exception `ends_run`.
+        """
+        odd = odd_ones([reply.message.content for reply in accepted])
+        usual = [reply for index, reply in enumerate(accepted) if index not in odd]
+        attempts = []
+        if accepted:
+            attempts.append(accepted)
+        if len(accepted) / 2 < len(usual) < len(accepted):
+            attempts.append(usual)
+        for replies in attempts:
+            may_retry = replies is not attempts[-1]
+            undo = self.undoing(0, needed=may_retry)
+            try:
+                return self._evaluate(server_round, replies)
+            except Exception as error:  # noqa: BLE001 - the app's code, on what clients chose to send
+                if not may_retry:
+                    self._raise_or_log(error)
+                undo()
+                LOG.warning("aggregate_evaluate raised %s on %d of %d replies", in_words(error), len(replies), len(accepted))
+        if accepted:
+            LOG.warning("The medians stand in for aggregate_evaluate in this round")
+        return medians([reply.metrics for reply in accepted], self.sampling().get("weighted_by_key", "num-examples"))
+
+    def _evaluate(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
+        def sum_up(contents: Sequence[RecordDict], weight_key: str, *args: Any, **options: Any) -> MetricRecord:
+            function = with_further(self.core.evaluate_metrics_aggr_fn, args, options)
+            if function is FLOWERS_MEAN and self.wrapper is not None:
+                function = median_metrics
+            return aggregate_metrics(function, contents, weight_key, "evaluate_metrics_aggr_fn")
+
+        replies = [with_content(reply.message, private_copy(reply.message.content)) for reply in accepted]
+        with self._hooks({"evaluate_metrics_aggr_fn": sum_up}, replies):
+            return MetricRecord(dict(self._run("aggregate_evaluate", server_round, replies) or {}))
+
+    def is_news(self, topic: str) -> bool:
+        """Whether this is the first call with this topic of the log."""
+        is_first = topic not in self._warned
+        self._warned.add(topic)
+        return is_first
+
+    def warn_once(self, what: str, names: set[str]) -> None:
+        """Warn once a run that the named metrics or records (``what``) had outliers."""
+        if names and self.is_news(what):
+            shown = listed([repr(printable(name, 64)) for name in sorted(names)])
+            LOG.warning("\t> outliers in these %s are clipped or removed for %s: %s", what, type(self.strategy).__name__, shown)
+
+
+def attributes_of(strategy: object) -> dict[str, Any]:
+    """Return a strategy's attributes, with copies of its ArrayRecords: Flower empties some as it reads them."""
+    return {name: value.copy() if isinstance(value, ArrayRecord) else value for name, value in vars(strategy).items()}
+
+
+def reject(screened: Screened, reasons: Mapping[int, str]) -> None:
+    """Reject accepted replies for their records, in place. ``reasons`` is keyed by node id."""
+    screened.rejected += [Rejection(node, Reason.RECORDS, why) for node, why in reasons.items()]
+    screened.accepted = [update for update in screened.accepted if update.node_id not in reasons]
