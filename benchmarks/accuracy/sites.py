@@ -39,7 +39,6 @@ DEVICES: dict[str, Callable[[Tensor], Tensor]] = {
     "same": lambda inputs: inputs,
     "shifted": lambda images: images.roll(2, -1),
     "pale": lambda images: 0.4 * images + 0.4,
-    "offset": lambda rows: rows + 1.5 * (torch.arange(rows.shape[1]) % 2),
 }
 """What the last site's device does to its inputs."""
 
@@ -63,17 +62,13 @@ class Federation:
 
 UNLIKE = {
     "shifted-4-adam": Federation(4, device="shifted", adam=True),
-    "shifted-5": Federation(5, device="shifted"),
-    "pale-5": Federation(5, device="pale"),
     "pale-3": Federation(3, device="pale"),
-    "pale-6-adam": Federation(6, device="pale", adam=True),
     "shifted-4-late": Federation(4, device="shifted", joins=11),
     "epochs-4": Federation(4, epochs=5),
     "cnn-shifted-4-adam": Federation(4, "cnn", "shifted", adam=True, rounds=20),
     "cnn-pale-5": Federation(5, "cnn", "pale", rounds=20),
     "cnn-shifted-5-short": Federation(5, "cnn", "shifted", adam=True, steps=5),
     "hospitals": Federation(4, "table"),
-    "hospitals-offset": Federation(4, "table", "offset"),
 }
 FAULTY = {f"{bug}-{sites}": Federation(sites, bug=bug) for bug in BUGS for sites in range(3, 8)}
 SOUND = {f"sound-{sites}": Federation(sites - 1) for sites in range(3, 8)}

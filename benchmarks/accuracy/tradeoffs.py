@@ -12,15 +12,25 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from benchmarks.accuracy import federations, sites
+from benchmarks.accuracy import federations, real_sites, sites
 from benchmarks.pretrained import training
 from benchmarks.pretrained.apps import RESULTS
 
 SEED = 0
+FOLDERS = ("fashion-mnist", "heart", "shakespeare", "mnist", *real_sites.DATA_SETS)
 
 
 def _site(name: str, site: int, data: Path) -> float:
     return sites.measure(data, name, "default", SEED)[site]
+
+
+def _real(name: str, case: str, data: Path) -> float:
+    scores = real_sites.measure(data, name, case, "default", SEED)
+    if case == "scratch":
+        return min(scores.sites)
+    if case == "trained":
+        return scores.sites[real_sites.DATA_SETS[name].newcomer]
+    return scores.pooled
 
 
 def _federation(cell: federations.Cell, measure: str, data: Path) -> float:
@@ -39,9 +49,10 @@ def _accuracy(federation: str, attack: str = "none") -> Callable[[Path], float]:
 
 
 CELLS: dict[str, Callable[[Path], float]] = {
-    "a shifted site of 4, Adam": partial(_site, "shifted-4-adam", -1),
+    **{f"{name}, the worst site": partial(_real, name, "scratch") for name in real_sites.DATA_SETS},
+    **{f"{name}, a new site": partial(_real, name, "trained") for name in real_sites.DATA_SETS},
+    "digits, a new site and a reversal": partial(_real, "digits", "reversed"),
     "a pale site of 3": partial(_site, "pale-3", -1),
-    "a pale site of 5": partial(_site, "pale-5", -1),
     "a shifted site that joins late": partial(_site, "shifted-4-late", -1),
     "a shifted site, CNN with BatchNorm": partial(_site, "cnn-shifted-4-adam", -1),
     "3 sites, one reversed": partial(_site, "reversed-3", 0),
@@ -63,10 +74,10 @@ CELLS: dict[str, Callable[[Path], float]] = {
 def main() -> None:
     """Measure every cell, print its change, and record the figures."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.accuracy.tradeoffs", description=__doc__)
-    parser.add_argument("data", type=Path, help="a folder with fashion-mnist/, heart/ and shakespeare/plays.txt")
+    parser.add_argument("data", type=Path, help=f"a folder with {', '.join(FOLDERS)}")
     parser.add_argument("--out", type=Path, default=RESULTS / "tradeoffs.json")
     options = parser.parse_args()
-    for folder in ("fashion-mnist", "heart", "shakespeare"):
+    for folder in FOLDERS:
         if not (options.data / folder).is_dir():
             parser.error(f"data must hold the folder {folder}, got {str(options.data)!r}")
     recorded = json.loads(options.out.read_text(encoding="utf-8")) if options.out.exists() else {}

@@ -163,7 +163,7 @@ def robust_compressed(strategy: Any) -> None:
     private = ("stage_changes", "default_filters", "default_weighting", "auto_screen", "unchanged_stages", "former_stages")
     fields = CHAIN_FIELDS | {f"_{name}": name for name in private}
     stored = {field: state.pop(name) for name, field in fields.items() if name in state}
-    strategy._chain = dataclasses.replace(strategy._chain, **stored)
+    strategy._chain = dataclasses.replace(strategy._chain, former_leniency=True, **stored)
 
 
 def aggregator(aggregator: Any) -> None:

@@ -104,9 +104,9 @@ class Cosines:
         return np.asarray((usual > chance) & (medians > max(usual / 2, chance)))
 
     def alike(self, group: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
-        """Mark the updates that share a direction with another one of the mask ``group``, shape (m,)."""
+        """Mark the updates that have most of their direction in common with another one of the mask ``group``, shape (m,)."""
         heard = group[self.same_node.argmax(axis=0)]
-        return np.asarray(((self.values >= AGREEING) & heard & ~self.same_node).any(axis=1))
+        return np.asarray(((self.values > 1 / 2) & heard & ~self.same_node).any(axis=1))
 
     def _median_by_row(self, values: Matrix) -> float:
         """Return the lower median of the rows' lower medians, without the pairs of one node."""

@@ -87,11 +87,11 @@ class Protected(Facade, Strategy):
 
     def _through(self, method: Callable[..., T], arguments: tuple[Any, ...], args: Any, options: Any) -> T:
         """Return ``method(*arguments)``. If it calls the app's strategy, ``args`` and ``options`` are added to that call."""
-        self._host.extra_arguments = (args, options)
+        self._host.call = {"args": args, "options": options}
         try:
             return method(*arguments)
         finally:
-            self._host.extra_arguments = Host.extra_arguments
+            self._host.call = {}
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid, *args: Any, **options: Any

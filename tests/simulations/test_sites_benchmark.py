@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from benchmarks.accuracy import federations, sites, tradeoffs
+from benchmarks.accuracy import federations, real_sites, sites, tradeoffs
 from benchmarks.pretrained import training
 
 
@@ -32,6 +32,17 @@ def test_a_site_is_tested_on_its_own_inputs_before_it_joins(server, bars, monkey
     assert min(others) > 90 and late < 10
 
 
+@pytest.mark.slow
+def test_a_real_site_is_scored_only_if_it_is_sound_and_a_cut_changes_nothing_for_fedavg(bars, monkeypatch, tmp_path):
+    inputs = torch.randn(3, 40, 4, generator=torch.Generator().manual_seed(0))
+    three = [sites.Site(x, x.argmax(dim=1), x, x.argmax(dim=1)) for x in inputs]
+    monkeypatch.setattr(real_sites, "_sites", lambda data, name: three)
+    monkeypatch.setattr(real_sites, "ROUNDS", 4)
+    whole, cut, faulty = (real_sites.measure(tmp_path, "gas", case, "fedavg", 0) for case in ("scratch", "cut", "reversed"))
+    assert cut.sites == pytest.approx(whole.sites, abs=1)
+    assert (len(whole.sites), len(faulty.sites)) == (3, 2)
+
+
 def test_the_quick_subset_prints_the_change_of_each_cell(monkeypatch, tmp_path, capsys):
     def federation(cell, measure, data):
         assert cell.federation in federations.FEDERATIONS and cell.server in federations.SERVERS
@@ -46,10 +57,14 @@ def test_the_quick_subset_prints_the_change_of_each_cell(monkeypatch, tmp_path, 
         assert app in training.TASKS and attack in training.OMNISCIENT
         return 50.0
 
-    checks = {tradeoffs._federation: federation, tradeoffs._site: site, tradeoffs._deep: deep}
+    def real(name, case, data):
+        assert name in real_sites.DATA_SETS and case in ("scratch", "trained", *real_sites.FAULTS)
+        return 50.0
+
+    checks = {tradeoffs._real: real, tradeoffs._federation: federation, tradeoffs._site: site, tradeoffs._deep: deep}
     for name, cell in tradeoffs.CELLS.items():
         monkeypatch.setitem(tradeoffs.CELLS, name, lambda data, cell=cell: checks[cell.func](*cell.args, data))
-    for folder in ("fashion-mnist", "heart", "shakespeare"):
+    for folder in tradeoffs.FOLDERS:
         (tmp_path / folder).mkdir()
     out = tmp_path / "figures.json"
     out.write_text(json.dumps({name: 52.5}))

@@ -103,6 +103,7 @@ class StageChain:
     auto_screen: bool = False
     unchanged_stages: tuple[Stage, ...] | None = None  # before the ``stage_changes``, if there are any
     former_stages: bool = False  # whether the run began before release 0.4.0
+    former_leniency: bool = False  # whether it began before 0.8.0
 
     def built(
         self,
@@ -182,7 +183,10 @@ class StageChain:
     @property
     def ordered_stages(self) -> list[Stage]:
         """The ``stages`` in running order, with those that they bring along."""
-        return in_running_order(self.stages, self.sketch)
+        ordered = in_running_order(self.stages, self.sketch)
+        if self.former_leniency:
+            return [recorded.with_former_leniency(stage) for stage in ordered]
+        return ordered
 
     @property
     def running_filters(self) -> tuple[Filter, ...]:
@@ -274,8 +278,8 @@ class StageChain:
             return replace(screen, factor_of_two=None)
         if self.filters or not screen.lenient:
             return screen
-        excuses = {excuse for stage in self.stages for excuse in stage.length_excuses(states.get(stage.name))}
-        return replace(screen, excuses=excuses, deferred=any(stage.screens_lengths for stage in self.stages))
+        excuses = {excuse for stage in self.ordered_stages for excuse in stage.length_excuses(states.get(stage.name))}
+        return replace(screen, excuses=excuses, deferred=any(stage.screens_lengths for stage in self.ordered_stages))
 
     def _log_notices(self, stages: Sequence[Stage], survivors: Survivors, facts: RunFacts) -> None:
         for stage in stages:
@@ -307,7 +311,7 @@ class StageChain:
 
     def save(self, states: Mapping[str, Any], facts: RunFacts) -> RecordDict:
         """Return the checkpoint records of the chain's names and of its stages' ``states``."""
-        records = recorded.chain_record(self.names)
+        records = recorded.chain_record(self.names, former_leniency=self.former_leniency)
         if self.former_stages:
             records[recorded.FORMER_RECORD] = ConfigRecord()
         for stage in self._all_stages(facts, self._context(facts), {}):
@@ -316,7 +320,9 @@ class StageChain:
 
     def load(self, records: RecordDict, facts: RunFacts) -> tuple[StageChain, dict[str, Any]]:
         """Return a checkpoint's chain, unless one is configured, and its stages' states; or raise `ConfigurationError`."""
-        chain = replace(self, former_stages=recorded.FORMER_RECORD in records)
+        chain = replace(
+            self, former_stages=recorded.FORMER_RECORD in records, former_leniency=recorded.had_former_leniency(records)
+        )
         if self.default_filters:
             names = recorded.recorded_chain(records, sparse=facts.sparse, rooted=facts.root is not None)
             if type(self.rule) is not Mean or facts.sees_dense or self.strict:

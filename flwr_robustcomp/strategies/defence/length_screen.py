@@ -51,7 +51,7 @@ class LengthScreen(Stage):
     - "new site": it has been about as long since its node's first reply. A trained model serves the old sites so well that
       their median says little about a new one. Such updates may not share a direction, as they would with a common bug.
 
-    With ``deferred``, all such updates pass, because a stage of the user's drops them.
+    With ``deferred``, all such updates pass, because a later stage drops them.
     """
 
     factor: float | None = 5.0

@@ -90,8 +90,7 @@ class Leniency(Stage):
         if not is_lenient and median <= NORM_MARGIN * usual.value:
             is_lenient = self._is_consistent(survivors.round_, directions)
         if is_lenient:
-            gain = max(1.0, self.most_gain + 1 - directions.heterogeneity)
-            survivors = survivors.restored(gain).with_note(RelaxedLimits())
+            survivors = survivors.restored(self._gain(directions)).with_note(RelaxedLimits())
         return survivors, {**state, "norm": np.array(usual), "admits": np.array(float(is_lenient and directions.settled))}
 
     def load(self, records: RecordDict) -> Any:
@@ -111,6 +110,9 @@ class Leniency(Stage):
         if round_.has_statistics:
             return 2 * self.agreement
         return math.sqrt(directions.heterogeneity) * self.agreement
+
+    def _gain(self, directions: Directions) -> float:
+        return max(1.0, self.most_gain + 1 - directions.heterogeneity)
 
     def _is_consistent(self, round_: Round, directions: Directions) -> bool:
         if round_.has_statistics or directions.heterogeneity >= self.most_gain:

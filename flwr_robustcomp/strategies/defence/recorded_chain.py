@@ -23,9 +23,11 @@ __all__ = [
     "chain_record",
     "default_chain",
     "former_stages",
+    "had_former_leniency",
     "is_strict",
     "recorded_chain",
     "staged_defaults",
+    "with_former_leniency",
 ]
 
 RECIPE = "loose-clipping+directions+spectral"
@@ -99,9 +101,24 @@ def former_stages(stages: Sequence[Stage]) -> list[Stage]:
     return [former_stage(stage) for stage in stages]
 
 
-def chain_record(names: str) -> RecordDict:
+def with_former_leniency(stage: Stage) -> Stage:
+    """Return the stage that release 0.7.0 ran in the place of this one."""
+    if type(stage) is not Leniency:
+        return stage
+    from flwr_robustcomp.strategies.defence.earlier.leniency import FirstRoundLeniency  # noqa: PLC0415 - not for the default
+
+    return FirstRoundLeniency(**vars(stage))
+
+
+def chain_record(names: str, *, former_leniency: bool = False) -> RecordDict:
     """Return the checkpoint record of a chain."""
-    return RecordDict({_RECORD: ConfigRecord({"names": names})})
+    return RecordDict({_RECORD: ConfigRecord({"names": names, "former_leniency": former_leniency})})
+
+
+def had_former_leniency(state: RecordDict) -> bool:
+    """Whether a checkpoint's run began with the leniency of release 0.7.0."""
+    record = state.config_records.get(_RECORD, ConfigRecord())
+    return bool(record.get("former_leniency", Leniency.name in str(record.get("names"))))
 
 
 def recorded_chain(state: RecordDict, *, sparse: bool, rooted: bool) -> str:

@@ -90,19 +90,19 @@ class Host:
         Whether the nodes reply with updates instead of weights.
     replaced : bool
         Whether the defence's rule or server step replaces Flower's aggregation.
-    extra_arguments : tuple
-        The further positional and keyword arguments that the strategy's ``start`` has passed to the call in progress.
+    call : dict
+        The further "args" and "options" that the strategy's ``start`` has passed to the call in progress.
     """
 
     method: ClassVar[str] = "aggregate_train"
     base: ClassVar[type] = FedAvg
     zeroes_integers: ClassVar[bool] = False  # whether the mean of an integer array is 0
-    extra_arguments: tuple[Sequence[Any], Mapping[str, Any]] = ((), {})
 
     def __init__(self, strategy: Any, ledger: Ledger, *, wrapper: str | None = None, differences: bool = False) -> None:
         self.wrapper = wrapper
         self.differences = differences
         self.replaced = False
+        self.call: dict[str, Any] = {}
         self._ledger = ledger
         self._nodes = 0
         self._warned: set[str] = set()
@@ -116,7 +116,7 @@ class Host:
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for pickling, without the arguments of the call in progress, which may hold a Grid."""
-        return {name: value for name, value in vars(self).items() if name not in ("extra_arguments", "old_call")}
+        return {name: value for name, value in vars(self).items() if name != "old_call"} | {"call": {}}
 
     @property
     def core(self) -> Any:
@@ -173,8 +173,7 @@ class Host:
         return {"min_train_nodes": 1, "min_available_nodes": 1} | sampling_of(self.core)
 
     def _run(self, method: str, *args: Any) -> Any:
-        further, options = self.extra_arguments
-        return getattr(self.strategy, method)(*args, *further, **options)
+        return getattr(self.strategy, method)(*args, *self.call.get("args", ()), **self.call.get("options", {}))
 
     def train_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
         """Return the training messages that the app's strategy builds."""

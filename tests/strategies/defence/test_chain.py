@@ -1,0 +1,40 @@
+"""A strategy's attributes are those of its `StageChain`, which is a value."""
+
+import copy
+
+import numpy as np
+import pytest
+
+from flwr_robustcomp import Identity, RobustCompressed
+from flwr_robustcomp.stages import NormLimit, Stage
+from tests.strategies.defence.test_default import D, Run
+
+
+def test_a_copy_keeps_its_chain_when_the_original_changes():
+    strategy = RobustCompressed(compressor=Identity(), trim=1)
+    other = copy.copy(strategy)
+    strategy.trim = 2
+    strategy.clipping = (NormLimit(2),)
+    assert strategy.defence_stages == (NormLimit(2),)
+    assert (other.trim, other.defence_stages[0]) == (1, NormLimit(1))
+
+
+class Declaring(RobustCompressed):
+    length_screen = None
+
+
+@pytest.mark.parametrize("kind", [RobustCompressed, Declaring])
+def test_an_attribute_that_changes_between_rounds_counts_from_the_next(kind):
+    rows = np.eye(5, D) * [[4], [1], [1], [1], [1]]
+    run = Run()
+    run.strategy = kind(**run.options, length_screen=3)
+    assert run.play(rows)[0] == 0
+    run.strategy.length_screen = None
+    assert run.play(rows)[0] > 0
+
+
+def test_a_stage_may_say_that_it_uses_the_root_in_the_released_word():
+    class Released(Stage):
+        learns = True
+
+    assert Released.uses_root and not Stage.uses_root
