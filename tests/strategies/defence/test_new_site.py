@@ -13,6 +13,8 @@ from tests.strategies.defence.test_default import D, Run
 from tests.strategies.defence.test_leniency import converging, spied
 from tests.support.federation import Federation, noise
 
+OF_0_7 = "flwr_robustcomp.strategies.defence.earlier.leniency:FirstRoundLeniency"
+
 
 def converged(round_, first=1.0, consistency=0.8, m=5, d=D):
     """Return updates that only repeat their own node's. The first is so many times as long."""
@@ -50,6 +52,7 @@ def test_that_leniency_ends_while_the_majoritys_updates_have_grown():
         ((12, 12, 30), {}, False),
         ((300, 300, 300), {}, False),
         ((12, 12, 12), {"weights": 20.0}, False),
+        ((12, 12, 12), {"stages": {"leniency": OF_0_7}}, False),
         ((12, 12, 12), {"strict": True}, False),
         ((12, 12, 12), {"length_screen": 5}, False),
     ],
