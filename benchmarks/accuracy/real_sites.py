@@ -206,7 +206,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.accuracy.real_sites", description=__doc__)
     parser.add_argument("data", type=Path, help="a folder with digits/, mnist/, gas/, speech/ and air/")
     parser.add_argument("--out", type=Path, default=RESULTS / "real-sites.jsonl")
-    parser.add_argument("--seeds", type=int, nargs="+", default=[11, 12, 13], help="tune on 0 to 10 only")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[14, 15, 16], help="tune on 0 to 13 only")
     parser.add_argument("--only", default="", help="a regular expression for DATA/CASE, such as gas/trained")
     options = parser.parse_args()
     for name in DATA_SETS:

@@ -157,9 +157,10 @@ def with_own_attributes(owner: Class) -> Class:
             return replace(chain, **{field: getattr(self, name) for name, field in own.items() if hasattr(self, name)})
 
         def set_chain(self: Any, chain: Any) -> None:
-            vars(self)["_chain"] = chain
             for name, field in own.items():
-                setattr(self, name, getattr(chain, field))
+                if "_chain" not in vars(self) or getattr(self, name) != getattr(chain, field):
+                    setattr(self, name, getattr(chain, field))
+            vars(self)["_chain"] = chain
 
         if own:
             cls._chain = property(get_chain, set_chain)

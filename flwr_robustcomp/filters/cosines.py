@@ -90,10 +90,11 @@ class Cosines:
         """
         return self._median_by_row(self.values)
 
-    def follow(self, majority: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
+    def follow(self, majority: npt.NDArray[np.bool_], *, undirected: bool = False) -> npt.NDArray[np.bool_]:
         """Mark the updates that point the way of those in the mask ``majority``, shape (m,). No other update is a witness.
 
-        Their median cosine with the majority is over half of what is usual within it, and both are beyond chance.
+        Their median cosine with the majority is beyond chance, and over half of what is usual within it. A majority without
+        a direction has no followers, unless ``undirected`` allows that.
         """
         heard = majority[self.same_node.argmax(axis=0)]
         if np.count_nonzero(heard) < 2:
@@ -101,12 +102,9 @@ class Cosines:
         medians = _lower_medians(self.values, self.same_node | ~heard)
         usual = np.median(medians[majority])
         chance = self.dimension**-0.5
-        return np.asarray((usual > chance) & (medians > max(usual / 2, chance)))
-
-    def alike(self, group: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
-        """Mark the updates that have most of their direction in common with another one of the mask ``group``, shape (m,)."""
-        heard = group[self.same_node.argmax(axis=0)]
-        return np.asarray(((self.values > 1 / 2) & heard & ~self.same_node).any(axis=1))
+        if usual <= chance and not undirected:
+            return np.zeros_like(majority)
+        return np.asarray(medians > max(abs(usual) / 2, chance))
 
     def _median_by_row(self, values: Matrix) -> float:
         """Return the lower median of the rows' lower medians, without the pairs of one node."""

@@ -47,10 +47,13 @@ class CatchUp(Stage):
     The *lag* is the (t + 1)-th largest size or norm over the median, whichever ratio is smaller. It is squared if nodes are
     sampled, because a sample seldom holds enough large nodes to vouch for each other. With h the `Directions.heterogeneity`,
 
-        step = sqrt(lag) mean + (1 - 1 / gain) (the last step),  where gain = max(h, lag^exponent).
+        step = sqrt(lag) mean + (1 - 1 / gain) (the last step),  where gain = max(h, lag^exponent, shortfall).
 
     So equal IID nodes get the plain mean. The mean is stretched, because high momentum takes many rounds to build up. The step
     is at most the lag times the longest clipped update.
+
+    The *shortfall* is how many times less a new site on a trained model counts than its size says, although it has regained
+    all the weight that it may. It is at most ``most_lag``.
 
     There is no momentum:
 
@@ -95,7 +98,7 @@ class CatchUp(Stage):
         lag = skew.value
         if survivors.context.sampled:
             lag = min(lag**2, self.most_lag)
-        gain = max(survivors.directions.heterogeneity, lag**self.exponent)
+        gain = max(survivors.directions.heterogeneity, lag**self.exponent, min(_shortfall(survivors), self.most_lag))
         if gain <= 1 or not survivors.weights.any():
             return survivors, _State(skew)
 
@@ -171,6 +174,15 @@ def _skew(survivors: Survivors, trim: int) -> float:
 
     sizes = np.array([update.weight for update in survivors.round_.updates], float)
     return min(ratio(sizes), ratio(survivors.updates.norms))
+
+
+def _shortfall(survivors: Survivors) -> float:
+    if survivors.directions is None or not survivors.directions.settled:
+        return 1.0
+    has_gained = np.array([survivors.credits.get(node, 1.0) > 1 for node in survivors.round_.nodes])
+    behind = has_gained & (survivors.stage_shares.round(6) < 1) & (survivors.weights > 0)
+    sizes = survivors.updates.sizes
+    return float(np.max(sizes[behind] / sizes.sum() / survivors.weights[behind], initial=1.0))
 
 
 def _was_taken(step: _LastStep, survivors: Survivors) -> bool:

@@ -278,8 +278,8 @@ class StageChain:
             return replace(screen, factor_of_two=None)
         if self.filters or not screen.lenient:
             return screen
-        excuses = {excuse for stage in self.ordered_stages for excuse in stage.length_excuses(states.get(stage.name))}
-        return replace(screen, excuses=excuses, deferred=any(stage.screens_lengths for stage in self.ordered_stages))
+        by_stage = [stage.length_excuses(states.get(stage.name)) for stage in self.ordered_stages if stage.screens_lengths]
+        return replace(screen, excuses=set().union(*by_stage), deferred=not all(by_stage))
 
     def _log_notices(self, stages: Sequence[Stage], survivors: Survivors, facts: RunFacts) -> None:
         for stage in stages:

@@ -133,7 +133,7 @@ class Comparison(Stage):
         nodes = witnesses.nodes
         last = state.last
         cosines, past = _measure(witnesses, last, round_)
-        state = _with_new_nodes(state, survivors, nodes, cosines)
+        state = _with_new_nodes(state, survivors, witnesses, cosines)
         state = _with_round(state, cosines, sampled=survivors.context.sampled)
         if last is not None and past is not None and not cosines.have_direction():
             consistency = past.consistency(np.array([node not in round_.stand_ins for node in last.nodes]))
@@ -251,15 +251,17 @@ def _with_round(state: _State, cosines: Cosines, *, sampled: bool) -> _State:
     return state._replace(spread=state.spread.after(cosines.spread()))
 
 
-def _with_new_nodes(state: _State, survivors: Survivors, nodes: Sequence[int], cosines: Cosines) -> _State:
+def _with_new_nodes(state: _State, survivors: Survivors, witnesses: Witnesses, cosines: Cosines) -> _State:
     """Sort the nodes that reply for the first time: by their direction if the round has one, and else by their length."""
+    nodes = witnesses.nodes
     atypical = _atypical(state)
     new = frozenset(nodes) - state.typical - atypical
     if cosines.have_direction():
         ordinary = set(compress(nodes, cosines.conformity > 1 / 2))
     else:
         lengths = survivors.full_lengths
-        ordinary = set(compress(survivors.round_.nodes, lengths <= NORM_MARGIN * np.median(lengths)))
+        longest = min(np.sort(lengths)[-1 - witnesses.attackers], NORM_MARGIN * np.median(lengths))
+        ordinary = set(compress(survivors.round_.nodes, lengths <= longest))
     return state._replace(typical=state.typical | (new & ordinary), atypical=atypical | (new - ordinary))
 
 

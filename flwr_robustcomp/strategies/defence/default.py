@@ -41,7 +41,7 @@ Chain = str | Filter | Stage | Sequence[Filter | Stage | str]
 
 
 def default_defence(*, strict: bool = False) -> tuple[Stage, ...]:
-    """Return the default stages of `RobustCompressed`. They run after its length screen.
+    """Return the default stages of `RobustCompressed`. They run after its length screen; `in_running_order` adds two more.
 
     The ``strict`` ones lack `Leniency`, and drop colluders and the nodes with other inputs.
 

@@ -86,7 +86,8 @@ class LengthScreen(Stage):
         survivors = replace(survivors, limit=limit)
         if self.lenient and self.factor_of_two:
             longest = min(limit * self.factor_of_two / factor, LONGEST)
-            first_lengths = survivors.by_node(np.minimum(survivors.full_lengths, longest)) | state.get("first", {})
+            lengths = survivors.by_node(np.minimum(survivors.full_lengths, longest))
+            first_lengths = {node: length for node, length in lengths.items() if length} | state.get("first", {})
             state = {**state, "first": first_lengths}
             survivors = survivors.with_note(_new_sites(survivors, first_lengths))
         if self.excuses:
@@ -102,15 +103,14 @@ class LengthScreen(Stage):
         witnesses = Witnesses.draw(without_overflows(survivors), self)
         if witnesses is None:
             return is_long
-        cosines = witnesses.cosines()
         long_nodes = set(compress(nodes, is_long))
         long_rows = np.array([node in long_nodes for node in witnesses.nodes])
         excused: set[int] = set()
         if "direction" in self.excuses:
-            excused.update(compress(witnesses.nodes, cosines.follow(~long_rows)))
-        new_sites = survivors.note(_NewSites)
-        if "new site" in self.excuses and new_sites is not None:
-            excused |= new_sites.nodes.intersection(compress(witnesses.nodes, ~cosines.alike(long_rows)))
+            excused.update(compress(witnesses.nodes, witnesses.cosines().follow(~long_rows)))
+        new_sites = (survivors.note(_NewSites) or _NewSites()).nodes
+        if "new site" in self.excuses and new_sites & long_nodes.intersection(witnesses.nodes):
+            excused |= new_sites & witnesses.lone_among(long_rows)
         will_be_clipped = np.array([node in excused for node in nodes]) & ~survivors.spared
         return np.asarray(is_long & ~will_be_clipped)
 
@@ -145,7 +145,7 @@ def _new_sites(survivors: Survivors, first_lengths: Mapping[int, float]) -> _New
     """
     round_ = survivors.round_
     lengths = survivors.updates.lengths
-    longest = NORM_MARGIN * np.array([first_lengths[node] for node in round_.nodes])
+    longest = NORM_MARGIN * np.array([first_lengths.get(node, 0.0) for node in round_.nodes])
     steady = (survivors.limit < lengths) & (lengths <= longest)
     if not steady.any():
         return _NewSites()

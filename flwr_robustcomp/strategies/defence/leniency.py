@@ -77,6 +77,7 @@ class Leniency(Stage):
     most_gain: float = tuned(3.0, least=1)
 
     name: ClassVar[str] = "leniency"
+    screens_lengths: ClassVar[bool] = True
     reads_directions: ClassVar[bool] = True
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
@@ -85,13 +86,17 @@ class Leniency(Stage):
         if directions is None:
             return survivors, state
         median = float(statistics.median_low(survivors.full_lengths))
-        usual = EarlyMean(*state.get("norm", ())).after(median)
+        remembers = isinstance(state, dict)  # a subclass may have a state of its own kind
+        usual = EarlyMean(*state.get("norm", ())) if remembers else EarlyMean()
+        usual = usual.after(median)
         is_lenient = directions.agreement >= self.needed_agreement(survivors.round_, directions)
         if not is_lenient and median <= NORM_MARGIN * usual.value:
             is_lenient = self._is_consistent(survivors.round_, directions)
         if is_lenient:
             survivors = survivors.restored(self._gain(directions)).with_note(RelaxedLimits())
-        return survivors, {**state, "norm": np.array(usual), "admits": np.array(float(is_lenient and directions.settled))}
+        if remembers:
+            state = {**state, "norm": np.array(usual), "admits": np.array(float(is_lenient and directions.settled))}
+        return survivors, state
 
     def load(self, records: RecordDict) -> Any:
         """Load and validate the state, which checkpoints have since format 9."""
@@ -132,16 +137,20 @@ class Leniency(Stage):
         directions = survivors.directions
         if directions is None:
             return ()
+        needed = self.needed_agreement(survivors.round_, directions)
+        reason = f"its agreement is {directions.agreement:z.2f}, and {needed:.2f} is needed"
+        topic = "not lenient"
+        cost = "It may hold back a site whose inputs differ"
         if RelaxedLimits in survivors.notes:
             topic = "lenient"
             cost = "It keeps a site whose inputs differ, but lets backdoors in"
-        else:
-            topic = "not lenient"
-            cost = "It may hold back a site whose inputs differ"
-        needed = self.needed_agreement(survivors.round_, directions)
-        reason = f"its agreement is {directions.agreement:.2f}, and {needed:.2f} is needed"
-        if RelaxedLimits in survivors.notes and directions.agreement < needed:
-            reason = f"its nodes repeat their own updates, with a consistency of {directions.consistency:.2f}"
+            if directions.agreement < needed:
+                reason = f"its nodes repeat their own updates, with a consistency of {directions.consistency:.2f}"
+        elif directions.consistency >= 1 / 2 and not survivors.round_.has_statistics:
+            topic = "not lenient for now"
+            reason = "its nodes repeat their own updates, but they differ too much, or their updates have grown"
+        elif not survivors.round_.has_statistics:
+            reason += ", unless each node comes to repeat its own update"
         return [Notice(topic, f"The run is {topic}: {reason}. {cost} (docs/aggregation.md#sites-that-differ)", logging.INFO)]
 
 

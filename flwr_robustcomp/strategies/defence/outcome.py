@@ -65,7 +65,7 @@ def compute_step(survivors: Survivors, rule: Rule, trim: int | float, optimiser:
 
 
 def outcome_of(survivors: Survivors, step: Step, norms: dict[int, float], filters: Sequence[Filter]) -> Outcome:
-    """Return a step with its account. ``norms`` are those of all the round's updates, also of the dropped ones."""
+    """Return a step with its account, and the root's buffers if a filter trusts it. ``norms`` include the dropped updates."""
     vectors = reported_vectors(survivors, filters)
     reference = survivors.filtered.reference
     causes = _causes(survivors)

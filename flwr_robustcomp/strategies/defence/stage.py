@@ -83,7 +83,7 @@ class Stage(ABC):
     is_limit: ClassVar[bool] = False  # whether it only bounds lengths, so that an earlier stage may preview its effect
     limits_norms: ClassVar[bool] = False  # whether it clips long updates, so that reported sizes can count
     needs_screen: ClassVar[bool] = True  # whether the length screen is on by default beside it
-    screens_lengths: ClassVar[bool] = False  # whether it drops overlong updates in the length screen's place
+    screens_lengths: ClassVar[bool] = False  # whether it judges overlong updates: by `length_excuses`, or else itself
     reads_directions: ClassVar[bool] = False  # whether the survivors' directions must be measured before it
     runs_first: ClassVar[bool] = False  # whether it runs before the length screen and the filters
     runs_last: ClassVar[bool] = False  # whether it changes the sum, and so runs last, wherever it is listed
@@ -131,7 +131,7 @@ class Stage(ABC):
         """Add what the stage has seen to the ``evidence`` for findings, and return the outcome with its additions.
 
         ``round_`` has all updates, and ``survivors`` are the final ones. The stages report in reverse order, so an earlier
-        stage has the last word. This is no place to change the model.
+        stage has the last word. The app's strategy is handed the outcome's ``sizes``; nothing else here changes the model.
         """
         return outcome
 

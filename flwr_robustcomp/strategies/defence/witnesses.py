@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import numpy.typing as npt
@@ -67,6 +67,13 @@ class Witnesses:
         """Return the `cosines`, and those of an earlier round's ``updates``. The witnesses are decoded once for both."""
         present, past = cosines_with_witnesses([self.updates, updates], self.rows, self.strata)
         return self._labelled(self.nodes, present), self._labelled(nodes, past)
+
+    def lone_among(self, group: npt.NDArray[np.bool_]) -> set[int]:
+        """Return the nodes of a mask, shape (m,), whose cosines with the rest of it are at most 1/2. Up to w are tested."""
+        rows = np.flatnonzero(group)[: len(self.rows)]
+        cosines = replace(self, rows=rows).cosines()
+        is_alike = (cosines.values > 1 / 2) & ~cosines.same_node  # (m, tested)
+        return {self.nodes[row] for row in rows[~is_alike[group].any(axis=0)]}
 
     def _labelled(self, senders: Sequence[int], values: Matrix) -> Cosines:
         same_node = np.equal.outer(np.array(senders, np.uint64), np.array(self.nodes, np.uint64)[self.rows])

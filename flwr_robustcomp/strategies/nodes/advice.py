@@ -59,7 +59,7 @@ class Remedies:
         """
         advice = self._checks(finding, trustable)
         node = finding.node
-        if self.roster is None or finding.level == "broken" or node not in held or node in trustable:
+        if self.roster is None or self.has_root or finding.level == "broken" or node not in held or node in trustable:
             return advice
         if len(held) > _MOST_HELD:
             return f"{advice} {_IF_SOUND} {_TRUST_IN_ROSTER}"

@@ -169,6 +169,8 @@ class NodeWatch(BaseModel):
         command = None
         if first.level == "broken" and 2 * len(nodes) <= repliers and not changes.may_have_spoilt(onset, nodes):
             command = way_back(onset - 1, nodes, False)
+        if first.node in self.findings.told_held and command is None:  # a roster line must end the advice, to be copied
+            return f"{_IF_AT_FAULT.format(onset)} {first.advice}"
         if command is None:
             return f"{first.advice} {_IF_AT_FAULT.format(onset)}"
         return f"{first.advice} {_TO_GO_BACK} {command}"

@@ -54,7 +54,7 @@ KINDS = {
     OTHER_INPUTS: _Kind(
         "unusual",
         "its updates of {array} show inputs that the other nodes lack",
-        ("a backdoor's trigger", "a watermark", "another device"),
+        ("a backdoor's trigger", "a watermark", "a new site or another device"),
     ),
     "root fails": _Kind("broken", "{detail}", ("root function",), replies=1),
     "root opposed": _Kind(
@@ -74,6 +74,7 @@ class SymptomTracker(BaseModel):
     trustable: set[int] = set()  # the nodes with a finding whose symptoms have all been "aligned"
     held: dict[int, int] = {}  # how many of a node's last replies in a row were held back
     told_held: set[int] = set()  # the nodes whose latest finding says that they are held back
+    harmed: dict[int, int] = {}  # the last round in which the others pushed back against a node
 
     def model_post_init(self, context: object, /) -> None:
         """Refuse a damaged checkpoint."""
@@ -87,6 +88,7 @@ class SymptomTracker(BaseModel):
         vars(self).setdefault("onsets", {})
         vars(self).setdefault("held", {})
         vars(self).setdefault("told_held", set())
+        vars(self).setdefault("harmed", {})
 
     @property
     def open_nodes(self) -> KeysView[int]:
@@ -123,6 +125,8 @@ class SymptomTracker(BaseModel):
         held_before = self.held.pop(node, 0)
         candidate = None
         if symptom is not None:
+            if symptom.harmful:
+                self.harmed[node] = round_
             if symptom.share is not None:
                 self.held[node] = held_before + 1
             self.streaks[node] = [*earlier, (round_, symptom.kind)][-_REPLIES:]
@@ -146,6 +150,9 @@ class SymptomTracker(BaseModel):
         if symptom is not None and _confirms(symptom, current) and not is_newly_held:
             self.calm[node] = 0
             return None
+        harmed_lately = node in self.harmed and round_ - self.harmed[node] < _CLEARING
+        if harmed_lately and candidate is not None and candidate.kind == OTHER_INPUTS != current.kind:
+            return None
         self.calm[node] += 1
         has_lapsed = self.calm[node] >= _CLEARING
         if candidate is not None and (has_lapsed or current.level in ("unusual", candidate.level)):
@@ -162,7 +169,7 @@ def _finding(node: int, symptom: Symptom, since: int, round_: int) -> Finding:
     kind = KINDS[symptom.kind]
     seen = kind.seen.format(ratio=times(symptom.ratio), array=repr(printable(symptom.array)), detail=symptom.detail)
     if symptom.share is not None and kind.level == "unusual":
-        seen += f"; it has {symptom.share:.0%} of the weight that FedAvg would give it"
+        seen += f"; {printable(symptom.detail)} leaves it {symptom.share:.0%} of the weight that FedAvg would give it"
     return Finding(node, kind.level, symptom.kind, seen, since, kind.causes, round_)
 
 

@@ -80,7 +80,7 @@ class Symptom(NamedTuple):
     kind: str
     ratio: float = 0.0
     array: str = ""
-    detail: str = ""  # the error of a root that fails
+    detail: str = ""  # the error of a root that fails, or the stage that holds the update back
     since: int | None = None  # the first round, if a stage has followed the node since then
     share: float | None = None  # of the weight that FedAvg would give the update, if the defence holds it back
     harmful: bool = False  # whether the other nodes push back against the update
@@ -163,7 +163,7 @@ class Evidence:
         huge = {node: symptom for node, symptom in of_updates.items() if symptom.kind == "huge"}
         of_stages = {node: symptom for node, symptom in (self.from_stages or {}).items() if report.norms.get(node)}
         for node in of_stages.keys() & of_updates.keys():
-            of_stages[node] = of_stages[node]._replace(share=of_updates[node].share)
+            of_stages[node] = of_stages[node]._replace(share=of_updates[node].share, detail=of_updates[node].detail)
         harmful = {node: symptom for node, symptom in of_updates.items() if symptom.harmful}
         gravest = of_updates | of_stages | harmful | lone | self.symptoms | huge
         if len(nodes) == 2:  # neither has a majority
@@ -244,9 +244,9 @@ class _Peers:
         if symptom is None or not is_held_back:
             return symptom
         verdict = self.report.filtered.get(node)
-        is_blamed = verdict is not None and verdict.filter in _JUDGES
-        points_back = self.agreement.get(node, 0) < -self.usual_agreement / 2 < 0
-        return symptom._replace(share=self._share_of_fedavg(node), harmful=is_blamed or points_back)
+        stage = "the defence" if verdict is None else verdict.filter
+        points_back = self.agreement.get(node, 0) < -self.usual_agreement < -AGREEING
+        return symptom._replace(share=self._share_of_fedavg(node), detail=stage, harmful=stage in _JUDGES or points_back)
 
     def _share_of_fedavg(self, node: int) -> float:
         """Return the coefficient of a node's update in the mean, over the node's share of the reported examples."""

@@ -17,7 +17,7 @@ from flwr_robustcomp.strategies.defence.checks import root_filters
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.root.reference import AskedRoot
 
-__all__ = ["RootFunction", "TrustedRoot", "checked_root", "root_filters"]
+__all__ = ["RootFunction", "TrustedRoot", "checked_root"]
 
 RootFunction = Callable[[int, ArrayRecord], ArrayRecord | Mapping[str, Any] | list[Any]]
 """(server round, model) -> the model after training, as an ArrayRecord, or a dict or list of tensors or NumPy arrays."""

@@ -70,7 +70,7 @@ class RootWitness(Stage):
     """Weight the nodes by the server's clean examples (a `TrustedRoot`), before the stages that need an honest majority.
 
     From the updates alone, an attacking majority looks like the truth, and a site with rare data like an attacker. The root
-    tells them apart, because it shows which direction helps. Its update never enters the model. The *best third* are the nodes
+    tells them apart, because it shows which direction helps. Its update never enters the step. The *best third* are the nodes
     whose updates x have the highest cosines with it. A round has six steps:
 
     1. The root trains from the model w, which gives its update x_0, and each node the cosine a = cos(x, x_0). The *usual norm*

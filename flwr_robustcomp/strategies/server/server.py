@@ -134,7 +134,7 @@ class Server:
             norms = {**outcome.norms, **screened.norms}
             history.evidence.moves = measure_moves(round_, norms, outcome.weights, followed=history.changes.directions)
 
-        decoded = self._decoded(round_, screened, plan, outcome)
+        decoded = self._ready_to_combine(round_, screened, plan, outcome)
         combined = self._combine(decoded, trim)
         accepted = {update.node_id for update in screened.accepted} - screened.spent  # a host may have rejected some more
         kept: tuple[int, ...] = ()
@@ -152,7 +152,7 @@ class Server:
         return RoundResult(replace(report, step=model.step), screened, model.arrays, combined.metrics, outcome)
 
     def _prepare_replies(self, screened: Screened, plan: AggregationPlan, trim: int) -> None:
-        """Fit the replies to the app's strategy, in place, and note whether all nodes have trained one model."""
+        """Fit the replies to the app's strategy, in place. Their zero padding moves the start of the step, past the stages."""
         transport = self.transport
         arrays_replaced = False
         if self.host is not None:
@@ -213,8 +213,13 @@ class Server:
                 norms[update.node_id] = math.hypot(norms[update.node_id], _distance(buffers, expected.model))
         return norms
 
-    def _decoded(self, round_: Round, screened: Screened, plan: AggregationPlan, outcome: Outcome | None) -> AcceptedUpdates:
-        """Wrap the updates for lazy decompression. ``outcome``, if given, says which to drop and how to clip the rest."""
+    def _ready_to_combine(
+        self, round_: Round, screened: Screened, plan: AggregationPlan, outcome: Outcome | None
+    ) -> AcceptedUpdates:
+        """Choose the model that the step starts from, its repairs and any buffers that no stage has set.
+
+        The updates are decoded when they are read. ``outcome``, if given, says which to drop and how to clip the rest.
+        """
         expected = self.transport.receiver.expected
         start = round_.model
         repairs_ranges = not (expected.personal or round_.private or self.transport.outgoing.private)

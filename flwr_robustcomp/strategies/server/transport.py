@@ -187,7 +187,7 @@ class Transport:
             self._collector.expect(kind)
 
     def receive(self, replies: Iterable[Message]) -> Screened:
-        """Validate the training replies as they come. Nodes that the operator lists with zero examples are set aside."""
+        """Validate the training replies as they come, and add any stand-ins. Nodes listed with zero examples are set aside."""
         screened = self.receiver.screen(self._collect(replies), self.arrivals)
         collected = self.close_stream()
         screened.came = {node: collected.arrived.get(node, read_at) for node, read_at in screened.came.items()}

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from flwr_robustcomp import Aggregator
+from flwr_robustcomp.stages import Leniency
 from tests.strategies.defence.test_default import D, Run
 from tests.strategies.defence.test_leniency import converging, spied
 from tests.support.federation import Federation, noise
@@ -48,6 +49,7 @@ def test_that_leniency_ends_while_the_majoritys_updates_have_grown():
     ("lengths", "options", "counts"),
     [
         ((12, 12, 12), {}, True),
+        ((0, 12, 12), {}, True),
         ((1, 1, 12), {}, False),
         ((12, 12, 30), {}, False),
         ((300, 300, 300), {}, False),
@@ -60,6 +62,37 @@ def test_that_leniency_ends_while_the_majoritys_updates_have_grown():
 def test_an_overlong_update_counts_if_it_was_so_from_the_first_and_is_short_beside_the_model(lengths, options, counts):
     run = trained((converged(round_, length) for round_, length in enumerate(lengths)), **options)
     assert run.shares[0] == pytest.approx(counts * 3 / 12, rel=0.1)
+
+
+def test_overlong_lookalikes_are_dropped_even_if_neither_is_a_witness():
+    aggregate = Aggregator(seed=0)
+    model = np.full(D, 1000.0)
+    for round_ in range(5):
+        rows = converged(round_, 12, m=100)
+        rows[1] += rows[0]
+        rows[2] *= 12
+        aggregate(model - rows, model=model)
+        assert [aggregate.weights[node] > 0 for node in range(3)] == [False, False, round_ > 1]
+
+
+def test_a_subclass_keeps_its_own_state_and_its_word_on_overlong_updates():
+    class Counting(Leniency):
+        screens_lengths = False
+
+        def __call__(self, survivors, state):
+            survivors, count = super().__call__(survivors, state.get("count", 0) + 1)
+            return survivors, {"count": count}
+
+    run = trained((converged(round_, 12) for round_ in range(3)), stages={"leniency": Counting()})
+    assert run.shares[0] == 0 and run.strategy._states["leniency"] == {"count": 3}
+
+
+@pytest.mark.parametrize(("length", "gains"), [(2, False), (12, True)])
+def test_momentum_makes_up_for_what_a_new_site_cannot_regain_in_weight(length, gains):
+    run = trained([])
+    own_way = noise(9, 9, shape=(5, D))[0]
+    pulls = [run.play(converged(round_, length)) @ own_way for round_ in range(7)]
+    assert (pulls[-1] > 1.3 * pulls[2]) == gains
 
 
 def test_a_resumed_run_admits_the_site_as_the_whole_one_does():
@@ -90,7 +123,7 @@ def test_new_ids_neither_give_an_excuse_nor_take_it(at_first, kept):
     assert (aggregate.weights[100] > 0.1) == kept
 
 
-@pytest.mark.parametrize(("length", "kept"), [(2, True), (1, False)])
+@pytest.mark.parametrize(("length", "kept"), [(2, True), (1.1, True), (0.8, False)])
 def test_only_a_site_that_began_long_may_oppose_converged_nodes(length, kept):
     def rows(round_):
         updates = converged(round_)

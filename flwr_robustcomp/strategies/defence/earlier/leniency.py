@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 from itertools import compress
-from typing import Any, ClassVar
+from typing import Any
 
 import numpy as np
 
@@ -23,15 +23,13 @@ __all__ = ["FirstRoundLeniency"]
 class FirstRoundLeniency(Leniency):
     """Relax the limits only if the nodes agreed in the first round, and so hardly ever on a trained model."""
 
-    screens_lengths: ClassVar[bool] = True
-
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Drop the overlong updates, except those that are clipped and point the others' way. Then relax the limits."""
         dropped = set(compress(survivors.round_.nodes, overlong(survivors, survivors.limit, by_claims=True)))
         directions = survivors.directions
         if dropped and directions is not None:
             ordinary = np.array([node not in dropped for node in directions.nodes])
-            agreeing = set(compress(directions.nodes, directions.cosines.follow(ordinary)))
+            agreeing = set(compress(directions.nodes, directions.cosines.follow(ordinary, undirected=True)))
             dropped -= agreeing.intersection(survivors.norm_factors)
         return super().__call__(survivors.without(dropped, LengthScreen.name), state)
 
