@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from typing import Literal
 
 from flwr.app import ArrayRecord, ConfigRecord, Context, Error, Message, RecordDict
 
@@ -127,10 +128,10 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
         with on_cpu():
             received = receive(_resolved(message.content, context) if refers else message.content, context.state)
     except initial_arrays.Lacking as error:
-        return _ask_again(message, _held_version(context.state), error, error.digests)
+        return _ask_again(message, _held_version(context.state), error, lacks=error.digests)
     except Unreadable as error:
         LOG.warning("The model cannot be read, and is asked for again: %s", error)
-        return _ask_again(message, error.held, error, () if refers else None)
+        return _ask_again(message, error.held, error, resolved=True if refers else None)
     wire.offer.withdraw(message.content, wire.offer.KEEP)
     if received is None:
         return handle(message)
@@ -148,8 +149,10 @@ def _resolved(content: RecordDict, context: Context) -> RecordDict:
     return RecordDict({**content, **arrays})
 
 
-def _ask_again(message: Message, held: Held, why: Exception, lacks: tuple[str, ...] | None) -> Message:
-    resend = Resend(version=held.version, digest=held.digest, why=str(why)[:200], lacks=lacks)
+def _ask_again(
+    message: Message, held: Held, why: Exception, *, lacks: tuple[str, ...] = (), resolved: Literal[True] | None = None
+) -> Message:
+    resend = Resend(version=held.version, digest=held.digest, why=str(why)[:200], lacks=lacks, resolved=resolved)
     return Message(RecordDict({RESEND: resend.record()}), reply_to=message)
 
 

@@ -106,7 +106,8 @@ class Resend(Held):
     """A node's request for a resend: the model version that it holds, and why it could not decode the message."""
 
     why: Annotated[str, Field(max_length=200)] = ""
-    lacks: Names | None = None  # the digests that it could not find; None unless it has understood references in the message
+    lacks: Names = ()  # the digests of the message's references that it could not find
+    resolved: Literal[True] | None = None  # the message had references, and it found them all
 
 
 class Kept(Held):

@@ -28,8 +28,10 @@ class TypedRecord(BaseModel):
     model_config = ConfigDict(frozen=True, strict=True, extra="forbid")
 
     def record(self) -> ConfigRecord:
-        """Serialise the fields as a ConfigRecord."""
-        return ConfigRecord(self.model_dump(mode="json", exclude_none=True))
+        """Serialise the fields as a ConfigRecord. Empty defaults are left out, because Flower's `count_bytes` fails on them."""
+        fields = type(self).model_fields
+        empty = {name for name, value in self if value in ("", ()) and value == fields[name].default}
+        return ConfigRecord(self.model_dump(mode="json", exclude=empty, exclude_none=True))
 
     @classmethod
     def read(cls, record: object) -> Self:

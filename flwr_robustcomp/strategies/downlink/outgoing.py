@@ -414,7 +414,7 @@ class Outgoing:
 
     def _read_lacks(self, asks: Resend, sent: Sent) -> str | None:
         """Note the initial arrays that a node asks for, and return its reason; None if it asks for none."""
-        if asks.lacks is None:
+        if not asks.lacks and not asks.resolved:
             lacks, why = sent.references, "it runs an older release, which has no initial arrays"
         else:
             lacks, why = sent.references.intersection(asks.lacks), printable(asks.why, 200)
