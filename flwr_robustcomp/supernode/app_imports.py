@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import importlib.util
 import re
 import tomllib
@@ -12,12 +13,12 @@ from itertools import accumulate
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-__all__ = ["LIBRARIES", "AppSource", "Import"]
+__all__ = ["LIBRARIES", "AppSource", "EnvironmentChange", "Import"]
 
 LIBRARIES = ("flwr", "flwr_robustcomp", "numpy", "pandas", "scipy", "sklearn", "torch")
 """The packages that may be imported before a fork. Others may start threads, open a GPU or keep a random generator."""
 
-_ENVIRONMENT = re.compile(r"\benviron\b|putenv|dotenv")
+_ENVIRONMENT = re.compile(r"\benvironb?\b|putenv|unsetenv|dotenv")
 
 
 class Import(NamedTuple):
@@ -25,6 +26,13 @@ class Import(NamedTuple):
 
     module: str
     names: tuple[str, ...] = ()
+
+
+class EnvironmentChange(NamedTuple):
+    """A top-level statement of the app that may change environment variables."""
+
+    file: str
+    lines: range
 
 
 class AppSource:
@@ -44,38 +52,63 @@ class AppSource:
     def library_imports(self) -> list[Import]:
         """Return the unconditional imports of `LIBRARIES` that loading the ClientApp runs, in their order.
 
-        The list ends where the app first mentions environment variables, because libraries read those when they are imported.
+        The list ends where the app may first change environment variables, because libraries read those at their import.
         """
         imports = []
-        for statement in self._statements(Import(self._client_module), set()):
-            if isinstance(statement, Import):
-                if statement.module.partition(".")[0] in LIBRARIES:
-                    imports.append(statement)
-            elif _ENVIRONMENT.search(statement):
+        for event in self._events(Import(self._client_module), set(), is_certain=True):
+            if isinstance(event, EnvironmentChange):
                 break
+            if event.module.partition(".")[0] in LIBRARIES:
+                imports.append(event)
         return imports
 
-    def _statements(self, imported: Import, seen: set[str]) -> Iterator[Import | str]:
-        """Yield the top-level statements that an import runs in the app's own modules: imports, and the text of all."""
+    def environment_changes(self) -> list[EnvironmentChange]:
+        """Return the statements that may change environment variables, in all modules that the ClientApp may import."""
+        events = self._events(Import(self._client_module), set(), is_certain=True)
+        return [event for event in events if isinstance(event, EnvironmentChange)]
+
+    def _events(
+        self, imported: Import, seen: set[tuple[str, bool]], *, is_certain: bool
+    ) -> Iterator[Import | EnvironmentChange]:
+        """Yield the certain imports and the possible changes of the environment that an import runs in the app's modules."""
         parents = accumulate(imported.module.split("."), "{}.{}".format)
         for module in (*parents, *(f"{imported.module}.{name}" for name in imported.names)):
             path = module.replace(".", "/")
             file = next((name for name in (f"{path}/__init__.py", f"{path}.py") if name in self._files), None)
-            if file is None or file in seen:
+            if file is None or (file, True) in seen or (file, is_certain) in seen:
                 continue
-            seen.add(file)
+            seen.add((file, is_certain))
             package = file.rpartition("/")[0].replace("/", ".")
             for statement in ast.parse(self._files[file], file).body:
-                yield ast.unparse(statement)
-                for inner in _imports_of(statement, package):
-                    yield inner
-                    yield from self._statements(inner, seen)
+                if _may_change_environment(statement):
+                    yield EnvironmentChange(file, range(statement.lineno, (statement.end_lineno or statement.lineno) + 1))
+                for node in ast.walk(statement):
+                    always_runs = is_certain and node is statement
+                    for inner in _imports_of(node, package):
+                        if always_runs:
+                            yield inner
+                        yield from self._events(inner, seen, is_certain=always_runs)
 
 
-def _imports_of(statement: ast.stmt, package: str) -> list[Import]:
+def _may_change_environment(statement: ast.stmt) -> bool:
+    """Whether a statement mentions the environment, other than to look up a variable."""
+    mentions = _ENVIRONMENT.findall(ast.unparse(statement))
+    lookups = [node for node in ast.walk(statement) if _is_lookup(node)]
+    return len(mentions) > len(lookups)
+
+
+def _is_lookup(node: ast.AST) -> bool:
+    match node:
+        case ast.Subscript(value=mapping, ctx=ast.Load()) | ast.Attribute(value=mapping, attr="get"):
+            return ast.unparse(mapping) == "os.environ"
+    return False
+
+
+def _imports_of(statement: ast.AST, package: str) -> list[Import]:
     if isinstance(statement, ast.Import):
         return [Import(alias.name) for alias in statement.names]
     if isinstance(statement, ast.ImportFrom):
-        module = importlib.util.resolve_name("." * statement.level + (statement.module or ""), package)
-        return [Import(module, tuple(alias.name for alias in statement.names))]
+        with contextlib.suppress(ImportError):  # a relative import outside a package, which the app may catch
+            module = importlib.util.resolve_name("." * statement.level + (statement.module or ""), package)
+            return [Import(module, tuple(alias.name for alias in statement.names))]
     return []

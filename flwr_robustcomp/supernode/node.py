@@ -88,9 +88,12 @@ class WarmNode:
         """Wait until the last message's process has ended, and start a template if the next message is for another app."""
         try:
             self._wait_for_last_process()
-            if fab_hash != self._app:
-                with self._mutex:
+            with self._mutex:
+                if fab_hash != self._app:
                     self._start_template(fab)
+                elif self._template is not None and (self.folder / FAILURE).exists():  # from the last message's fork
+                    _log_cold((self.folder / FAILURE).read_text(encoding="utf-8"))
+                    self._stop_template()
         except OSError as error:  # the disk is full, or the folder is gone
             with self._mutex:
                 if self._template is not None or fab_hash != self._app:

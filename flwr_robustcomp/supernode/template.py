@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib
 import os
 import sys
@@ -11,8 +12,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from flwr_robustcomp._internal.lazy import torch, torch_is_loaded
+from flwr_robustcomp.errors import printable
+from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.commands import CLIENT_APP, load_command, prepare_client_app
 from flwr_robustcomp.supernode.app_imports import AppSource
+from flwr_robustcomp.supernode.environment import NVML_CHECK, watch_environment
 from flwr_robustcomp.supernode.fork_server import serve
 from flwr_robustcomp.supernode.launcher import hold_lock
 
@@ -21,10 +25,8 @@ __all__ = ["FAB", "FAILURE", "main"]
 FAB, FAILURE = "app.fab", "failure"
 """Names in the node's folder: the app, and the reason for which the template gave up."""
 
-_GPU_DEVICES = ("/dev/nvidia-uvm", "/dev/kfd")
-"""The devices that CUDA's and ROCm's drivers open when they are initialised, after which a fork cannot use them."""
-
-_NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
+_GPU_DEVICES = ("/dev/nvidia-uvm", "/dev/kfd", "/dev/dxg")
+"""The devices that the drivers of CUDA, ROCm and WSL2 open when they are initialised, after which a fork cannot use them."""
 
 
 def main(folder: str) -> object:
@@ -32,27 +34,38 @@ def main(folder: str) -> object:
     try:
         command = load_command(CLIENT_APP)
         prepare_client_app()
+        app = AppSource(Path(folder, FAB))
+        foreseen = app.environment_changes()
         with _without_cuda():
-            _preload(AppSource(Path(folder, FAB)))
+            _preload(app)
         _check_forkable()
         serve(folder)
     except Exception as error:  # noqa: BLE001 (an import can raise anything; the node logs it and goes on cold)
         Path(folder, FAILURE).write_text(f"{type(error).__name__}: {error}", encoding="utf-8", errors="replace")
         return 1
     hold_lock(folder)
+    watch_environment(foreseen, functools.partial(_give_up, folder))
     return command()
+
+
+def _give_up(folder: str, variable: str) -> None:
+    """Have the node start the app's next messages cold. This one cannot start again, because Flower hands it out only once."""
+    reason = f"the app changed {printable(variable)} after its libraries were imported"
+    with contextlib.suppress(OSError), Path(folder, FAILURE).open("x", encoding="utf-8") as failure:
+        LOG.warning("robustcomp: %s, so they may ignore it in this message; set it in the node's environment", reason)
+        failure.write(reason)
 
 
 @contextlib.contextmanager
 def _without_cuda() -> Iterator[None]:
     """Make `torch.cuda.is_available`, which some modules call when they are imported, answer without initialising CUDA."""
-    before = os.environ.get(_NVML_CHECK)
-    os.environ[_NVML_CHECK] = "1"
+    before = os.environ.get(NVML_CHECK)
+    os.environ[NVML_CHECK] = "1"
     yield
     if before is None:
-        del os.environ[_NVML_CHECK]
+        del os.environ[NVML_CHECK]
     else:
-        os.environ[_NVML_CHECK] = before
+        os.environ[NVML_CHECK] = before
 
 
 def _preload(app: AppSource) -> None:
@@ -60,7 +73,7 @@ def _preload(app: AppSource) -> None:
     before = sys.modules.keys() - {"flwr_robustcomp"}
     for module, names in app.library_imports():
         __import__(module, fromlist=names)
-    if torch_is_loaded():
+    if torch_is_loaded() and not app.environment_changes():
         importlib.import_module("torch._dynamo")  # any optimizer imports it, which takes as long as torch itself
     if hidden := app.top_level_names() & (sys.modules.keys() - before):
         raise ImportError(f"the app has its own module {min(hidden)}")

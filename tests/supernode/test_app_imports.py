@@ -37,3 +37,17 @@ def test_conditional_imports_are_left_to_the_app():
 def test_a_library_after_a_change_of_the_environment_is_left_to_the_app(setting):
     files = {"app.py": "import numpy\nimport setup\nimport torch", "setup.py": f"import os\n{setting}"}
     assert imports_of(files) == [Import("numpy")]
+
+
+@pytest.mark.parametrize(
+    "statement",
+    ["try:\n  from . import task\nexcept ImportError:\n  import task", "if True:\n  import task", "def f():\n  import task"],
+)
+def test_a_change_behind_a_conditional_import_counts(statement):
+    files = {"app.py": f"import numpy\n{statement}\nimport torch", "task.py": "import scipy\nos.environ.update(A='b')"}
+    assert imports_of(files) == [Import("numpy")]
+
+
+def test_neither_a_lookup_nor_an_earlier_conditional_import_hides_a_library():
+    files = {"app.py": "if os.environ.get('A') or os.environ['B']:\n  import task\nimport task", "task.py": "import torch"}
+    assert imports_of(files) == [Import("torch")]

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import signal
 import subprocess
 import sys
 import threading
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
 
 from flwr_robustcomp.supernode import node as node_module
 from flwr_robustcomp.supernode import template
+from flwr_robustcomp.supernode.app_imports import AppSource
 from flwr_robustcomp.supernode.launcher import COMMANDS, SOCKET
 from flwr_robustcomp.supernode.node import WarmNode
 from tests.simulations.kit import gone, until
@@ -146,3 +149,40 @@ def test_a_process_that_hangs_holds_up_one_message_only(node, saving, monkeypatc
     for _ in range(2):
         node.prepare("numpy", NUMPY)
     assert len(caplog.messages) == 1 and saving.poll() is None
+
+
+def test_a_template_refuses_to_fork_with_the_gpu_of_wsl(monkeypatch):
+    monkeypatch.setattr(threading, "active_count", lambda: 1)
+    with mock.patch("os.path.realpath", return_value="/dev/dxg"), pytest.raises(RuntimeError, match="GPU"):
+        template._check_forkable()
+
+
+@pytest.mark.parametrize(("statement", "is_preloaded"), [("", True), ("os.environ['TORCH_COMPILE_DISABLE'] = '1'", False)])
+def test_dynamo_is_left_to_an_app_that_changes_variables(statement, is_preloaded):
+    with mock.patch.object(template, "importlib") as importer:
+        template._preload(AppSource(io.BytesIO(fab({"app.py": f"import torch\n{statement}"}))))
+    assert importer.import_module.called == is_preloaded
+
+
+RUNS_ITS_ARGUMENT = """
+import os, sys
+from flwr_robustcomp.supernode import template
+template.load_command = lambda name: lambda: exec(sys.argv[1], {"os": os, "__name__": "app"})
+sys.exit(template.main(sys.argv[1]))
+"""
+
+
+@pytest.mark.processes
+def test_messages_start_cold_after_an_unforeseen_change_of_a_variable(node, tmp_path, caplog):
+    (node.folder / "flwr-clientapp").write_text(RUNS_ITS_ARGUMENT)
+    (installed := tmp_path / "flwr-clientapp").write_text("#!/bin/sh\necho cold\n")
+    installed.chmod(0o700)
+    seen = []
+    for statement in ("pass", "os.environ.update(SITE_A='a', SITE_B='b')", "pass", "pass"):
+        start(node, "empty", fab({}))
+        with launch(node, f"{statement}; print('warm')", installed=tmp_path) as process:
+            output, errors = process.communicate()
+        seen.append((output.strip(), errors.count("SITE_")))
+    assert seen == [("warm", 0), ("warm", 1), ("cold", 0), ("cold", 0)]
+    (line,) = caplog.messages
+    assert "SITE_A" in line
