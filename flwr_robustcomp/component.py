@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError, model_validator
 
 from flwr_robustcomp._internal.lazy import Registry
+from flwr_robustcomp._internal.signatures import annotations_of, signature_of, type_hints
 from flwr_robustcomp.errors import ConfigurationError, MissingParameterError, UnknownKeyError, did_you_mean
 
 __all__ = [
@@ -207,7 +208,7 @@ def resolve(field: str, registry: Mapping[str, Callable[..., T]], name: str, *, 
         bases = " or ".join(cls.__name__ for cls in (base if isinstance(base, tuple) else (base,)))
         wanted = "a class or function" if base is object else f"a subclass of {bases}"
         raise ConfigurationError(f"{field} must name {wanted}, got {name!r}")
-    if any("name" in inspect.get_annotations(cls) for cls in getattr(target, "__mro__", ())):
+    if any("name" in annotations_of(cls) for cls in getattr(target, "__mro__", ())):
         class_name = getattr(target, "name", None)
         # The name identifies the class on the wire, in messages and in seeds, so it must be unique.
         taken = registry.keys() - _ONCE_FREE
@@ -265,8 +266,8 @@ def parameters_of(factory: Callable[..., Any]) -> list[inspect.Parameter]:
         function = base.__dict__.get("__init__") if isinstance(base, type) else base
         if function is None or base is object:
             continue
-        hints = _cached_hints(function) if inspect.isfunction(function) else typing.get_type_hints(function)
-        parameters = list(inspect.signature(function).parameters.values())
+        hints = _cached_hints(function) if inspect.isfunction(function) else type_hints(function)
+        parameters = list(signature_of(function).parameters.values())
         for parameter in parameters:
             if parameter.kind in (parameter.KEYWORD_ONLY, parameter.POSITIONAL_OR_KEYWORD) and parameter.name != "self":
                 by_name.setdefault(parameter.name, parameter.replace(annotation=hints.get(parameter.name, Any)))
@@ -278,7 +279,7 @@ def parameters_of(factory: Callable[..., Any]) -> list[inspect.Parameter]:
 @functools.lru_cache(maxsize=256)
 def _cached_hints(function: Callable[..., Any]) -> dict[str, Any]:
     """Return a function's type hints. Resolving them compiles each one, which takes longer than building most components."""
-    return typing.get_type_hints(function)
+    return type_hints(function)
 
 
 def one_line(error: ValidationError, prefix: str = "") -> str:

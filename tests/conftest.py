@@ -26,7 +26,7 @@ os.environ.update(
 )
 _home = tempfile.TemporaryDirectory(prefix="flwr-home-")
 os.environ.setdefault("XDG_CACHE_HOME", str(Path.home() / ".cache"))  # fonts and browsers stay where they are
-os.environ["FLWR_HOME"] = os.environ["HOME"] = _home.name
+os.environ["FLWR_HOME"] = os.environ["HOME"] = os.environ["USERPROFILE"] = _home.name
 Path(_home.name, "ray_bootstrap_config.yaml").write_text("{}", "utf-8")  # without it, Ray asks the clouds' metadata servers
 
 import pytest  # noqa: E402
@@ -88,12 +88,15 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
-    """Group the tests for xdist, and put those that start processes among the slow ones.
+    """Skip what needs POSIX on Windows, group the tests for xdist, and put those that start processes among the slow ones.
 
     A file's tests go to one worker, so that its fixtures and caches are built once. The tests that start processes run one
     after the other on one worker. They are the longest group, so they begin first.
     """
     for item in items:
+        if posix := item.get_closest_marker("posix"):
+            (reason,) = posix.args
+            item.add_marker(pytest.mark.skipif(os.name != "posix", reason=f"needs POSIX: {reason}"))
         if item.get_closest_marker("processes"):
             item.add_marker(pytest.mark.slow)
             item.add_marker(pytest.mark.xdist_group("processes"))

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from flwr_robustcomp._compat.renamed import Class, on_subclass
+from flwr_robustcomp._internal.signatures import signature_of
 
 __all__ = ["GROWN", "grown_method"]
 
@@ -22,12 +23,12 @@ def grown_method(name: str, *parameters: str) -> Callable[[Class], Class]:
     """
 
     def decorate(owner: Class) -> Class:
-        declared = inspect.signature(getattr(owner, name)).parameters
+        declared = signature_of(getattr(owner, name)).parameters
         positional = {key for key in parameters if declared[key].kind is not inspect.Parameter.KEYWORD_ONLY}
 
         def adapt(cls: type) -> None:
             if inspect.isfunction(method := inspect.getattr_static(cls, name)):
-                taken = inspect.signature(method, follow_wrapped=False).parameters
+                taken = signature_of(method, follow_wrapped=False).parameters
                 takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in taken.values())
                 if not takes_all and (unknown := [key for key in parameters if key not in taken]):
                     setattr(cls, name, _as_before(method, unknown, positional))
@@ -45,7 +46,7 @@ def _as_before(method: Callable[..., Any], unknown: list[str], positional: set[s
         values = {key: options.pop(key) for key in unknown if key in options}
         longer = (*args, *(value for key, value in values.items() if key in positional))
         try:  # the override may have them under other names
-            inspect.signature(method).bind(*longer, **options)
+            signature_of(method).bind(*longer, **options)
         except TypeError:
             longer = args
         return method(*longer, **options)

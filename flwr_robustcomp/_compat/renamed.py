@@ -8,6 +8,8 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, TypeVar
 
+from flwr_robustcomp._internal.signatures import signature_of
+
 __all__ = ["Class", "on_subclass", "renamed_field", "renamed_method"]
 
 Class = TypeVar("Class", bound=type)
@@ -56,7 +58,7 @@ def renamed_field(old: str, new: str) -> Callable[[Class], Class]:
                 fields[new] = fields.pop(old)
             init(self, *args, **fields)
 
-        signature = inspect.signature(init)
+        signature = signature_of(init)
         alias = inspect.Parameter(old, inspect.Parameter.KEYWORD_ONLY, default=None)
         vars(init_by_either_name)["__signature__"] = signature.replace(parameters=[*signature.parameters.values(), alias])
         owner.__init__ = init_by_either_name

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._compat.deprecation import Alias, warn, with_members
+from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
@@ -104,7 +105,7 @@ def own_ending(strategy: object, name: str) -> Callable[..., tuple[Any, Any]] | 
     if method in (_conclude, _skip) or not inspect.isfunction(method):
         return None
     try:
-        inspect.signature(method).bind(*range(6 if name == "conclude" else 4), **({"quorum": True} if name == "skip" else {}))
+        signature_of(method).bind(*range(6 if name == "conclude" else 4), **({"quorum": True} if name == "skip" else {}))
     except TypeError:
         return None
     return functools.partial(method, strategy)

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from flwr_robustcomp._compat.deprecation import Alias, Class, warn, with_members
+from flwr_robustcomp._internal.signatures import signature_of
 
 __all__ = ["released_fields"]
 
@@ -80,7 +81,7 @@ def _write(name: str, survivors: Any, value: Any) -> None:
 def released_fields(cls: Class) -> Class:
     """Let a dataclass of the survivors take and show the former fields that it lacks, so `dataclasses.replace` does too."""
     construct = vars(cls)["__init__"]
-    parameters = inspect.signature(construct).parameters
+    parameters = signature_of(construct).parameters
     former = {name for name in _OPTIONAL if name not in parameters}
 
     @functools.wraps(construct)

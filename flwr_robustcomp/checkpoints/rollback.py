@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import shlex
 import shutil
 from collections.abc import Collection, Iterable
 from dataclasses import replace
@@ -13,6 +12,7 @@ from typing import Annotated, NamedTuple
 from flwr.app import ConfigRecord, RecordDict
 from pydantic import BaseModel, Field, NonNegativeInt
 
+from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints.abandoned import copy_aside
 from flwr_robustcomp.checkpoints.fields import damaged
@@ -137,7 +137,7 @@ def command_line(folder: Path, to: int | None, without: Iterable[int | str]) -> 
         words += ["--to", str(to)]
     for node in without:
         words += ["--without", str(node)]
-    return shlex.join(words)
+    return shell_command(*words)
 
 
 def _read(path: Path) -> Snapshot:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-import inspect
 from collections.abc import Mapping
 from typing import Any
 
 from flwr.serverapp.strategy import Strategy
 
 from flwr_robustcomp._compat.defaults import Release, with_former_defaults
+from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.flower.builtin import is_user_code, layers_of
@@ -30,7 +30,7 @@ def settings_of(strategy: Strategy) -> dict[str, Any]:
     settings: dict[str, Any] = {"strategy": {}}
     for layer in map(server_of, layers_of(strategy)):
         classes = [cls for cls in type(layer).__mro__ if "__init__" in vars(cls) and not is_user_code(cls)]
-        names = {name for cls in classes for name in inspect.signature(vars(cls)["__init__"]).parameters}
+        names = {name for cls in classes for name in signature_of(vars(cls)["__init__"]).parameters}
         held = vars(layer) | (
             {"arrivals": layer.arrivals, "policy": layer.history.policy} if isinstance(layer, PackedStrategy) else {}
         )

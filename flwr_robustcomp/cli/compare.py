@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.table import Table
 
+from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.assignments import assignments
 from flwr_robustcomp.cli.console import (
@@ -91,7 +91,8 @@ def compare_command(
         _print_findings(error.findings)
         raise
     _print_findings(findings)
-    say("", f"For an HTML report: robustcomp report {shlex.quote(str(out))}", f"Every round of every run: {out / ROUNDS_FILE}")
+    report_command = shell_command("robustcomp", "report", out)
+    say("", f"For an HTML report: {report_command}", f"Every round of every run: {out / ROUNDS_FILE}")
 
 
 def _print_findings(findings: Sequence[Finding]) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 import math
-import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -16,6 +15,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from flwr_robustcomp._internal.files import replace_file
+from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.console import Bar, at_least, cores, interruptible, say
 from flwr_robustcomp.cli.origin import requirement
@@ -115,9 +115,12 @@ def trial_command(
         _print_verdict(verdict)
         if verdict.diff:
             overrides = [word for text in run_config or () for word in ("--run-config", text)]
-            apply = ["patch", "-p1", "-d", str(path), "-i", str(out.resolve() / f"{verdict.recipe}.diff")]
+            diff = str(out.resolve() / f"{verdict.recipe}.diff")
+            apply = ["patch", "-p1", "-d", str(path), "-i", diff]
+            if sys.platform == "win32":  # which has no patch
+                apply = ["git", "-C", str(path), "apply", diff]
             run = ["flwr", "run", str(path), "--stream", "--federation-config", f"num-supernodes={nodes}", *overrides]
-            say("", f"Apply:  {shlex.join(apply)}", *([] if node_config else [f"Run:    {shlex.join(run)}"]))
+            say("", f"Apply:  {shell_command(*apply)}", *([] if node_config else [f"Run:    {shell_command(*run)}"]))
     say(f"Report: {report(out)[0]}")
     if failure:
         raise failure

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import copy
 import functools
-import inspect
 import logging
 import pkgutil
 import sys
@@ -33,6 +32,7 @@ from flwr.server import ClientManager
 from flwr.server.strategy import Strategy as OldApiStrategy
 from flwr.serverapp.strategy import Result, Strategy
 
+from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower.versions import TESTED, flower_version, is_newer_than_tested
 
@@ -109,7 +109,7 @@ SERVER_NODE_ID = 1
 UNKNOWN_ERROR = 0
 """Flower's error code for an error of unknown cause."""
 
-_METADATA_FIELDS = tuple(name for name in inspect.signature(Metadata).parameters if hasattr(Metadata, name))
+_METADATA_FIELDS = tuple(name for name in signature_of(Metadata).parameters if hasattr(Metadata, name))
 
 
 def warn_renamed(name: str, consequence: str) -> None:
@@ -262,7 +262,7 @@ def start_options(should_stop: Callable[[int, Result], bool] | None) -> dict[str
     """Return the keyword arguments that pass ``should_stop``, if any, to `Strategy.start`; raise if Flower is too old."""
     if should_stop is None:
         return {}
-    if "should_stop" not in inspect.signature(Strategy.start).parameters:
+    if "should_stop" not in signature_of(Strategy.start).parameters:
         here = f"Flower {flower_version()} (1.43 brings it)"
         raise ConfigurationError(f"should_stop must be None with {here}, got {should_stop!r}")
     return {"should_stop": should_stop}

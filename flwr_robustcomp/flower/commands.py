@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib
-import inspect
 import math
 import os
 import threading
@@ -15,6 +14,7 @@ from importlib.metadata import entry_points
 from types import SimpleNamespace
 from typing import Any
 
+from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import flower_version, internal, warn_renamed
 
@@ -122,7 +122,7 @@ def prepare_client_app() -> None:
 
 
 def _takes(function: Any, *parameters: str) -> bool:
-    return callable(function) and inspect.signature(function).parameters.keys() >= set(parameters)
+    return callable(function) and signature_of(function).parameters.keys() >= set(parameters)
 
 
 def _shorten_back_off(main_loop: Any) -> None:

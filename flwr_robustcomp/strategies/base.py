@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
-import inspect
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -19,6 +18,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._compat.strategies import adapt_aggregate_train, own_ending, strategy_aliases
+from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
@@ -86,9 +86,10 @@ class SharedOptions(RoundOptions, total=False):
 def _check_options(strategy: type, options: Iterable[str]) -> None:
     """Raise `ConfigurationError`, suggesting a similar name, if an option to be passed on to `FedAvg` is unknown to it."""
     for name in options:
-        if name not in inspect.signature(FedAvg).parameters:
-            specs = (inspect.getfullargspec(vars(cls)["__init__"]) for cls in strategy.__mro__ if "__init__" in vars(cls))
-            known = sorted({known for spec in specs for known in (*spec.args[1:], *spec.kwonlyargs)} - {name})
+        if name not in signature_of(FedAvg).parameters:
+            constructors = [vars(cls)["__init__"] for cls in strategy.__mro__ if "__init__" in vars(cls)]
+            parameters = [p for init in constructors for p in signature_of(init, follow_wrapped=False).parameters.values()]
+            known = sorted({p.name for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)} - {name, "self"})
             hint = did_you_mean(name, known) or f": it has {', '.join(known)}"
             raise ConfigurationError(f"{strategy.__name__} has no option {name!r}{hint}")
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import importlib
 import importlib.util
-import inspect
 import math
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -17,6 +16,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp._compat.strategies import byzfl_aliases
+from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters.base import check_trim, trim_of
@@ -55,7 +55,7 @@ class _Part:
     def make(self, f: int) -> Any:
         """Instantiate the ByzFL rule for f Byzantine clients."""
         factory = self.registry.get(self.component.name)
-        takes_f = factory is not None and "f" in inspect.signature(factory).parameters
+        takes_f = factory is not None and "f" in signature_of(factory).parameters
         given: dict[str, Any] = {"f": f} if takes_f else {}
         return build(self.field, self.registry, self.component, reserved=("f",), **given)
 
@@ -232,7 +232,7 @@ def _library(module: str) -> ModuleType:
     """
     spec = importlib.util.find_spec("byzfl")
     if spec is None:
-        raise ConfigurationError("ByzFL must be installed for this strategy: pip install 'byzfl>=0.0.11,<0.1'")
+        raise ConfigurationError('ByzFL must be installed for this strategy: pip install "byzfl>=0.0.11,<0.1"')
     loaded = "byzfl" in sys.modules
     if not loaded:
         sys.modules["byzfl"] = importlib.util.module_from_spec(spec)  # created, but not executed

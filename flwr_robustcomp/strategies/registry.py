@@ -12,6 +12,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp._compat.strategies import takes_compressor
 from flwr_robustcomp._internal.lazy import Registry
+from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.component import Component, build, parameters_of, resolve
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, require
@@ -57,7 +58,7 @@ Flower's averaging strategies weight clients by their reported example counts, a
 # Parameters that a strategy's table cannot set: they come from other settings, or from the app (sampling, keys, callbacks).
 _OURS_ALONE = {"arrivals", "compressor", "downlink", "granularity", "on_round", "policy", "root", "step", "uncompressed"}
 _OURS_ALONE |= {"weight_required"}
-_RESERVED = {*_OURS_ALONE, *inspect.signature(FedAvg.__init__).parameters}
+_RESERVED = {*_OURS_ALONE, *signature_of(FedAvg.__init__).parameters}
 
 
 STEPS: dict[str, type[ServerStep]] = {"adam": Adam, "damped-newton": DampedNewton, "momentum": Momentum, "plain": Plain}
@@ -137,7 +138,7 @@ def _reserved(factory: Callable[..., FedAvg]) -> set[str]:
 
     They include ``norm_order`` unless the subclass declares it: setting it would reject every reply that reports no norm.
     """
-    owners = [cls for cls in factory.__mro__ if "norm_order" in inspect.signature(cls.__init__).parameters]  # type: ignore[attr-defined]
+    owners = [cls for cls in factory.__mro__ if "norm_order" in signature_of(cls.__init__).parameters]  # type: ignore[attr-defined]
     return {*_RESERVED, "norm_order"} if owners[:1] == [CompressedStrategy] else _RESERVED
 
 
@@ -145,4 +146,4 @@ def _check_root(name: str, factory: Callable[..., FedAvg], options: Mapping[str,
     """Raise `ConfigurationError` if ``root`` (server-side training, as in FLTrust) is set but the strategy does not take it."""
     if "root" in options:
         allowed = f"left out with the strategy {name!r} (robust-compressed has filters that look at one)"
-        require("root" in inspect.signature(factory).parameters, "root", options["root"], allowed)
+        require("root" in signature_of(factory).parameters, "root", options["root"], allowed)

@@ -9,7 +9,6 @@ import logging
 import math
 import random
 import re
-import shlex
 import shutil
 from collections import Counter
 from dataclasses import dataclass, field, replace
@@ -28,6 +27,7 @@ from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import seeded_python
 from tests.checkpoints.wards import FIRST, HAS_ACCOUNTANT, RATES, Crash, Wards, failing_disk
 from tests.support.effort import effort, in_turn
+from tests.support.platforms import split_command
 
 TRUSTED = "{partition-0.trusted = true}"
 SPENT = getattr(exception, "PrivacyBudgetExhausted", QuorumError)
@@ -256,7 +256,7 @@ class Operator(logging.Handler):
         for text in re.findall("robustcomp (rollback .*)", record.getMessage()):
             if self.printed is not None and text not in self.printed:
                 self.disk.paused = True
-                self.printed[text] = Command(tuple(shlex.split(text)), self.wards.trained[-1][0]), self.copy()
+                self.printed[text] = Command(tuple(split_command(text)), self.wards.trained[-1][0]), self.copy()
                 self.disk.paused = False
 
     def copy(self):

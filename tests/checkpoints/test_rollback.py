@@ -4,7 +4,6 @@ import contextlib
 import itertools
 import os
 import re
-import shlex
 import shutil
 from dataclasses import replace
 
@@ -33,6 +32,7 @@ from tests.checkpoints.wards import Crash, Wards, failing_disk
 from tests.strategies.flower.test_private import NODES, Counting
 from tests.strategies.nodes.sites import FIRST, TEST, Site, Sites, examples, trained
 from tests.support.federation import values
+from tests.support.platforms import split_command
 
 
 def run(sites, folder, strategy=None, *, keep=8, **options):
@@ -44,7 +44,7 @@ def model_in(folder):
 
 
 def follow(advice):
-    result = CliRunner().invoke(app, shlex.split(re.search("robustcomp (rollback .*)", advice)[1]))
+    result = CliRunner().invoke(app, split_command(re.search("robustcomp (rollback .*)", advice)[1]))
     assert result.exit_code == 0, result.output
 
 

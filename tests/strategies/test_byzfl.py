@@ -197,7 +197,7 @@ def test_without_the_extra_one_line_says_how_to_install_it(monkeypatch: pytest.M
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "byzfl", None)  # as if it were not installed
     adapter.classes_of.cache_clear()
-    with pytest.raises(ConfigurationError, match=r"ByzFL must be installed .*: pip install 'byzfl>="):
+    with pytest.raises(ConfigurationError, match=r"ByzFL must be installed .*: pip install .byzfl>="):
         strategy(aggregator="Krum")
     with pytest.raises(ValueError, match="strategy 'byzfl': ByzFL must be installed"):
         check_components(small(strategy={"name": "byzfl", "aggregator": "Krum", "trim": 2}))

@@ -7,7 +7,6 @@ strategy in this plugin, let the simulated attackers alter replies, and capture 
 from __future__ import annotations
 
 import functools
-import inspect
 import math
 import numbers
 import pkgutil
@@ -25,6 +24,8 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.shell import shell_command
+from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.clients.node import is_training
 from flwr_robustcomp.component import beside
 from flwr_robustcomp.errors import ConfigurationError, printable, require
@@ -181,7 +182,7 @@ class Session:
             where += f" at {Path(frames[-1].filename).relative_to(folder)}:{frames[-1].lineno}"
         text = printable(" ".join(str(error).replace(str(folder), self.app.path).split()), 400)
         if isinstance(error, MissingNodeConfig):
-            example = f"--node-config '{error.args[0]}=\"...{{partition-id}}...\"'"
+            example = shell_command("--node-config", f'{error.args[0]}="...{{partition-id}}..."')
             return AppError(f"the app reads {text} from its node config{where}: give {example}, or one for each node")
         if isinstance(error, ModuleNotFoundError):
             return AppError(f"the app lacks a dependency{where}: {text}; install it beside robustcomp")
@@ -395,7 +396,7 @@ class Session:
 
 def _rounds_of(start: Callable[..., Any], named: Mapping[str, Any]) -> int:
     """Return the number of rounds that a call of ``start`` requests, from its arguments or their defaults."""
-    defaults = {name: parameter.default for name, parameter in inspect.signature(start).parameters.items()}
+    defaults = {name: parameter.default for name, parameter in signature_of(start).parameters.items()}
     counts = {name: value for name, value in (defaults | dict(named)).items() if "rounds" in name and type(value) is int}
     if "num_rounds" not in counts and len(counts) != 1:
         raise ConfigurationError("the app must pass num_rounds to start(), so that the trial knows its length")

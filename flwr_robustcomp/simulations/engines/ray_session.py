@@ -40,7 +40,7 @@ def ray_session(address: str | None = None, *, num_cpus: int | None = None) -> I
     try:
         import ray  # noqa: PLC0415 (an extra, and seconds to import)
     except ImportError as error:
-        raise ConfigurationError("Ray is not installed: pip install 'flwr[simulation]'") from error
+        raise ConfigurationError('Ray is not installed: pip install "flwr[simulation]"') from error
     if ray.is_initialized():
         yield ray
         return

@@ -85,7 +85,7 @@ def partition(labels: npt.NDArray[np.int64], nodes: int, seed: int, spec: Partit
 
         partitioners = importlib.import_module("flwr_datasets.partitioner")
     except ImportError as error:
-        raise ConfigurationError("flwr-datasets is not installed: pip install 'flwr-datasets>=0.6,<0.7'") from error
+        raise ConfigurationError('flwr-datasets is not installed: pip install "flwr-datasets>=0.6,<0.7"') from error
     if spec.name == "sizes":
         order = order[: sum(spec.sizes)]
     rows = Dataset.from_dict({"label": labels[order], "position": order})

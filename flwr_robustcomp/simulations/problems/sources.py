@@ -52,7 +52,7 @@ def _download(name: str, repository: str, columns: tuple[str, str]) -> Images:
     """Download a Hugging Face data set with flwr-datasets, which caches it. ``columns`` names the image and label columns."""
     ways = (
         f"problem.data {name!r} needs its images: either --data-dir DIR (problem.data_dir) with {EXPECTED}, "
-        "or a network and flwr-datasets (pip install 'flwr-datasets>=0.6,<0.7')"
+        'or a network and flwr-datasets (pip install "flwr-datasets>=0.6,<0.7")'
     )
     try:
         from flwr_datasets import FederatedDataset  # noqa: PLC0415 (optional, and slow to import)

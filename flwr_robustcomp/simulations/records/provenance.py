@@ -6,11 +6,11 @@ import datetime
 import importlib.metadata
 import os
 import platform
-import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp.flower.versions import flower_version
 from flwr_robustcomp.records.record import Recorder
 from flwr_robustcomp.simulations.scenario.suite import Suite
@@ -32,7 +32,7 @@ def note_start(out: Path, arguments: Sequence[str], suites: Mapping[str, Suite] 
     """
     entry: dict[str, Any] = {
         # Escape the surrogates of undecodable paths, which the reader of records rejects.
-        "command": shlex.join(["robustcomp", *arguments]).encode("utf-8", "backslashreplace").decode(),
+        "command": shell_command("robustcomp", *arguments).encode("utf-8", "backslashreplace").decode(),
         "started": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "versions": versions(),
         "machine": {"python": platform.python_version(), "system": platform.platform(), "cores": os.cpu_count()},

@@ -23,6 +23,7 @@ from pydantic import (
 
 from flwr_robustcomp._compat.arguments import coerced
 from flwr_robustcomp._internal.numbers import is_number
+from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp._internal.user_files import decode_text, parse_toml, user_path
 from flwr_robustcomp.component import Component, flatten, one_line, unflatten
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
@@ -263,7 +264,7 @@ class Scenario(BaseModel):
         data = load_toml(path)
         with located(path, changes):
             if "strategies" in data:
-                raise ConfigurationError(f"this is a suite, not a scenario: robustcomp compare {path}")
+                raise ConfigurationError(f"this is a suite, not a scenario: {shell_command('robustcomp', 'compare', path)}")
             return cls.parse(changed(data, changes))
 
     @classmethod

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import inspect
 import json
 import math
 import re
@@ -19,6 +18,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.one_slot import OneSlot
+from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.clients import (
     PAGE,
     Attack,
@@ -525,7 +525,7 @@ def _check_pattern(scenario: Scenario, problem: StampedProblem) -> None:
     if pattern == "blend":  # the constructor cannot tell its default size from a written one
         require("size" not in scenario.attack.params, "attack.size", trigger.size, "left out with the pattern 'blend'")
     allowed = f"'corner' for the problem {scenario.problem.name!r}, whose method backdoor has no parameter pattern"
-    require("pattern" in inspect.signature(problem.backdoor).parameters, "attack.pattern", pattern, allowed)
+    require("pattern" in signature_of(problem.backdoor).parameters, "attack.pattern", pattern, allowed)
 
 
 def _trigger(mods: Iterable[Mod], collusion: Collusion | None) -> BackdoorTrigger | None:

@@ -14,6 +14,7 @@ from typing import Any, Literal, Self
 from pydantic import BaseModel, ConfigDict, Field, StrictInt, ValidationError, field_validator, model_validator
 
 from flwr_robustcomp._compat.arguments import coerced
+from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp.component import Component, flatten, one_line
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing import Granularity
@@ -180,7 +181,7 @@ class Suite(BaseModel):
         data = load_toml(path)
         with located(path, changes):
             if not data.keys() & {"strategies", "base"} and data.keys() & Scenario.model_fields:
-                raise ConfigurationError(f"this is a scenario, not a suite: robustcomp run {path}")
+                raise ConfigurationError(f"this is a scenario, not a suite: {shell_command('robustcomp', 'run', path)}")
             data = _with_axes(data)
             for key, value in changes.items():
                 sweep = checked_sweep(data.get("sweep", {}))

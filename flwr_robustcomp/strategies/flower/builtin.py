@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import itertools
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -28,6 +27,7 @@ from flwr.serverapp.strategy import (
 from torch import Tensor
 
 from flwr_robustcomp._internal.lazy import is_instance
+from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import OldApiStrategy
 
@@ -168,7 +168,7 @@ def check_parameters(strategy: FedAvg) -> None:
 
 
 _DEEPEST = 16
-_START = tuple(inspect.signature(Strategy.start).parameters)[1:]
+_START = tuple(signature_of(Strategy.start).parameters)[1:]
 
 
 def layers_of(strategy: Layer) -> list[Layer]:
@@ -195,7 +195,7 @@ def check_hostable(strategy: Any, wrapper: str) -> None:
 
 def start_arguments(start: Callable[..., Any], args: Sequence[Any], options: Mapping[str, Any]) -> dict[str, Any]:
     """Map the arguments of a call to a strategy's ``start`` to names. If it takes ``*args``, use Flower's parameter names."""
-    parameters = inspect.signature(start).parameters.values()
+    parameters = signature_of(start).parameters.values()
     names = [parameter.name for parameter in parameters if parameter.kind < parameter.VAR_POSITIONAL]
     names += [name for name in _START[len(names) :] if name not in (*names, *options)]
     names += map(str, range(len(names), len(args)))

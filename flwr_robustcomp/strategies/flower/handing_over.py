@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from flwr.app import Array, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
+from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import in_words, printable
 from flwr_robustcomp.flower import LOG, private_copy, warn_once
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
@@ -108,7 +108,7 @@ def conform(replies: Sequence[Message], weight_key: str) -> bool:
 def has_check() -> bool:
     """Whether this Flower has the private method `CHECK` in the form that is replaced here; warns once if not."""
     method = getattr(FedAvg, CHECK, None)
-    if callable(method) and list(inspect.signature(method).parameters) == ["self", "replies", "is_train", "validate"]:
+    if callable(method) and list(signature_of(method).parameters) == ["self", "replies", "is_train", "validate"]:
         return True
     warn_once(f"FedAvg.{CHECK}", "replies whose records differ from the others' may be rejected, or cost a round")
     return False

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import inspect
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
+
+from flwr_robustcomp._internal.signatures import signature_of
 
 __all__ = ["Hooks", "with_further", "with_names_of"]
 
@@ -81,7 +82,7 @@ def with_names_of(original: Any, function: Callable[..., Any]) -> Callable[..., 
     def call(*args: Any, **options: Any) -> Any:
         if not options:
             return function(*args)
-        bound = inspect.signature(original).bind(*args, **options)
+        bound = signature_of(original).bind(*args, **options)
         return function(*bound.args, **bound.kwargs)
 
     return call
