@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -36,7 +37,9 @@ def locked(folder: Path) -> Iterator[None]:
         try:
             yield
         finally:
-            # Delete before unlocking, or it could be the next run's file. Windows cannot delete open files.
+            # Delete before unlocking, or it could be the next run's file. Windows deletes no open file, so not that one either.
+            if sys.platform == "win32":
+                file.close()
             with contextlib.suppress(OSError):
                 (folder / LOCK_FILE).unlink()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import logging
 import os
 import sys
@@ -20,6 +19,7 @@ from rich.text import Text
 from typer.core import TyperCommand
 
 from flwr_robustcomp._internal.user_files import user_path
+from flwr_robustcomp.cli.encoding import substitute_missing_characters
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 
 if TYPE_CHECKING:
@@ -82,15 +82,14 @@ _err = _PlainConsole(stderr=True)
 
 
 class Command(TyperCommand):
-    """A command that expands ``~`` in path arguments, and escapes characters that stdout cannot encode."""
+    """A command that expands ``~`` in path arguments, and replaces characters that its output cannot encode."""
 
     def invoke(self, ctx: Any) -> Any:
-        """Expand ``~`` in path arguments, make stdout escape what it cannot encode, and run the command."""
+        """Expand ``~`` in path arguments, make the output replace what it cannot encode, and run the command."""
         for param in self.params:
             if param.type.name in ("path", "file", "directory") and param.name and (value := ctx.params.get(param.name)):
                 ctx.params[param.name] = list(map(user_path, value)) if isinstance(value, list | tuple) else user_path(value)
-        if isinstance(sys.stdout, io.TextIOWrapper):  # Windows redirects output in its legacy code page
-            sys.stdout.reconfigure(errors="backslashreplace")
+        substitute_missing_characters()
         return super().invoke(ctx)
 
 

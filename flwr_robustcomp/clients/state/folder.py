@@ -12,6 +12,7 @@ import copy
 import mmap
 import os
 import re
+import sys
 import zlib
 from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
@@ -83,7 +84,7 @@ class Filed(TypedRecord):
         return cls(run=run, version=version, sizes=tuple(sizes), checksum=checksum)
 
     def read_from(self, path: Path, empty: ArrayRecord) -> ArrayRecord:
-        """Return a record with the array names, dtypes and shapes of ``empty``, and the file's bytes, memory-mapped.
+        """Return a record with the array names, dtypes and shapes of ``empty``, and the file's bytes, mapped except on Windows.
 
         Raises `OSError` if the file is missing or unreadable, and `ValueError` if its size or checksum is wrong.
         """
@@ -91,7 +92,10 @@ class Filed(TypedRecord):
         with open_regular(path) as file:
             if (file_size := os.fstat(file.fileno()).st_size) != size or len(empty) != len(self.sizes):
                 raise ValueError(f"{path} has {file_size} bytes in the place of {size}")
-            whole = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+            if sys.platform == "win32":  # which cannot delete a file while any array still maps it
+                whole = memoryview(file.read())
+            else:
+                whole = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
         record, start, checksum = ArrayRecord(), 0, 0
         for (name, array), length in zip(empty.items(), self.sizes, strict=True):
             data = whole[start : start + length]
@@ -318,5 +322,5 @@ class _Files:
         named = {self.name(name, filed.version) for name, filed in before.items()}
         for path in folder.glob(f"robustcomp-{self.node}-*" if self.begins else f"{self._prefix}*"):
             if path.name not in named:
-                with contextlib.suppress(OSError):  # such as one that is still mapped, on Windows
+                with contextlib.suppress(OSError):  # such as one that is open in another program, on Windows
                     path.unlink()

@@ -16,14 +16,16 @@ import sys
 import tempfile
 import time
 import warnings
+import weakref
 import zipfile
 from collections.abc import Iterator
-from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout, suppress
+from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
 
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
+from flwr_robustcomp.simulations.apps.copies import close_logs, copy_writable, make_folder, remove_copy, restore, try_link
 from flwr_robustcomp.simulations.scenario import RunConfig, load_toml
 from flwr_robustcomp.simulations.scenario.flower_app import DESCRIBING, FlowerApp
 
@@ -109,9 +111,10 @@ class Workspace:
     """A temporary copy of a Flower app, made from its folder or from ZIP bytes. Runs use it one after another."""
 
     def __init__(self, origin: Path, shipped: bytes | None = None, sweep: str = "") -> None:
-        self._temporary = tempfile.TemporaryDirectory(prefix=f"robustcomp-{sweep}", ignore_cleanup_errors=True)
-        root = Path(self._temporary.name).resolve()
-        self.folder, self._pristine = _mirror(origin, root / "root"), root / "pristine"
+        temporary = Path(tempfile.mkdtemp(prefix=f"robustcomp-{sweep}")).resolve()
+        self._remove = weakref.finalize(self, remove_copy, temporary)
+        self._pristine = temporary / "pristine"
+        self.folder = make_folder(origin, temporary)
         if shipped is None:
             _copy(origin, self.folder)
         else:
@@ -120,7 +123,7 @@ class Workspace:
         self._pristine.mkdir()
         self._collected_at = time.process_time()
         for path in self._disposable():
-            path.rename(self._pristine / path.name)
+            shutil.move(path, self._pristine)
 
     def _disposable(self) -> list[Path]:
         return [path for path in self.folder.iterdir() if not (path.is_dir() and _DATA.fullmatch(path.name))]
@@ -131,12 +134,7 @@ class Workspace:
         if time.process_time() - self._collected_at > _COLLECT_SECONDS:
             gc.collect()  # dropped modules are reference cycles, and may hold whole models and data sets
             self._collected_at = time.process_time()
-        for path in self._disposable():
-            if path.is_dir() and not path.is_symlink():
-                shutil.rmtree(path)
-            else:
-                path.unlink()
-        shutil.copytree(self._pristine, self.folder, symlinks=True, dirs_exist_ok=True)
+        restore(self.folder, self._disposable(), self._pristine)
         # An imported module of the same name, such as an installed copy, would be run in the app's place.
         sources = [*self.folder.glob("*.py"), *self.folder.glob("*/__init__.py"), *self.folder.glob("src/*/__init__.py")]
         names = {path.parent.name if path.stem == "__init__" else path.stem for path in sources}
@@ -148,6 +146,7 @@ class Workspace:
         try:
             yield
         finally:
+            close_logs(self.folder)
             packages = {name.partition(".")[0] for name in self.modules()}
             for name in [name for name in sys.modules if name.partition(".")[0] in packages]:
                 del sys.modules[name]
@@ -173,7 +172,7 @@ class Workspace:
 
     def remove(self) -> None:
         """Delete this temporary copy of the app."""
-        self._temporary.cleanup()
+        self._remove()
 
 
 # Stays open until exit: an app's logging handlers keep a reference to this stream.
@@ -203,32 +202,19 @@ def remove_workspaces() -> None:
 def remove_workspaces_of(sweep: str) -> None:
     """Delete the temporary copies of apps that any process on this machine made for a sweep."""
     for folder in Path(tempfile.gettempdir()).glob(f"robustcomp-{sweep}*") if sweep else ():
-        shutil.rmtree(folder, ignore_errors=True)
-
-
-def _mirror(origin: Path, root: Path) -> Path:
-    """Recreate the absolute path ``origin`` under ``root``, and return the new, empty folder.
-
-    The siblings of ``origin`` and of its ancestors are symlinked into the new tree, so that a path such as ``../data`` works.
-    """
-    real, mirrored = Path(origin.anchor), root
-    for part in origin.parts[1:]:
-        (mirrored / part).mkdir(parents=True)
-        with suppress(OSError):  # unreadable, absent on a cluster, or a system without links
-            for neighbour in real.iterdir():
-                if neighbour.name != part:
-                    (mirrored / neighbour.name).symlink_to(neighbour)
-        real, mirrored = real / part, mirrored / part
-    return mirrored
+        remove_copy(folder)
 
 
 def _copy(origin: Path, folder: Path) -> None:
     for path in _entries(origin):
         copy = folder / path.relative_to(origin)
         if path.is_file():
-            shutil.copy(path, copy)
+            copy_writable(path, copy)
         elif path.is_symlink():
             target = path.resolve()
-            copy.symlink_to(folder / target.relative_to(origin) if target.is_relative_to(origin) else target)
+            if target.is_relative_to(origin):
+                target = folder / target.relative_to(origin)
+            if not try_link(copy, target, is_folder=True):
+                shutil.copytree(path, copy, copy_function=copy_writable)
         else:
             copy.mkdir()

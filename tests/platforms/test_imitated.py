@@ -13,6 +13,7 @@ from packaging.requirements import Requirement
 
 from flwr_robustcomp import Settings, configured_mod
 from flwr_robustcomp._internal.files import replace_file
+from flwr_robustcomp.clients.state.folder import Filed, hollow
 from flwr_robustcomp.compressors.coding import entropy
 from flwr_robustcomp.observers import MLflow
 from flwr_robustcomp.simulations import InProcessGrid
@@ -24,7 +25,7 @@ from flwr_robustcomp.strategies.research.node_vectors import VectorMemory
     [("linux", "x86_64", True), ("linux", "aarch64", False), ("darwin", "arm64", True), ("win32", "AMD64", True)],
 )
 def test_constriction_is_required_where_it_has_a_wheel(system, machine, has_wheel):
-    project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     (requirement,) = (Requirement(line) for line in project["dependencies"] if line.startswith("constriction"))
     assert requirement.marker.evaluate({"sys_platform": system, "platform_machine": machine}) == has_wheel
 
@@ -85,3 +86,13 @@ def test_mlflow_gets_names_that_it_accepts(system, name, logged, monkeypatch):
     with mock.patch.object(sys, "platform", system):
         MLflow("run").write(1, {name: 0.5})
     mlflow.log_metrics.assert_called_once_with({logged: 0.5}, step=1, run_id="run")
+
+
+def test_a_state_file_is_not_mapped_on_windows(tmp_path):
+    arrays = ArrayRecord({"residual": torch.arange(5.0)})
+    filed = Filed.write(tmp_path / "state", arrays, run=1, version=1)
+    with mock.patch.object(sys, "platform", "win32"):
+        loaded = filed.read_from(tmp_path / "state", hollow(arrays))
+    with open(tmp_path / "state", "r+b") as file:
+        file.write(b"a mapping would show this")
+    assert loaded["residual"].data == arrays["residual"].data
