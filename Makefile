@@ -13,6 +13,9 @@ INSTALL := @$(BIN)/python scripts/install.py --disable-pip-version-check --no-co
 unexport PYTHONDONTWRITEBYTECODE
 # Tests run on all cores, but those that start processes one after the other (tests/conftest.py).
 SPREAD := --numprocesses auto --maxprocesses 8 --dist loadgroup
+QUICK := -m pytest $(SPREAD) -m "not slow and not deployment"
+PLATFORMS := $(OUT)/platforms
+ARM_TESTS := $(addprefix tests/,kernels compressors wire downlink clients)
 
 # Flower and Ray send usage statistics and look for updates by default; nothing here does.
 export FLWR_TELEMETRY_ENABLED := 0
@@ -50,7 +53,7 @@ demo: $(DEMO_READY) ## Run two attacks on a ResNet under the default, FedAvg and
 	@OMP_NUM_THREADS=1 $(BIN)/robustcomp demo --out $(OUT)/demo
 
 test: $(READY) ## Run the quick tests
-	@$(BIN)/python -m pytest $(SPREAD) -m "not slow and not deployment"
+	@$(BIN)/python $(QUICK)
 
 lint: $(READY) ## Check style, format and the direction of imports
 	@$(BIN)/ruff check .
@@ -89,6 +92,22 @@ test-exhaustive: $(READY) ## Run all tests, with many more examples for the prop
 
 test-flower: $(READY) ## Try another Flower, VERSION=1.38 or nightly (default: the lowest declared versions): fast tests and flwr run; TOUCHES=1 for CI's part
 	@$(BIN)/python -m scripts.flower_version $(VERSION) --out $(OUT)/flower $(if $(TOUCHES),--touches) $(if $(PREPARE),--prepare)
+
+# The installers use the uv that comes with Flower.
+platform-%: $(READY)
+	@PATH="$(abspath $(BIN)):$$PATH" bash scripts/platforms/$*.sh $(PLATFORMS)/$*
+
+test-newest: platform-py314 ## Run the quick tests, or TESTS, on Python 3.14 (needs micromamba)
+	@$(PLATFORMS)/py314/python $(QUICK) $(TESTS)
+
+test-wine: platform-wine ## Run the quick tests, or TESTS, on Windows' Python under Wine (needs Debian 12 and micromamba)
+	@$(PLATFORMS)/wine/python $(QUICK) $(TESTS)
+
+test-arm: platform-arm ## Run the quick tests of the kernels, codecs, downlink and clients, or TESTS, on ARM under qemu (needs Debian 12)
+	@ROBUSTCOMP_KERNELS=portable $(PLATFORMS)/arm/python $(QUICK) $(or $(TESTS),$(ARM_TESTS))
+
+test-mixed: platform-wine platform-arm ## Train with the server here, one node under Wine and one on ARM
+	@NODE_PYTHONS=$(PLATFORMS)/wine/python:$(PLATFORMS)/arm/python $(BIN)/python -m pytest -s tests/platforms/test_mixed_nodes.py
 
 types: $(READY) ## Check types (mypy --strict)
 	@$(BIN)/mypy
@@ -136,7 +155,7 @@ wheels: $(READY) ## Build the source archive and the wheel of this system into o
 	$(INSTALL) '.[release]'
 	@$(BIN)/python -m scripts.wheels --out $(OUT)/dist
 
-release-check: $(DOCS_READY) docs ## Say what this clone lacks for a release; then build and try its files, and cut its notes from CHANGELOG.md
+release-check: $(DOCS_READY) docs test-mixed test-wine test-arm ## Test the emulated platforms, and say what this clone lacks for a release; then build and try its files, and cut its notes from CHANGELOG.md
 	$(INSTALL) '.[release]'
 	@$(BIN)/python -m scripts.release --out $(OUT)/dist
 
