@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 SPREAD := --numprocesses auto --maxprocesses 8 --dist loadgroup
 QUICK := -m pytest $(SPREAD) -m "not slow and not deployment"
 PLATFORMS := $(OUT)/platforms
-ARM_TESTS := $(addprefix tests/,kernels compressors wire downlink clients)
+ARM_TESTS := $(addprefix tests/,kernels compressors wire downlink strategies/downlink clients)
 
 # Flower and Ray send usage statistics and look for updates by default; nothing here does.
 export FLWR_TELEMETRY_ENABLED := 0
@@ -60,7 +60,7 @@ lint: $(READY) ## Check style, format and the direction of imports
 	@$(BIN)/ruff format --check .
 	@$(BIN)/lint-imports --no-cache
 
-check: test-site lint types test test-slow test-ulps test-deployment ## Run what CI runs, except the tests on the oldest Flower
+check: test-site lint types test test-slow test-ulps test-deployment ## Run what CI runs, except the tests on the oldest Flower and the newest Python
 
 pictures: $(READY) demo ## Photograph the demo's report and the live page for the manual (needs Chromium)
 	@$(BIN)/python -m tests.simulations.report $(OUT)/demo/report.html docs/images/report.png

@@ -25,6 +25,6 @@ def _quote_for_cmd(word: str) -> str:
         return word
     # The runtime halves the backslashes before a quote. It reads "" as one quote, which also keeps cmd.exe inside the quotes.
     escaped = re.sub(r'(\\+)(?=["%]|\Z)', r"\1\1", word).replace('"', '""')
-    # cmd.exe expands %NAME% even in quotes, and ^ escapes only outside them.
+    # cmd.exe expands %NAME% even in quotes. It leaves %"NAME"% alone, because no variable has that name.
     parts = [f'"{part}"' for part in escaped.split("%")]
-    return "^%".join(parts)
+    return "%".join(parts)

@@ -25,9 +25,9 @@ conda_environment() {
   micromamba create --quiet --yes --no-pyc --prefix "$folder/env" --override-channels --channel conda-forge "$@"
 }
 
-# PyTorch is not pinned here, because each installer chooses a build that brings no CUDA.
+# Each installer chooses a PyTorch that brings no CUDA. Later Pythons also get a later NumPy than the pinned one.
 python_packages() {
-  grep -v '^torch' constraints.txt >"$folder/constraints.txt"
+  grep -Ev '^(numpy|torch)' constraints.txt >"$folder/constraints.txt"
   CC=false uv pip install --quiet --constraints "$folder/constraints.txt" "$@"
 }
 

@@ -3,7 +3,7 @@ source "$(dirname "$0")/common.sh"
 
 install_platform() {
   conda_environment python=3.14 'pytorch=*=cpu_generic*'
-  python_packages --python "$folder/env/bin/python" --editable "$folder/tree[demo,test]"
+  python_packages --python "$folder/env/bin/python" --editable "$folder/tree[demo,test]" numpy==2.6.0
   cat >"$folder/python" <<END
 #!/bin/sh
 cd "$folder/tree" && exec "$folder/env/bin/python" "\$@"

@@ -5,7 +5,7 @@ install_platform() {
   conda_environment --platform win-64 python=3.12
   python_packages --python python3 --python-platform x86_64-pc-windows-msvc --python-version 3.12 --only-binary :all: \
     --target "$folder/env/Lib/site-packages" --requirements pyproject.toml --extra demo --extra test \
-    "$(grep '^torch==' constraints.txt)" pip hatchling editables
+    "$(grep '^torch==' constraints.txt)" numpy==2.6.0 pip hatchling editables
   # Without KMP_AFFINITY, PyTorch's OpenMP calls GetNumaNodeProcessorMaskEx, which Wine lacks.
   # Python finds its standard streams invalid if they are files, hence the pipes.
   cat >"$folder/wine" <<END

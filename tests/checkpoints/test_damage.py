@@ -62,7 +62,7 @@ def _refused(path: Path, match: str | None = None) -> Iterator[None]:
         yield
     line = str(caught.value)
     assert line.isprintable() and len(line) < 600
-    assert line.startswith("num_rounds must be") or (line.startswith("checkpoint must be") and str(path.parent) in line)
+    assert line.startswith("num_rounds must be") or (line.startswith("checkpoint must be") and path.parent.name in line)
 
 
 def _go_on(folder: Path, strategy: Strategy | None = None) -> None:

@@ -67,6 +67,7 @@ def test_a_killed_run_keeps_nobody_out(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.posix("deletes an open file")
 def test_a_lock_file_that_vanishes_is_made_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from flwr_robustcomp.checkpoints import lock
 

@@ -137,5 +137,10 @@ def test_a_folder_that_cannot_be_written_is_refused_in_one_line(tmp_path: Path) 
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigurationError, match=r"checkpoint must be a writable folder, got .*file"):
         write_snapshot(tmp_path / "file" / CHECKPOINT_FILE, _snapshot())
+
+
+@pytest.mark.posix("Windows reports a path below a file as missing")
+def test_a_path_below_a_file_is_refused_in_one_line(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("")
     with pytest.raises(ConfigurationError, match=r"checkpoint must be whole, got .*file"):
         read_snapshot(tmp_path / "file" / CHECKPOINT_FILE)

@@ -24,6 +24,7 @@ def victim(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("name", ["a.html", "a.part"])
+@pytest.mark.posix("makes a symbolic link")
 def test_a_link_is_replaced_and_not_followed(tmp_path: Path, victim: Path, name: str) -> None:
     (tmp_path / name).symlink_to(victim)
     replace_file(tmp_path / "a.html", b"new")
@@ -42,6 +43,7 @@ def test_a_failed_write_leaves_the_old_file(victim: Path) -> None:
 
 
 @pytest.mark.parametrize("append", [True, False])
+@pytest.mark.posix("makes a symbolic link and a named pipe")
 def test_what_is_no_file_is_not_opened(tmp_path: Path, victim: Path, append: bool) -> None:
     (tmp_path / "link").symlink_to(victim)
     (tmp_path / "dangling").symlink_to(tmp_path / "nowhere")
@@ -67,6 +69,7 @@ def _lock(folder: Path) -> None:
         ("r.jsonl", lambda folder: Recorder(folder / "r.jsonl")),
     ],
 )
+@pytest.mark.posix("makes a symbolic link")
 def test_links_are_refused_in_one_line(tmp_path: Path, victim: Path, name: str, write: Callable[[Path], object]) -> None:
     (tmp_path / name).symlink_to(victim)
     with pytest.raises((ConfigurationError, OSError), match=f"{name} must be a file of its own, got a link"):
@@ -74,6 +77,7 @@ def test_links_are_refused_in_one_line(tmp_path: Path, victim: Path, name: str, 
     assert victim.read_text() == "mine"
 
 
+@pytest.mark.posix("makes a symbolic link and a named pipe")
 def test_a_snapshot_follows_no_link_and_waits_for_no_pipe(tmp_path: Path, victim: Path) -> None:
     (tmp_path / "checkpoint.part").symlink_to(victim)
     os.mkfifo(path := tmp_path / "checkpoint.npz")
@@ -84,6 +88,7 @@ def test_a_snapshot_follows_no_link_and_waits_for_no_pipe(tmp_path: Path, victim
     assert read_snapshot(path) is not None
 
 
+@pytest.mark.posix("makes a symbolic link")
 def test_only_links_inside_the_folder_are_foreign(tmp_path: Path) -> None:
     (folder := tmp_path / "folder").mkdir()
     (tmp_path / "mine").symlink_to(folder)

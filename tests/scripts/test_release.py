@@ -16,6 +16,8 @@ FILES = ("pyproject.toml", "CITATION.cff", "CHANGELOG.md", "flwr_robustcomp/_int
 @pytest.fixture
 def clone(tmp_path: Path) -> Path:
     """Return a folder with the files that have to agree, in Git, with a release's changelog."""
+    if shutil.which("git") is None:
+        pytest.skip("git is not installed")
     (tmp_path / "flwr_robustcomp/_internal").mkdir(parents=True)
     for file in FILES:
         shutil.copy(ROOT / file, tmp_path / file)

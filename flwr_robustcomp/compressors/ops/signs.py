@@ -320,6 +320,8 @@ def sign_dots(bitmaps: Sequence[bytes], x: Doubles, sizes: Sequence[int]) -> Dou
 
 def _dot_with_numpy(out: Doubles, bitmaps: Sequence[bytes], x: Doubles, pieces: Pieces) -> None:
     """Add the inner products of m sign bitmaps with x to ``out``, one row per coordinate range in ``pieces``, with NumPy."""
+    if not bitmaps:
+        return
     rows = bitmap_rows(bitmaps)
     for out_row, start, stop in zip(out, pieces.starts[:-1].tolist(), pieces.starts[1:].tolist(), strict=True):
         words = words_of(rows, start, stop - start, 1)[:, 0]  # (m, words)

@@ -216,7 +216,12 @@ def test_records_of_the_app_stay_where_they_are_and_no_name_leaves_the_folder(tm
     assert all(node.saved.state[name] == record for name, record in own.items())
     assert node.saved.state["my.file"] == ConfigRecord({"a": 1})
     assert {path.parent for path in tmp_path.rglob("*") if path.is_file()} == {folder}
-    assert all(path.stat().st_mode & 0o077 == 0 for path in folder.iterdir()), "what a node keeps is private"
+
+
+@pytest.mark.posix("reads permission bits")
+def test_the_files_are_private(tmp_path: Path) -> None:
+    Node(tmp_path).ask(RecordDict({"arrays": to_arrays(model(0))}))
+    assert {path.stat().st_mode & 0o077 for path in tmp_path.iterdir()} == {0}
 
 
 @pytest.mark.slow
@@ -260,7 +265,7 @@ def test_runs_are_the_same_whatever_a_node_keeps(
         ({"robustcomp.state_folder": "state"}, "robustcomp.state_folder must be an absolute path, got 'state'"),
         ({"robustcomp.state_folder": 3}, "robustcomp.state_folder must be an absolute path, got 3"),
         ({"robustcomp-state": "/x"}, "robustcomp-state is no setting of a node, allowed: robustcomp.state_folder"),
-        ({"robustcomp.state_folder": "/x", "robustcomp.trim": 1}, "robustcomp.trim is no setting of a node"),
+        ({"robustcomp.state_folder": str(Path.cwd()), "robustcomp.trim": 1}, "robustcomp.trim is no setting of a node"),
     ],
 )
 def test_a_setting_that_cannot_work_is_one_line(config: dict[str, Any], line: str) -> None:
@@ -269,6 +274,7 @@ def test_a_setting_that_cannot_work_is_one_line(config: dict[str, Any], line: st
     assert str(raised.value).startswith(line)
 
 
+@pytest.mark.posix("the page's path has no drive")
 def test_flower_reads_the_line_of_the_page() -> None:
     page = (Path(__file__).parents[3] / "docs/deployment.md").read_text(encoding="utf-8")
     line = next(line for line in page.replace("\\\n", "").splitlines() if line.startswith("flower-supernode"))
@@ -276,6 +282,6 @@ def test_flower_reads_the_line_of_the_page() -> None:
     assert state_folder(parse_config_args([option])) == Path("/var/lib/flower-state").absolute()
 
 
-def test_dashes_and_underscores_mean_the_same() -> None:
-    assert state_folder({"robustcomp.state-folder": "/x"}) == state_folder({SETTING: "/x"}) == Path("/x").absolute()
+def test_dashes_and_underscores_mean_the_same(tmp_path: Path) -> None:
+    assert state_folder({"robustcomp.state-folder": str(tmp_path)}) == state_folder({SETTING: str(tmp_path)}) == tmp_path
     assert state_folder({"partition-id": 1}) is None

@@ -10,6 +10,7 @@ import torch
 
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, L1Sign, NonZeros, Payload, RotatedQuantizer
 from flwr_robustcomp.compressors.ops import products as dots
+from flwr_robustcomp.kernels import library
 from tests.compressors.samples import ALL, DTYPE_LIST, SOME, gaussian, rng
 from tests.support.effort import in_turn
 
@@ -44,7 +45,9 @@ def test_the_dense_vector_may_have_any_dtype(compressor: Compressor) -> None:
 
 @pytest.mark.parametrize("compressor", SOME, ids=repr)
 def test_no_payloads_give_an_empty_vector(compressor: Compressor) -> None:
-    assert compressor.dot([], torch.ones(8)).shape == (0,)
+    for target in library.available():
+        with library.using(target):
+            assert compressor.dot([], torch.ones(8)).shape == (0,)
 
 
 @pytest.mark.parametrize("compressor", SOME, ids=repr)

@@ -245,7 +245,7 @@ def test_making_a_model_leaves_torchs_generator_alone() -> None:
         ({"model": f"{__name__}:ThreeClasses"}, ["problem.model", "10 logits"]),
         ({"data": "imagenet"}, ["problem.data", "cifar10, csv, digits, folder, mnist"]),
         ({"data": "folder"}, ["problem.data_dir", "IDX"]),
-        ({"data": "mnist", "data_dir": "/no/such/folder"}, ["data_dir", "/no/such/folder"]),
+        ({"data": "mnist", "data_dir": "/no-such-folder"}, ["data_dir", "no-such-folder"]),
         ({"partition": "alphabet"}, ["problem.partition", "dirichlet, iid, log-normal, rare-classes, shards, sizes"]),
         ({"partition": "dirichlet", "alpha": 0.0}, ["problem.alpha", "positive"]),
         ({"partition": "sizes", "sizes": [1, 2]}, ["problem.sizes", "6 nodes"]),

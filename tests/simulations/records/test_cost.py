@@ -26,6 +26,7 @@ def test_a_run_that_ended_before_its_first_round_has_no_seconds_per_round() -> N
     assert Meter().cost()["seconds_per_round"] is None
 
 
+@pytest.mark.posix("the peak comes from getrusage")
 def test_the_peak_is_in_bytes_and_of_this_run() -> None:
     large = Meter()
     ballast = np.ones(30_000_000)  # 240 MB

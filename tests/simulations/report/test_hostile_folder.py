@@ -25,6 +25,7 @@ def _start(folder: Path, **suites: dict[str, Any]) -> None:
     (folder / RUNS_FILE).write_text(json.dumps(start) + "\n")
 
 
+@pytest.mark.posix("makes a symbolic link")
 def test_links_do_not_lead_out(tmp_path: Path) -> None:
     (folder := tmp_path / "folder").mkdir()
     (outside := tmp_path / "outside").mkdir()

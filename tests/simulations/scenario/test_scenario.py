@@ -223,7 +223,7 @@ def test_equal_problems_are_made_once_for_many_scenarios(monkeypatch: pytest.Mon
 def test_a_missing_file_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"file must be readable, got '.*nowhere\.toml': No such file"):
         Scenario.from_toml(tmp_path / "nowhere.toml")
-    with pytest.raises(ConfigurationError, match="Is a directory"):
+    with pytest.raises(ConfigurationError, match=r"Is a directory|Permission denied"):
         Scenario.from_toml(tmp_path)
 
 

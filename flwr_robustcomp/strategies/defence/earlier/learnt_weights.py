@@ -210,8 +210,8 @@ class LearntWeights(Stage):
         if not (state := super().load(records)):
             return _State(Reputation(), 0.0)
         fields, signed = len(Standing._fields), state.get("standing", np.zeros(()))
-        finite = {name: np.where(np.isfinite(array), array, -1) for name, array in (state | {"standing": abs(signed)}).items()}
-        self.checked(finite, nodes=(signed.size // fields, 8), standing=(signed.size // fields, fields), scalars=(3,))
+        count = signed.size // fields
+        self.finite(state, signed=("standing",), nodes=(count, 8), standing=(count, fields), scalars=(3,))
         nodes = ids_from_bytes(state["nodes"])
         noise, rounds, root_norm = state["scalars"].tolist()
         agreement = Agreement.restored(RecordDict({RECORD: records[_FALLBACK]} if _FALLBACK in records else {}))
