@@ -107,7 +107,8 @@ test-arm: platform-arm ## Run the quick tests of the kernels, codecs, downlink a
 	@ROBUSTCOMP_KERNELS=portable $(PLATFORMS)/arm/python $(QUICK) $(or $(TESTS),$(ARM_TESTS))
 
 test-mixed: platform-wine platform-arm ## Train with the server here, one node under Wine and one on ARM
-	@NODE_PYTHONS=$(PLATFORMS)/wine/python:$(PLATFORMS)/arm/python $(BIN)/python -m pytest -s tests/platforms/test_mixed_nodes.py
+	@NODE_PYTHONS=$(PLATFORMS)/wine/python:$(PLATFORMS)/arm/python \
+		$(BIN)/python -m pytest -rP --show-capture=stdout tests/platforms/test_mixed_nodes.py
 
 types: $(READY) ## Check types (mypy --strict)
 	@$(BIN)/mypy

@@ -16,7 +16,7 @@ def shell_command(*words: str | os.PathLike[str]) -> str:
     """Join a program and its arguments, and quote those that need it."""
     if sys.platform == "win32":
         return " ".join(_quote_for_cmd(os.fspath(word)) for word in words)
-    return shlex.join(map(os.fspath, words))
+    return shlex.join(os.fspath(word) for word in words)
 
 
 def _quote_for_cmd(word: str) -> str:
