@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
+from unittest import mock
 
 import numpy as np
 from flwr.app import Context, Message
@@ -18,6 +19,7 @@ from flwr.server.strategy import Strategy
 from flwr_robustcomp.clients.old_api import is_old, through_old_api
 from flwr_robustcomp.flower import server_context
 from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.strategies.nodes import sampling
 
 NDArrays = list[Any]
 
@@ -85,7 +87,8 @@ def run(app: ClientApp, make: Callable[[], Strategy], *, nodes: int = 4, rounds:
         made.append(_remembering(make()))
         return ServerAppComponents(strategy=made[0], config=ServerConfig(num_rounds=rounds))
 
-    with OneByOne(app, nodes, run_config=run_config) as grid:
+    # The server would wait for seconds in case more nodes join.
+    with OneByOne(app, nodes, run_config=run_config) as grid, mock.patch.object(sampling, "_PAUSE", 0.001):
         ServerApp(server_fn=server_fn)(grid, server_context(grid.run.run_id, run_config))
     return made[0]
 
