@@ -18,8 +18,6 @@ _SUBSTITUTES = {
     "\N{MIDDLE DOT}": "-",
     "\N{LESS-THAN OR EQUAL TO}": "<=",
     "\N{GREATER-THAN OR EQUAL TO}": ">=",
-    "\N{GREEK SMALL LETTER DELTA}": "delta",
-    "\N{GREEK SMALL LETTER LAMDA}": "lambda",
     "\N{HORIZONTAL ELLIPSIS}": "...",
 }
 
