@@ -225,7 +225,9 @@ class LearntWeights(Stage):
         nodes = ids_from_bytes(state["nodes"])
         noise, rounds, root_norm = state["scalars"].tolist()
         agreement = Agreement.restored(RecordDict({RECORD: records[_FALLBACK]} if _FALLBACK in records else {}))
-        return _State(Reputation(dict(zip(nodes, signed.tolist(), strict=True)), noise, int(rounds)), root_norm, agreement)
+        return _State(
+            Reputation(dict(zip(nodes, state["standing"].tolist(), strict=True)), noise, int(rounds)), root_norm, agreement
+        )
 
 
 def _amended(survivors: Survivors, **fields: Any) -> Survivors:
