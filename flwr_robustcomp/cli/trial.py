@@ -234,7 +234,8 @@ def _print_verdict(verdict: Verdict) -> None:
     if verdict.diff:
         typer.echo()
         for line in verdict.diff.removesuffix("\n").split("\n"):  # not through rich, which would expand tabs
-            typer.secho(line, fg={"+": "green", "-": "red"}.get(line[:1]))
+            shown = line.removesuffix("\r") if sys.platform == "win32" else line  # its streams add that themselves
+            typer.secho(shown, fg={"+": "green", "-": "red"}.get(line[:1]))
     for source in verdict.tables:
         first, *others = source.header
         columns = (Column(name, justify="right", overflow="fold") for name in others)

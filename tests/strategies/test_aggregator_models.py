@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from flwr_robustcomp import Aggregator, ConfigurationError
+from flwr_robustcomp import Aggregator, ConfigurationError, Identity, RobustCompressed
 from tests.support.federation import Federation, noise
 
 NODES = 7
@@ -213,8 +213,11 @@ def test_a_pickle_without_the_newer_attributes_goes_on():
     plain = Aggregator(1, shapes=[(4, 10), (10,)], momentum=True, seed=0)
     plain(noise(0, shape=(5, 50)))
     older = copy.copy(plain)
-    released = ("weights", "_strategy", "_shapes", "_rounds", "_warning", "_ids", "_model")
+    released = ("weights", "_shapes", "_rounds", "_warning", "_ids", "_model")
     older.__dict__ = {name: vars(plain)[name] for name in released}
+    older._strategy = RobustCompressed(compressor=Identity(), trim=1, filters=plain._chain.stages, seed=0)
+    older._strategy._states = plain._states
+    older = pickle.loads(pickle.dumps(older))
     assert older(noise(1, shape=(5, 50))).tolist() == plain(noise(1, shape=(5, 50))).tolist()
 
 
