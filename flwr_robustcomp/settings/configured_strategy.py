@@ -251,7 +251,7 @@ def _voiding_privacy(strategy: Any, settings: Settings, options: Mapping[str, An
         voiding.append(f"{TABLE}.strategy.roster")
     if options.get("weighting", "equal") != "equal":
         voiding.append(f"{TABLE}.strategy.weighting")
-    voiding += [name for name in ("root", "stages", "step") if options.get(name)]
+    voiding += [name for name in ("root", "stages", "step") if options.get(name) not in (None, {})]
 
     if settings.step is not None and settings.step.name != "plain":
         voiding.append(f"{TABLE}.step")

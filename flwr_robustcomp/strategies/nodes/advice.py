@@ -55,7 +55,7 @@ class Remedies:
         """Return what to check at a finding's node, and what to do if its data are the cause.
 
         Wrong labels look just like rare data, so only clean examples can settle that. Trust is safe for the ``trustable``
-        nodes, whose updates point the others' way and so cannot turn the step. For one that is ``held`` back, it is a risk.
+        nodes, whose updates point the others' way and so cannot turn the step. For a ``held`` new site, it is a risk.
         """
         advice = self._checks(finding, trustable)
         node = finding.node

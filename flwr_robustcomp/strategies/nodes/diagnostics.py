@@ -126,7 +126,9 @@ class NodeWatch(BaseModel):
             report.round_,
             evidence,
             trusted=lambda node: roster is not None and roster[node].trusted,
-            advice=lambda finding: remedies.for_node(finding, self.findings.trustable, self.findings.told_held),
+            advice=lambda finding: remedies.for_node(
+                finding, self.findings.trustable, self.findings.told_held.intersection(evidence.new_sites)
+            ),
         )
         arisen = grouped(finding for finding in news if not finding.cleared)
         repliers = len({*evidence.fresh, *evidence.symptoms} - {ROOT})

@@ -151,7 +151,8 @@ class SymptomTracker(BaseModel):
             self.calm[node] = 0
             return None
         harmed_lately = node in self.harmed and round_ - self.harmed[node] < _CLEARING
-        if harmed_lately and candidate is not None and candidate.kind == OTHER_INPUTS != current.kind:
+        blames_inputs = candidate is not None and candidate.kind == OTHER_INPUTS
+        if harmed_lately and blames_inputs and current.kind != OTHER_INPUTS:
             return None
         self.calm[node] += 1
         has_lapsed = self.calm[node] >= _CLEARING

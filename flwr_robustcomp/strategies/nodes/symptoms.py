@@ -158,6 +158,8 @@ class Evidence:
         self.fresh = [node for node in nodes if node not in report.staleness or node in report.overdue]
         if self.heard_root:
             self.fresh.append(ROOT)
+        if statistics.median(self.agreement.values() or [0]) >= AGREEING:  # so the model is not yet trained
+            self.new_sites = ()
         of_updates = self._compare_updates(report, {**report.norms, **screened.norms, **screened.full_norms}, uses_root)
         lone = {node: Symptom("lone array", array=name) for name, trainers in self.silenced.items() for node in trainers}
         huge = {node: symptom for node, symptom in of_updates.items() if symptom.kind == "huge"}
@@ -221,9 +223,7 @@ class _Peers:
         self.usual_agreement = statistics.median(self.agreement.values() or [0])
         deviation = _median(abs(cosine - self.usual_agreement) for cosine in self.agreement.values())
         self.far_cosine = max(_FAR_COSINE, _FAR_DEVIATIONS * deviation)
-        self.new_sites: Collection[int] = ()
-        if self.usual_agreement < AGREEING:  # as on a trained model
-            self.new_sites = evidence.new_sites
+        self.new_sites = evidence.new_sites
 
     def _relative_lengths(self) -> dict[int, float]:
         """Return the lengths of the fresh updates. A stale one is longer for no fault of its own."""
@@ -245,7 +245,7 @@ class _Peers:
             return symptom
         verdict = self.report.filtered.get(node)
         stage = "the defence" if verdict is None else verdict.filter
-        points_back = self.agreement.get(node, 0) < -self.usual_agreement < -AGREEING
+        points_back = self.usual_agreement > AGREEING and self.agreement.get(node, 0) < -self.usual_agreement
         return symptom._replace(share=self._share_of_fedavg(node), detail=stage, harmful=stage in _JUDGES or points_back)
 
     def _share_of_fedavg(self, node: int) -> float:

@@ -139,7 +139,7 @@ def test_the_line_fits_the_cause_and_keeps_the_roster(claims, factor, key, caplo
     assert ["root=" in line for line in earlier] == [True] * (key == "weighting")
     assert f"partition-0 [{FIRST}]" in warning
     if key is None:  # a node that opposes the others may have a bug
-        assert "root=" in warning and "weighting" not in warning and " 0% " in warning
+        assert "root=" in warning and "run config" not in warning and "trust" not in warning
         return
     line = pasted(caplog)["strategy"]
     assert list(line) == [key]
