@@ -76,7 +76,15 @@ class Comparison(Stage):
     as the model converges, so it is averaged over the rounds without a common direction, in which no attack is being undone.
 
     A node's first update shows whether it is typical, in whichever round it comes. Near the optimum, only that tells a node
-    that begins to reverse its update from a site with a feature shift.
+    that begins to reverse its update from a site with a feature shift. A node is atypical if that update had at most half of
+    the median support. In a round without a common direction, it is atypical if the update was among the t longest, or over
+    1.5 times as long as the median.
+
+    An atypical node is among `Directions.differing` while its last and present updates both oppose the m nodes mildly:
+
+        -min(3 / (m - 1), agreement - the median support) <= support < 0.
+
+    A run from a trained model never saw the nodes agree, so it takes the consistency for the agreement if that is larger.
 
     Parameters
     ----------

@@ -79,6 +79,13 @@ class InputWatch(Stage):
     in units of what chance and the other nodes reach (`novelty`). A node is named once that has stayed above ``notable``.
     Trusted nodes are not watched.
 
+    The multiple is min(2.5, 1.3 + 8 c^2), where the *contrast* c is the profiles' median L1 distance from equal shares. So it
+    is smaller where Adam has evened them out. In each array, at most t nodes have a novelty above 1.
+
+    A look reads 32 consecutive rows of each watched array, from a secret offset. The stage looks in the first four rounds, then
+    in a secret one of every four, and while evidence is building up. It keeps one number for each node and input, up to 16 MiB
+    and 4,096 nodes. Beyond that it forgets the nodes that it has not seen for longest, and the named ones last.
+
     Parameters
     ----------
     memory : float
@@ -230,8 +237,10 @@ class InputScreen(InputWatch):
 
         max(novelty, the remembered novelty) > 1.
 
-    All named nodes are dropped too, if enough others remain. A sample can hold more attackers by chance, so among sampled nodes
-    the stage expects up to 2t with a trigger, and a ``notable`` novelty counts as being named.
+    All named nodes are dropped too, if most of the round and over 2t updates remain, and no size is declared or believed.
+
+    A sample can hold more attackers by chance. So among sampled nodes, the allowance comes from the (2t + 1)-th largest share,
+    or from the median if that is larger, and a ``notable`` novelty counts as being named.
 
     Examples
     --------
