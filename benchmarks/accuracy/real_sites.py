@@ -22,7 +22,7 @@ from torch.nn import functional
 
 from benchmarks.accuracy import real_data
 from benchmarks.accuracy.sites import Site, accuracy
-from benchmarks.pretrained.apps import RESULTS, append_run, read_runs
+from benchmarks.pretrained.apps import RESULTS, run_once
 from flwr_robustcomp import configured_mod, configured_strategy
 from flwr_robustcomp.simulations import InProcessGrid
 
@@ -42,11 +42,17 @@ class DataSet:
     newcomer: int  # the site that joins the trained model
     batch_norm: bool = False
 
+    @property
+    def folder(self) -> str:
+        """The name of the folder that has the files."""
+        return self.read.__name__
+
 
 _SGD = functools.partial(torch.optim.SGD, momentum=0.9)
 _ADAM = functools.partial(torch.optim.Adam, lr=0.002)
 DATA_SETS = {
     "digits": DataSet(real_data.digits, 64, functools.partial(_SGD, lr=0.05), newcomer=0),
+    "digits-adam": DataSet(real_data.digits, 64, _ADAM, newcomer=0),
     "gas": DataSet(real_data.gas, 128, functools.partial(_SGD, lr=0.02), newcomer=0),
     "speech": DataSet(real_data.speech, 64, _ADAM, newcomer=3, batch_norm=True),
     "air": DataSet(real_data.air, 64, _ADAM, newcomer=10),
@@ -55,7 +61,11 @@ DATA_SETS = {
 WRONG_WEIGHTS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "reversed": lambda old, new: old - 3 * (new - old),
     "difference": lambda old, new: new - old,
-    "erasing": lambda old, new: 0.8 * old,  # an attack that passes for a new site
+    # These attacks pass for a new site.
+    "erasing": lambda old, new: 0.8 * old,
+    "posing": lambda old, new: (
+        old - 3 * (new - old)
+    ),  # its first update is twice as long, so that the later ones seem to shrink
 }
 """What a faulty site returns in place of its new weights. The other fault is "shuffled" labels."""
 
@@ -120,6 +130,8 @@ class _Federation:
         if fault in WRONG_WEIGHTS:
             for name, parameter in self.network.named_parameters():
                 parameter.data = WRONG_WEIGHTS[fault](old[name], parameter.data)
+                if fault == "posing" and not self.curve:
+                    parameter.data += parameter.data - old[name]
         return RecordDict({"arrays": self.arrays(), "metrics": MetricRecord({"num-examples": len(labels)})})
 
     def arrays(self) -> ArrayRecord:
@@ -171,12 +183,12 @@ def measure(data: Path, name: str, case: str, server: str, seed: int) -> Scores:
 
 def _mean(options: argparse.Namespace, name: str, case: str, server: str) -> Scores:
     """Return the mean over the seeds, and measure the runs that the file lacks."""
-    runs = []
-    for seed in options.seeds:
+
+    def run_of(seed: int) -> dict[str, Any]:
         key = {"data": name, "case": case, "server": server, "seed": seed}
-        if not read_runs(options.out, **key):
-            append_run(options.out, key | measure(options.data, name, case, server, seed)._asdict())
-        runs.append(read_runs(options.out, **key)[0])
+        return run_once(options.out, key, lambda: measure(options.data, name, case, server, seed)._asdict())
+
+    runs = [run_of(seed) for seed in options.seeds]
     return Scores(np.mean([run["sites"] for run in runs], axis=0).tolist(), float(np.mean([run["pooled"] for run in runs])))
 
 
@@ -212,8 +224,9 @@ def main() -> None:
     for name in DATA_SETS:
         for case in ("scratch", "cut", "trained", *FAULTS):
             if re.search(options.only, f"{name}/{case}"):
-                if not (options.data / name).is_dir():
-                    parser.error(f"data must hold the folder {name}, got {str(options.data)!r}")
+                folder = DATA_SETS[name].folder
+                if not (options.data / folder).is_dir():
+                    parser.error(f"data must hold the folder {folder}, got {str(options.data)!r}")
                 print(f"{name}/{case}: {_summary(options, name, case)}", flush=True)
 
 

@@ -21,7 +21,7 @@ from flwr.serverapp.strategy import FedAvg, FedTrimmedAvg
 from torch import Tensor, nn
 from torch.nn import functional
 
-from benchmarks.pretrained.apps import RESULTS, append_run, read_runs
+from benchmarks.pretrained.apps import RESULTS, run_once
 from flwr_robustcomp import configured_mod, configured_strategy
 from flwr_robustcomp._internal.tables import read_table
 from flwr_robustcomp.simulations import InProcessGrid
@@ -212,12 +212,12 @@ def measure(data: Path, name: str, server: str, seed: int) -> list[float]:
 
 def _mean_accuracies(options: argparse.Namespace, name: str, server: str) -> list[float]:
     """Return each site's mean accuracy over the seeds, and measure the runs that the file lacks."""
-    runs = []
-    for seed in options.seeds:
+
+    def run_of(seed: int) -> dict[str, Any]:
         case = {"federation": name, "server": server, "seed": seed}
-        if not read_runs(options.out, **case):
-            append_run(options.out, case | {"accuracy": measure(options.data, name, server, seed)})
-        runs.append(read_runs(options.out, **case)[0]["accuracy"])
+        return run_once(options.out, case, lambda: {"accuracy": measure(options.data, name, server, seed)})
+
+    runs = [run_of(seed)["accuracy"] for seed in options.seeds]
     return [fmean(site) for site in zip(*runs, strict=True)]
 
 

@@ -17,7 +17,7 @@ from benchmarks.pretrained import training
 from benchmarks.pretrained.apps import RESULTS
 
 SEED = 0
-FOLDERS = ("fashion-mnist", "heart", "shakespeare", "mnist", *real_sites.DATA_SETS)
+FOLDERS = ("fashion-mnist", "heart", "shakespeare", "mnist", *sorted({real.folder for real in real_sites.DATA_SETS.values()}))
 
 
 def _site(name: str, site: int, data: Path) -> float:
@@ -52,6 +52,7 @@ CELLS: dict[str, Callable[[Path], float]] = {
     **{f"{name}, the worst site": partial(_real, name, "scratch") for name in real_sites.DATA_SETS},
     **{f"{name}, a new site": partial(_real, name, "trained") for name in real_sites.DATA_SETS},
     "digits, a new site and a reversal": partial(_real, "digits", "reversed"),
+    "the same under Adam": partial(_real, "digits-adam", "reversed"),
     "a pale site of 3": partial(_site, "pale-3", -1),
     "a shifted site that joins late": partial(_site, "shifted-4-late", -1),
     "a shifted site, CNN with BatchNorm": partial(_site, "cnn-shifted-4-adam", -1),

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import torch
 
 from benchmarks.byzfl_loop.training import DEFAULT, HONEST, Case, train
-from benchmarks.pretrained.apps import RESULTS, append_run, read_runs
+from benchmarks.pretrained.apps import RESULTS, run_once
 
 SIMILARITIES = (1.0, 0.33, 0.0)
 RULES = (
@@ -62,10 +62,8 @@ def best_rule(rules: Sequence[str], accuracy: Callable[[str, str], float]) -> Wo
 
 
 def _final_accuracy(case: Case, options: argparse.Namespace) -> float:
-    fields = case._asdict()
-    if not read_runs(options.out, **fields):
-        append_run(options.out, fields | {"accuracy": train(case, options.data)})
-    return float(read_runs(options.out, **fields)[0]["accuracy"][-1])
+    run = run_once(options.out, case._asdict(), lambda: {"accuracy": train(case, options.data)})
+    return float(run["accuracy"][-1])
 
 
 def _row(options: argparse.Namespace, cell: tuple[float, int]) -> str:

@@ -7,6 +7,7 @@ import importlib
 import json
 import sys
 import tomllib
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -59,6 +60,13 @@ def read_runs(file: Path, **fields: object) -> list[dict[str, Any]]:
     """Return the finished runs of a JSON Lines file that have these values."""
     lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
     return [run for run in map(json.loads, lines) if fields.items() <= run.items()]
+
+
+def run_once(file: Path, case: dict[str, Any], measure: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    """Return a case's run from the file, and measure it first if the file lacks it."""
+    if not read_runs(file, **case):
+        append_run(file, case | measure())
+    return read_runs(file, **case)[0]
 
 
 def append_run(file: Path, run: dict[str, Any]) -> None:

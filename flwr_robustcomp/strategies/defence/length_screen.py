@@ -17,6 +17,7 @@ from flwr_robustcomp.filters.length import length_limit
 from flwr_robustcomp.filters.weights import relative_sizes
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, LONGEST
 from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.notes import GrownUpdates
 from flwr_robustcomp.strategies.defence.stage import Excuse, Stage
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
@@ -27,6 +28,9 @@ __all__ = ["NORM_MARGIN", "LengthScreen", "overlong", "without_overflows"]
 
 NORM_MARGIN = 1.5
 """The factor on a norm that only estimates how long an honest update may be, such as the median."""
+
+_STEADY = 1.1
+"""The factor by which a node's norm may vary between rounds, from its batches alone."""
 
 
 @dataclass(frozen=True)
@@ -90,6 +94,7 @@ class LengthScreen(Stage):
             first_lengths = {node: length for node, length in lengths.items() if length} | state.get("first", {})
             state = {**state, "first": first_lengths}
             survivors = survivors.with_note(_new_sites(survivors, first_lengths))
+            survivors = survivors.with_note(_grown(lengths, first_lengths, survivors.budget.expected(self.trim)))
         if self.excuses:
             dropped |= self._unexplained(survivors)
         return _without(survivors, dropped), state
@@ -153,6 +158,13 @@ def _new_sites(survivors: Survivors, first_lengths: Mapping[int, float]) -> _New
     model_norm = math.hypot(*filter(math.isfinite, array_norms))  # a mask can hold infinities
     unfolded_norms = np.hypot.reduce(round_.array_norms() / np.sqrt(round_.folding.gains), axis=1)
     return _NewSites(frozenset(compress(round_.nodes, steady & (unfolded_norms < model_norm / 2))))
+
+
+def _grown(lengths: Mapping[int, float], first_lengths: Mapping[int, float], trim: int) -> GrownUpdates:
+    """Find the updates that have grown more than an honest one. All grow while a learning rate warms up."""
+    growth = {node: length / first_lengths[node] for node, length in lengths.items() if first_lengths.get(node)}
+    vouched = max([_STEADY, *sorted(growth.values(), reverse=True)[trim:]])
+    return GrownUpdates(frozenset(node for node, factor in growth.items() if factor > vouched))
 
 
 def overlong(survivors: Survivors, limit: float, *, by_claims: bool) -> Mask:

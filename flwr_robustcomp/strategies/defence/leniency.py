@@ -19,7 +19,7 @@ from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.strategies.core.next_model import new_buffers
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.length_screen import NORM_MARGIN
-from flwr_robustcomp.strategies.defence.notes import Directions, RelaxedLimits
+from flwr_robustcomp.strategies.defence.notes import Directions, GrownUpdates, RelaxedLimits
 from flwr_robustcomp.strategies.defence.stage import Excuse, Notice, Stage, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
@@ -49,6 +49,9 @@ class Leniency(Stage):
     - An update that was shortened to the share s gains the factor min(1 / s, most_gain + 1 - h) in weight, and at least 1. The
       mean keeps all its bounds on norms, and the cap on weights still holds.
     - Running statistics move from the nodes' median towards their mean, within the honest range.
+
+    A site's update shrinks as the model comes to serve it, whereas a reversed one grows as it raises its own loss. So on a
+    trained model, `GrownUpdates` gain no weight. They lose none either, because a sound site's update would then grow further.
 
     Parameters
     ----------
@@ -93,7 +96,7 @@ class Leniency(Stage):
         if not is_lenient and median <= NORM_MARGIN * usual.value:
             is_lenient = self._is_consistent(survivors.round_, directions)
         if is_lenient:
-            survivors = survivors.restored(self._gain(directions)).with_note(RelaxedLimits())
+            survivors = self._relaxed(survivors, directions)
         if remembers:
             state = {**state, "norm": np.array(usual), "admits": np.array(float(is_lenient and directions.settled))}
         return survivors, state
@@ -116,8 +119,12 @@ class Leniency(Stage):
             return 2 * self.agreement
         return math.sqrt(directions.heterogeneity) * self.agreement
 
-    def _gain(self, directions: Directions) -> float:
-        return max(1.0, self.most_gain + 1 - directions.heterogeneity)
+    def _relaxed(self, survivors: Survivors, directions: Directions) -> Survivors:
+        grown: frozenset[int] = frozenset()
+        if directions.settled:
+            grown = (survivors.note(GrownUpdates) or GrownUpdates()).nodes
+        gain = max(1.0, self.most_gain + 1 - directions.heterogeneity)
+        return survivors.restored(gain, grown).with_note(RelaxedLimits())
 
     def _is_consistent(self, round_: Round, directions: Directions) -> bool:
         if round_.has_statistics or directions.heterogeneity >= self.most_gain:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from flwr_robustcomp.filters.cosines import Cosines
 
-__all__ = ["Directions", "ExcusedDrops", "LoneArrays", "OutsideScores", "RelaxedLimits"]
+__all__ = ["Directions", "ExcusedDrops", "GrownUpdates", "LoneArrays", "OutsideScores", "RelaxedLimits"]
 
 
 @dataclass(frozen=True)
@@ -35,6 +35,13 @@ class OutsideScores:
 @dataclass(frozen=True)
 class RelaxedLimits:
     """The permission for an update to have another shape than the majority's. Its presence is all that it says."""
+
+
+@dataclass(frozen=True)
+class GrownUpdates:
+    """The nodes, at most t, whose updates have grown by over a tenth since their first, and more than all the rest."""
+
+    nodes: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True)

@@ -133,6 +133,20 @@ def test_only_a_site_that_began_long_may_oppose_converged_nodes(length, kept):
     assert (trained(map(rows, range(8))).shares[0] > 0.5) == kept
 
 
+@pytest.mark.parametrize("opposition", [0, 0.3])
+@pytest.mark.parametrize(("own", "others", "favoured"), [(0.95, 1, True), (1.05, 1, False), (1.02, 1.04, True)])
+def test_a_long_update_that_keeps_growing_by_itself_regains_no_weight(own, others, favoured, opposition):
+    def rows(round_):
+        updates = converged(round_)
+        updates[0] = 2.5 * own**round_ * (updates[0] - opposition * updates[1:].sum(axis=0))
+        updates[1:] *= others**round_
+        return updates
+
+    share = trained(map(rows, range(8))).shares[0]
+    assert (share > 0.5) == favoured
+    assert share > 0.2
+
+
 @pytest.mark.parametrize(("options", "share"), [({}, "7%"), ({"strict": True}, "0%")])
 def test_a_site_that_is_held_back_is_named_with_its_share_and_a_roster_line_that_works(options, share):
     rounds = [converged(round_, 30) for round_ in range(5)]

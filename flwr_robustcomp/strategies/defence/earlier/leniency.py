@@ -12,7 +12,7 @@ import numpy as np
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen, overlong
 from flwr_robustcomp.strategies.defence.leniency import Leniency
-from flwr_robustcomp.strategies.defence.notes import Directions
+from flwr_robustcomp.strategies.defence.notes import Directions, RelaxedLimits
 from flwr_robustcomp.strategies.defence.stage import Excuse
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
@@ -37,8 +37,9 @@ class FirstRoundLeniency(Leniency):
         """Return none, because this stage judges the overlong updates itself."""
         return ()
 
-    def _gain(self, directions: Directions) -> float:
-        return max(1.0, self.most_gain / directions.heterogeneity)
+    def _relaxed(self, survivors: Survivors, directions: Directions) -> Survivors:
+        gain = max(1.0, self.most_gain / directions.heterogeneity)
+        return survivors.restored(gain).with_note(RelaxedLimits())
 
     def _is_consistent(self, round_: Round, directions: Directions) -> bool:
         return False
