@@ -16,6 +16,7 @@ TABLES = {
     "below one bit": {"bits": 0.25},
     "initial arrays": {"downlink": {"initial_arrays": True}},
     "signs": {"compressor": "l1-sign", "downlink": "auto"},
+    "each array": {"compressor": "l1-sign", "granularity": "array", "downlink": "replica"},
     "replica": {"downlink": "replica"},
     "quantised": {"downlink": "quantised"},
     "estimates": {"compressor": "l1-sign", "strategy": {"name": "byz-ef21", "trim": 1}},
@@ -59,6 +60,6 @@ def test_the_old_api_trains_the_same_model():
         return configured_strategy(strategy, {"robustcomp.strategy.seed": 1})
 
     usual = old_apps.run(old_apps.client_app([configured_mod]), make, rounds=3)
-    behind = old_apps.run(old_apps.client_app([message_size_mod, configured_mod]), make, rounds=3)
+    behind = old_apps.run(old_apps.client_app([message_size_mod, arrays_size_mod, configured_mod]), make, rounds=3)
     assert not np.array_equal(usual.models[0], usual.models[-1])
     np.testing.assert_allclose(behind.models, usual.models, atol=1e-4)

@@ -28,6 +28,7 @@ from flwr_robustcomp.compressors import NORM_ORDERS, Arraywise, Choice, Compress
 from flwr_robustcomp.compressors.coding.values import rounded
 from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.flower.size_mod import count_packed_arrays
 from flwr_robustcomp.packing import RARELY_SAMPLED, Granularity, Packing
 from flwr_robustcomp.packing.spans import Part, Span, compress_rows, measured_deltas, parts_of
 from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
@@ -47,6 +48,8 @@ __all__ = ["RESIDUAL", "CompressionMod", "Packed", "compress_with_feedback", "fe
 
 _OUR_KEYS = {RARELY_SAMPLED, offer.FOLDS, offer.READS, wire.release.KEY}
 """The keys that this package's server may add to the app's config, and that the mod hides from the app."""
+
+count_packed_arrays()  # on import, because Flower's mod sees the first message before ours does
 
 
 @grown_method("pack", "consume")
