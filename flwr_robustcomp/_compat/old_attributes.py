@@ -9,7 +9,6 @@ from types import SimpleNamespace
 from typing import Any
 
 from flwr_robustcomp._compat.pickles import Account
-from flwr_robustcomp._compat.strategies import CHAIN_FIELDS
 
 __all__ = [
     "aggregator",
@@ -149,21 +148,20 @@ def packed_strategy(strategy: Any) -> None:
 
 def robust_compressed(strategy: Any) -> None:
     state = vars(strategy)
-    if isinstance(state.get("_chain"), _ours("strategies.defence.chain:StageChain")):
+    if "_built" in state:
         return
     if "step_state" in state and "rule" not in state:
         _add(strategy, carried=state.pop("step_state"), rule=_ours("rules:Mean")(), root=None, length_screen=None)
     if "roster" not in state:
         strategy.roster = strategy.history.roster = _ours("roster:load_roster")(None)
-    _add(strategy, _warned=set(), _connected=[])
+    _add(strategy, _warned=set(), _connected=[], weighting="equal", sketch=None)
     if "_default_weighting" not in state:
         _add(strategy, _former_stages=True)
     if "_agreement" in state:
         strategy._states = {"filters": state.pop("_agreement")}
     private = ("stage_changes", "default_filters", "default_weighting", "auto_screen", "unchanged_stages", "former_stages")
-    fields = CHAIN_FIELDS | {f"_{name}": name for name in private}
-    stored = {field: state.pop(name) for name, field in fields.items() if name in state}
-    strategy._chain = dataclasses.replace(strategy._chain, former_leniency=True, **stored)
+    stored = {name: state.pop(f"_{name}") for name in private if f"_{name}" in state}
+    strategy._built = _ours("strategies.defence.chain:StageChain")(former_leniency=True, **stored)
 
 
 def aggregator(aggregator: Any) -> None:

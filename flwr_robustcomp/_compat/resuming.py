@@ -15,14 +15,13 @@ from typing import Any
 
 from flwr.app import ConfigRecord, RecordDict
 
-from flwr_robustcomp._compat.strategies import CHAIN_FIELDS
 from flwr_robustcomp.flower import LOG
 
 __all__ = ["as_released", "combining_record"]
 
 _RECORD = "robustcomp.combining"
-_CHOSEN = ("trim", "filters", "stages", "length_screen", "auto_screen")
-"""The fields of a robust strategy's chain that are overridden so that a resumed run aggregates as its original release did."""
+_CHOSEN = ("trim", "filters", "clipping", "length_screen", "step")
+"""The attributes of a robust strategy that may be overridden to make a resumed run aggregate as its original release did."""
 
 
 def _ours(path: str) -> Any:
@@ -37,23 +36,19 @@ def combining_record(protected: Any) -> dict[str, ConfigRecord]:
     return {_RECORD: ConfigRecord({"former_mean": bool(vars(protected).get("_former_mean"))})}
 
 
-def _chosen(defence: Any) -> dict[str, Any]:
-    return {name: getattr(defence._chain, name) for name in _CHOSEN}
-
-
 def _snapshot(protected: Any) -> tuple[dict[str, Any], bool, bool]:
-    chosen = {}
-    if isinstance(protected.defence, _ours("strategies:RobustCompressed")):
-        chosen = _chosen(protected.defence) | {"step": protected.defence.step}
+    chosen = {name: value for name, value in vars(protected.defence).items() if name in _CHOSEN}
+    if hasattr(protected.defence, "_built"):
+        chosen["_auto_screen"] = protected.defence._built.auto_screen
     return chosen, protected._host.replaced, bool(vars(protected).get("_former_mean"))
 
 
 def _put_back(protected: Any, snapshot: tuple[dict[str, Any], bool, bool]) -> None:
     chosen, protected._host.replaced, vars(protected)["_former_mean"] = snapshot
-    if "step" in chosen:
-        fields = {CHAIN_FIELDS.get(name, name.lstrip("_")): value for name, value in chosen.items()}  # as old pickles name them
-        protected.defence.step = fields.pop("step")
-        protected.defence._chain = replace(protected.defence._chain, **fields)
+    held = vars(protected.defence)
+    held.update(chosen)
+    if "_auto_screen" in held:
+        held["_built"] = replace(held["_built"], auto_screen=held.pop("_auto_screen"))
 
 
 def _had_the_mean(protected: Any, state: RecordDict) -> bool:
@@ -84,14 +79,11 @@ def as_released(protected: Any, state: RecordDict, *, keep: bool) -> Iterator[No
     if former_mean := not host.replaced and _had_the_mean(protected, state):
         host.replaced = vars(protected)["_former_mean"] = True
         if robust:
-            given = {
-                name: value
-                for name, value in vars(protected).get("_params", {}).items()
-                if name in CHAIN_FIELDS and name in _CHOSEN
-            }
+            given = {name: value for name, value in vars(protected).get("_params", {}).items() if name in _CHOSEN}
             options = {"filters": _ours("strategies.robust_compressed:RECIPE")} | given
             former = _ours("strategies:RobustCompressed")(compressor=defence.packing, **options)
-            defence._chain = replace(defence._chain, **_chosen(former))
+            vars(defence).update({name: getattr(former, name) for name in _CHOSEN if name != "step"})
+            defence._built = replace(defence._built, auto_screen=former._built.auto_screen)
     try:
         yield
     except BaseException:

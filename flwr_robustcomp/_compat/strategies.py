@@ -15,7 +15,6 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._compat.deprecation import Alias, warn, with_members
-from flwr_robustcomp._compat.renamed import Class, on_subclass
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.packing import Packing
@@ -23,7 +22,6 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spans import Span
 
 __all__ = [
-    "CHAIN_FIELDS",
     "adapt_aggregate_train",
     "byzfl_aliases",
     "decompressed_aliases",
@@ -35,7 +33,6 @@ __all__ = [
     "strategy_aliases",
     "takes_compressor",
     "weighted_sum",
-    "with_own_attributes",
 ]
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -139,35 +136,6 @@ def takes_compressor(build_strategy: Function) -> Function:
         return build_strategy(*args, **options)
 
     return cast("Function", build)
-
-
-CHAIN_FIELDS = {name: name for name in ("trim", "strict", "filters", "rule", "weighting", "length_screen", "sketch")} | {
-    "clipping": "stages"
-}
-"""The public attributes that a `RobustCompressed` held itself up to release 0.7.0, and their fields in its chain."""
-
-
-def with_own_attributes(owner: Class) -> Class:
-    """Keep the chain in step with a subclass that declares some of `CHAIN_FIELDS` itself, as class attributes or properties."""
-
-    def adapt(cls: Any) -> None:
-        own = {name: field for name, field in CHAIN_FIELDS.items() if getattr(cls, name) is not getattr(owner, name)}
-
-        def get_chain(self: Any) -> Any:
-            chain = vars(self).get("_chain", vars(owner)["_chain"])
-            return replace(chain, **{field: getattr(self, name) for name, field in own.items() if hasattr(self, name)})
-
-        def set_chain(self: Any, chain: Any) -> None:
-            for name, field in own.items():
-                if "_chain" not in vars(self) or getattr(self, name) != getattr(chain, field):
-                    setattr(self, name, getattr(chain, field))
-            vars(self)["_chain"] = chain
-
-        if own:
-            cls._chain = property(get_chain, set_chain)
-
-    on_subclass(owner, adapt)
-    return owner
 
 
 strategy_aliases = with_members(conclude=_conclude, skip=_skip, account=Alias("history", lambda self: self.history))

@@ -9,14 +9,12 @@ from typing import Any
 from flwr.serverapp.strategy import Strategy
 
 from flwr_robustcomp._compat.defaults import Release, with_former_defaults
-from flwr_robustcomp._compat.strategies import CHAIN_FIELDS
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.flower.builtin import is_user_code, layers_of
 from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.registry import OURS
-from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 
 __all__ = ["differences", "settings_of", "warn_of_changes"]
@@ -36,8 +34,6 @@ def settings_of(strategy: Strategy) -> dict[str, Any]:
         held = dict(vars(layer))
         if isinstance(layer, PackedStrategy):
             held |= {"arrivals": layer.arrivals, "policy": layer.history.policy}
-        if isinstance(layer, RobustCompressed):
-            held |= {name: getattr(layer, name) for name in CHAIN_FIELDS}
         options = {name: _as_json(value) for name, value in held.items() if name in names.difference(_NOT_COMPARED)}
         registered = [name for cls in classes for name in OURS if OURS[name] is cls]
         if registered:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from logging import INFO
-from operator import attrgetter
 from typing import Any, ClassVar, Literal, Self, Unpack, get_args
 
 import torch
@@ -15,7 +14,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._compat.renamed import renamed_method
-from flwr_robustcomp._compat.strategies import robust_aliases, with_own_attributes
+from flwr_robustcomp._compat.strategies import robust_aliases
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.compressors.by_array import has_ranges
@@ -30,26 +29,15 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.roster import RosterSource, load_roster
 from flwr_robustcomp.rules import RULES, Mean, Rule
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
-from flwr_robustcomp.strategies.core.filtering import (
-    Weighting,
-    check_served,
-)
+from flwr_robustcomp.strategies.core.filtering import Weighting, check_served
 from flwr_robustcomp.strategies.core.memory import Memory, checked_memory, memory_in
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.chain import RunFacts, StageChain
 from flwr_robustcomp.strategies.defence.changes import StageChanges
 from flwr_robustcomp.strategies.defence.checks import check_filters, check_round_size, checked_seed
-from flwr_robustcomp.strategies.defence.default import (
-    DEFENCE,
-    Chain,
-)
+from flwr_robustcomp.strategies.defence.default import DEFENCE, Chain
 from flwr_robustcomp.strategies.defence.notices import log_settings, roster_warnings
-from flwr_robustcomp.strategies.defence.recorded_chain import (
-    FORMER,
-    FORMER_ROOTED,
-    RECIPE,
-    default_chain,
-)
+from flwr_robustcomp.strategies.defence.recorded_chain import FORMER, FORMER_ROOTED, RECIPE, default_chain
 from flwr_robustcomp.strategies.defence.stage import Notice, Stage
 from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.root.trusted_root import RootFunction, TrustedRoot, checked_root
@@ -61,6 +49,8 @@ __all__ = ["DEFENCE", "FORMER", "FORMER_ROOTED", "RECIPE", "RobustCompressed", "
 _WANTED_NODES = 5
 """The first round waits briefly for this many nodes to connect, so that early Byzantine nodes are not a majority."""
 
+_CHAIN_SETTINGS = ("trim", "strict", "filters", "rule", "weighting", "length_screen", "sketch")
+
 
 def default_filters(compressors: Iterable[Compressor], *, rooted: bool = False, strict: bool = False) -> str:
     """Return the default filter names, joined by "+". Coordinate clipping is omitted if every compressor is too sparse.
@@ -70,16 +60,6 @@ def default_filters(compressors: Iterable[Compressor], *, rooted: bool = False, 
     return default_chain(sparse=not any(map(has_ranges, compressors)), rooted=rooted, strict=strict)
 
 
-def _of_chain(field: str) -> Any:
-    """Return an attribute for a field of the strategy's chain. Setting it replaces the chain, so copies keep theirs."""
-
-    def set_field(strategy: RobustCompressed, value: Any) -> None:
-        strategy._chain = replace(strategy._chain, **{field: value})
-
-    return property(attrgetter(f"_chain.{field}"), set_field)
-
-
-@with_own_attributes
 @renamed_method("reach", "norm_bound")
 @robust_aliases
 class RobustCompressed(CompressedStrategy):
@@ -93,8 +73,8 @@ class RobustCompressed(CompressedStrategy):
         Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the sampled nodes, rounded up. The default rounds down
         where t would reach a third of the m nodes. With roster sizes, attackers may hold t/m of the connected nodes' weight.
     strict : bool
-        Whether to drop the nodes whose inputs the others lack, and never to relax the limits. That stops plain backdoors,
-        though less reliably under Adam, and can drop an honest site with another scanner. It needs the default ``filters``
+        Whether to drop the nodes whose inputs the others lack, and never to relax the limits. That stops many plain backdoors,
+        and can drop an honest site with a feature shift (docs/aggregation.md#strict-limits). It needs the default ``filters``
         and ``rule``.
     roster : mapping or str or Path, optional
         ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional; that table in TOML braces; or the path
@@ -169,16 +149,14 @@ class RobustCompressed(CompressedStrategy):
 
     seed: int
     memory: Memory | None = None
-    trim: int | float = _of_chain("trim")
-    strict: bool = _of_chain("strict")
-    filters: tuple[Filter, ...] = _of_chain("filters")
-    defence_stages: tuple[Stage, ...] = _of_chain("stages")
-    clipping: tuple[Stage, ...] = defence_stages  # its name up to release 0.7.0
-    rule: Rule = _of_chain("rule")
-    weighting: Weighting = _of_chain("weighting")
-    length_screen: float | None = _of_chain("length_screen")
-    sketch: int | None = _of_chain("sketch")
-    _chain = StageChain()
+    trim: int | float
+    strict: bool = False
+    filters: tuple[Filter, ...]
+    clipping: tuple[Stage, ...] = ()  # the `defence_stages`, under the name that released programs and pickles use
+    rule: Rule
+    weighting: Weighting
+    length_screen: float | None
+    sketch: int | None
     _states: Mapping[str, Any] = {}  # of the stages, by name
     _before_round: tuple[int, Mapping[str, Any]] | None = None  # the latest round, and the states before it
 
@@ -232,6 +210,27 @@ class RobustCompressed(CompressedStrategy):
         check_filters(self.filters, self.shows())
         if self.weighting != "equal" or any(site.trusted or site.examples for site in self.roster.sites.values()):
             require(isinstance(self.rule, Mean), "rule", self.rule.name, "mean where nodes are weighted or trusted")
+
+    @property
+    def defence_stages(self) -> tuple[Stage, ...]:
+        """The stages that a user can add or remove."""
+        return self.clipping
+
+    @defence_stages.setter
+    def defence_stages(self, stages: tuple[Stage, ...]) -> None:
+        self.clipping = stages
+
+    @property
+    def _chain(self) -> StageChain:
+        """The defence, with the strategy's attributes as they are now. A user may change them between rounds."""
+        return replace(self._built, stages=self.defence_stages, **{name: getattr(self, name) for name in _CHAIN_SETTINGS})
+
+    @_chain.setter
+    def _chain(self, chain: StageChain) -> None:
+        self._built = chain
+        self.defence_stages = chain.stages
+        for name in _CHAIN_SETTINGS:
+            setattr(self, name, getattr(chain, name))
 
     def _facts(self) -> RunFacts:
         sampled = self.history.sampled

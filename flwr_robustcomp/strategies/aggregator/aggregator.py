@@ -69,7 +69,7 @@ class Aggregator:
         whose statistics are left out.
     strict : bool
         Whether to drop the nodes whose inputs the others lack, and keep the strict limits in every run, against backdoors.
-        That can drop an honest site with another scanner. With flat vectors, it needs ``shapes`` to see the inputs.
+        That can drop an honest site with a feature shift. With flat vectors, it needs ``shapes`` to see the inputs.
     filters, stages : optional
         Another chain than the default, and changes to single stages of the chain, as in `RobustCompressed`. A chain of your own
         takes the place of ``momentum`` and ``strict``.

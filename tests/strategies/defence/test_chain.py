@@ -1,6 +1,7 @@
 """A strategy's attributes are those of its `StageChain`, which is a value."""
 
 import copy
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -31,6 +32,15 @@ def test_an_attribute_that_changes_between_rounds_counts_from_the_next(kind):
     assert run.play(rows)[0] == 0
     run.strategy.length_screen = None
     assert run.play(rows)[0] > 0
+
+
+@pytest.mark.parametrize(("name", "value"), [("trim", 0), ("clipping", ()), ("weighting", "equal")])
+def test_a_users_test_can_patch_an_attribute(name, value):
+    strategy = RobustCompressed(compressor=Identity())
+    chain = strategy._chain
+    with mock.patch.object(strategy, name, value):
+        assert strategy._chain != chain
+    assert strategy._chain == chain
 
 
 def test_a_stage_may_say_that_it_uses_the_root_in_the_released_word():
