@@ -12,6 +12,8 @@ import pickle
 import random
 import sys
 import tempfile
+import types
+import uuid
 from pathlib import Path
 from unittest import mock
 
@@ -593,3 +595,42 @@ def low_rank(*, identity=False):
 def cover(**options):
     theory = importlib.import_module("flwr_robustcomp.theory")
     return theory.cover(ours.Sign(), 0.99, nodes=100, byzantine=1, trim=1, theorem=1, **options).obstacles
+
+
+def new_site(table=""):
+    """Return the model after a site with long updates has joined sites that only repeat themselves."""
+
+    def fit(model, node):
+        return {"w": model["w"] + (0.01 if node else 0.03) * _noise(3, node, shape=model["w"].shape)}
+
+    return _values(
+        _train(f'compressor = "identity"\nstrategy.seed = 0\n{table}', _app(fit), {"w": LARGE["w"]}, rounds=4).arrays
+    )
+
+
+def _attacked_by(transform):
+    """Return the errors of a scenario in which one node has an attack of the user's own."""
+
+    def attack(self, x, rng):
+        return transform(x) if x.any() else x  # a scenario first tries it on zeros
+
+    module = types.ModuleType(f"attack_{uuid.uuid4().hex}")  # a process builds each scenario's app once
+    module.Own = type("Own", (clients.UpdateAttack,), {"name": "own", "transform": attack})
+    fields = BASE | {"attack": f"{module.__name__}:Own", "byzantine": 1, "compressor": "identity", "strategy": "fed-avg"}
+    sys.modules[module.__name__] = module
+    try:
+        return curve(simulations.run_scenario(simulations.Scenario.parse(fields)))
+    except getattr(ours.errors, "NodeError", ()):
+        return "failed"
+    finally:
+        del sys.modules[module.__name__]
+
+
+def silent_attack(*, nan=False):
+    return _attacked_by(lambda x: x * np.nan if nan else int("silent"))
+
+
+def drawing_attack(*, own_generator=False):
+    source = np.random.RandomState() if own_generator else np.random
+    source.seed(5)
+    return _attacked_by(lambda x: x * source.uniform(-1, 1))

@@ -2,12 +2,14 @@
 
 import dataclasses
 import pickle
+import shutil
 
 import pytest
 
 from tests.releases import programs
-from tests.releases.conftest import BESIDE, V1, V2, V2_TRIAL, V3, V4, V5, V6, since
+from tests.releases.conftest import BESIDE, V1, V2, V2_TRIAL, V3, V4, V5, V6, V7, since
 from tests.releases.test_beside_releases import STAGES_OF_V4
+from tests.strategies.defence.test_new_site import OF_0_7
 
 pytestmark = [*BESIDE, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -21,6 +23,9 @@ def case(release, program, step, **options):
 @pytest.mark.parametrize(
     ("name", "program", "options", "step"),
     [
+        case(V7, "new_site", {"table": f'strategy.stages.leniency = "{OF_0_7}"'}),
+        case(V7, "silent_attack", {"nan": True}),
+        case(V7, "drawing_attack", {"own_generator": True}),
         case(V6, "stopping", {"own_class": True}),
         case(V6, "best_round", {"metric": "loss_seg:min"}),
         case(V6, "recorded_direction", {"better": "higher"}),
@@ -95,6 +100,17 @@ def test_the_step_restores_the_result_and_is_needed(running, name, program, opti
 def test_a_resumed_run_takes_the_step_for_frozen_arrays(running, step, tmp_path):
     running(V4).call("run_program", "frozen_array", {"checkpoint": str(tmp_path), "rounds": 2})
     assert programs.run("frozen_array", {"checkpoint": tmp_path} | step) is bool(step)
+
+
+def test_the_last_release_goes_on_from_a_copy_of_its_checkpoints_but_not_from_ours(running, tmp_path):
+    def as_released(folder, **options):
+        return running(V7).call("run_program", "rooted", {"checkpoint": str(tmp_path / folder), **options})
+
+    as_released("run", rounds=1)
+    shutil.copytree(tmp_path / "run", tmp_path / "copy")
+    programs.run("rooted", {"checkpoint": tmp_path / "run", "rounds": 2})
+    assert as_released("copy") == pytest.approx(as_released("whole"), abs=1e-6)
+    assert "refused" in as_released("run")
 
 
 def test_a_constructed_strategy_sends_the_dense_model_until_it_is_given_the_downlink(running):
