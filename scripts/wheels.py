@@ -25,14 +25,7 @@ __all__ = ["deploy", "install_and_try", "main", "make"]
 
 ROOT = Path(__file__).parents[1]
 
-_TRY = """
-import torch
-from flwr_robustcomp import Drive, kernels
-x = torch.arange(1.0, 9000.0)
-payload = Drive().compress(x)
-assert len(payload.body) < x.numel() / 7 and Drive().measured_delta(x) > 0.6
-print("kernels:", ", ".join(kernels.available()))
-"""
+_TRY = Path(__file__).with_name("train_installed.py")
 
 
 def make(out: Path) -> list[Path]:
@@ -55,13 +48,13 @@ def make(out: Path) -> list[Path]:
 
 
 def install_and_try(file: Path) -> None:
-    """Install a file in an empty environment, compress a vector, and run the commands outside a clone."""
+    """Install a file in an empty environment, train below one bit, and run the commands outside a clone."""
     with tempfile.TemporaryDirectory() as folder:
         venv.create(folder, with_pip=True)
         scripts = Path(folder, "Scripts" if sys.platform == "win32" else "bin")
         pins = ("--constraint", str(ROOT / "constraints.txt"))
         _run(str(scripts / "python"), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *pins, str(file))
-        _run(str(scripts / "python"), "-c", _TRY, cwd=folder)
+        _run(str(scripts / "python"), str(_TRY), cwd=folder)
         _run(str(scripts / "robustcomp"), "doctor", cwd=folder)
         _run(str(scripts / "robustcomp"), "new", "my-app", cwd=folder)
         _run(str(scripts / "python"), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *pins, f"{file}[demo]")
