@@ -20,7 +20,7 @@ TEST_EXAMPLES = 3000
 SEEDS = {"resnet18": 2, "minilm": 2, "distilgpt2": 1, "mlp": 3, "cnn": 3, "from-scratch": 3, "devices": 3}
 
 SERVERS = {
-    "resnet18": ("default", "bits-1/8", "nncodec-5-0"),
+    "resnet18": ("fedavg", "default", "bits-1/8", "nncodec-5-0"),
     "minilm": ("default", "bits-1/4"),
     "distilgpt2": ("fedavg", "bits-1/4"),
     "mlp": ("fedavg", "fed-trimmed-avg", "default", "bits-1/4", "bits-1/32", "undefended-1/4", "nncodec-3-0", "nncodec-12-0"),
