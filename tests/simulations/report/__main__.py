@@ -11,5 +11,6 @@ if __name__ == "__main__":
     report, picture = map(Path, sys.argv[1:])
     with chromium() as page:
         show(page, report.resolve(), width=1180)
-        below = page.evaluate("document.querySelector('#c1-rounds').getBoundingClientRect().top")
+        page.evaluate("document.querySelectorAll('details').forEach(details => { details.open = false })")
+        below = page.evaluate("document.querySelector('details.table').getBoundingClientRect().top")
         photograph(page, picture, height=int(below))
