@@ -210,16 +210,13 @@ class Survivors:
         norm_factors, causes = self._lowered(self.norm_factors, self.by_node(factors), stage)
         return replace(self, norm_factors=norm_factors, causes=causes)
 
-    def restored(self, most: float, excluded: Collection[int] = ()) -> Survivors:
-        """Give each shortened update in weight what it lost in length, up to the factor ``most``.
-
-        Believed sizes stay, and so do the weights of the ``excluded`` nodes.
-        """
+    def restored(self, most: float) -> Survivors:
+        """Give each shortened update in weight what it lost in length, up to the factor ``most``. Believed sizes stay."""
         credits = dict(self.credits)
         causes = dict(self.causes)
         for node, believed in zip(self.round_.nodes, self.updates.believed, strict=True):
             length_share = self.norm_factors.get(node, 1.0)
-            if believed or node in excluded or not 0 < length_share < 1:
+            if believed or not 0 < length_share < 1:
                 continue
             credits[node] = credits.get(node, 1.0) * min(1 / length_share, most)
             if length_share < REPORTED <= length_share * credits[node]:
