@@ -40,4 +40,6 @@ def count_packed_arrays() -> None:
 def _with_shape(array: Array) -> Array:
     if array.shape or not array.stype.startswith("robustcomp/"):
         return array
-    return Array(array.dtype, (1,), array.stype, array.data)
+    shown = copy.copy(array)
+    shown.shape = (1,)
+    return shown
