@@ -17,7 +17,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.filters.cosines import Cosines
+from flwr_robustcomp.filters.cosines import AGREEING, Cosines
 from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Outcome, Round
@@ -84,7 +84,7 @@ class Comparison(Stage):
 
         -min(3 / (m - 1), agreement - the median support) <= support < 0.
 
-    A run from a trained model never saw the nodes agree, so it takes the consistency for the agreement if that is larger.
+    A run that never saw the nodes agree, as from a trained model, takes the consistency for the agreement if that is larger.
 
     Parameters
     ----------
@@ -169,7 +169,8 @@ class Comparison(Stage):
         scores = math.sqrt(novelty) * cosines.scores(last.conformity, last.lead, leeway)
         hindsight = dict(zip(last.nodes, scores.tolist(), strict=True))
         before_convergence = directions.agreement
-        if directions.settled:  # the run never saw that agreement, but nodes agree with each other at most as with themselves
+        saw_agreement = directions.agreement >= AGREEING and not directions.settled
+        if not saw_agreement:  # nodes agree with each other at most as with themselves
             before_convergence = max(before_convergence, directions.consistency)
         mild_before = set(compress(last.nodes, cosines.oppose_mildly(before_convergence)))
         mild_now = set(compress(directions.nodes, directions.cosines.oppose_mildly(before_convergence)))

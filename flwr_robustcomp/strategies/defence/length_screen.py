@@ -29,6 +29,12 @@ __all__ = ["NORM_MARGIN", "LengthScreen", "overlong", "without_overflows"]
 NORM_MARGIN = 1.5
 """The factor on a norm that only estimates how long an honest update may be, such as the median."""
 
+_OVERLONG = 5.0
+"""The multiple of the median norm beyond which an update needs an excuse."""
+
+_DIVERGED = 100.0
+"""The multiple of the median norm beyond which no excuse counts."""
+
 _STEADY = 1.1
 """The factor by which a node's norm may vary between rounds, from its batches alone."""
 
@@ -58,8 +64,8 @@ class LengthScreen(Stage):
     With ``deferred``, all such updates pass, because a later stage drops them.
     """
 
-    factor: float | None = 5.0
-    factor_of_two: float | None = 100.0
+    factor: float | None = _OVERLONG
+    factor_of_two: float | None = _DIVERGED
     lenient: bool = False
     deferred: bool = False
     excuses: Collection[Excuse] = ()
@@ -75,9 +81,11 @@ class LengthScreen(Stage):
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Drop updates whose norm is far above the median. The state keeps the highest cut-off, and each node's first norm."""
         factor = self.factor_for(survivors.asked)
+        median = length_limit(survivors.full_lengths, survivors.budget.expected(self.trim), 1)
         if factor is None:
+            survivors, state = self._with_growth(survivors, state, median)
             return without_overflows(survivors), state
-        limit = length_limit(survivors.full_lengths, survivors.budget.expected(self.trim), factor)
+        limit = factor * median
         if self.lenient:
             limit = max(limit, float(state.get("limit", 0)))
             has_majority = survivors.asked >= FEWEST_DEFENDED
@@ -88,16 +96,21 @@ class LengthScreen(Stage):
             cutoff = limit * self.factor_of_two / factor
         dropped = overlong(survivors, cutoff, by_claims=self.lenient) | _overflowing(survivors)
         survivors = replace(survivors, limit=limit)
-        if self.lenient and self.factor_of_two:
-            longest = min(limit * self.factor_of_two / factor, LONGEST)
-            lengths = survivors.by_node(np.minimum(survivors.full_lengths, longest))
-            first_lengths = {node: length for node, length in lengths.items() if length} | state.get("first", {})
-            state = {**state, "first": first_lengths}
-            survivors = survivors.with_note(_new_sites(survivors, first_lengths))
-            survivors = survivors.with_note(_grown(lengths, first_lengths, survivors.budget.expected(self.trim)))
+        survivors, state = self._with_growth(survivors, state, limit / factor)
         if self.excuses:
             dropped |= self._unexplained(survivors)
         return _without(survivors, dropped), state
+
+    def _with_growth(self, survivors: Survivors, state: Any, median: float) -> tuple[Survivors, Any]:
+        """Compare each update's norm with its node's first, and leave the notes on that. They do not depend on the factor."""
+        if not self.lenient:
+            return survivors, state
+        longest = min(_DIVERGED * median, LONGEST)
+        lengths = survivors.by_node(np.minimum(survivors.full_lengths, longest))
+        first_lengths = {node: length for node, length in lengths.items() if length} | state.get("first", {})
+        survivors = survivors.with_note(_new_sites(survivors, first_lengths, _OVERLONG * median))
+        survivors = survivors.with_note(_grown(lengths, first_lengths, survivors.budget.expected(self.trim)))
+        return survivors, {**state, "first": first_lengths}
 
     def _unexplained(self, survivors: Survivors) -> Mask:
         """Mark the overlong updates that have no excuse. Only a round with such updates measures their directions."""
@@ -143,15 +156,15 @@ class LengthScreen(Stage):
         return state
 
 
-def _new_sites(survivors: Survivors, first_lengths: Mapping[int, float]) -> _NewSites:
-    """Find the overlong updates that are about as long as their node's first, and under half as long as the model.
+def _new_sites(survivors: Survivors, first_lengths: Mapping[int, float], limit: float) -> _NewSites:
+    """Find the updates over ``limit`` that are about as long as their node's first, and under half as long as the model.
 
     A new site adjusts the model. A site that does not load it, or that returns a difference for weights, would replace it.
     """
     round_ = survivors.round_
     lengths = survivors.updates.lengths
     longest = NORM_MARGIN * np.array([first_lengths.get(node, 0.0) for node in round_.nodes])
-    steady = (survivors.limit < lengths) & (lengths <= longest)
+    steady = (limit < lengths) & (lengths <= longest)
     if not steady.any():
         return _NewSites()
     array_norms = (vector_norm(round_.model[slot.name], 2) for slot in round_.layout.compressed)

@@ -6,7 +6,7 @@ import logging
 import math
 import statistics
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import compress
 from typing import Any, ClassVar
 
@@ -124,9 +124,8 @@ class Leniency(Stage):
         if directions.settled:
             grown = (survivors.note(GrownUpdates) or GrownUpdates()).nodes
         gain = max(1.0, self.most_gain + 1 - directions.heterogeneity)
-        to_regain = {node: factor for node, factor in survivors.norm_factors.items() if node not in grown}
-        restored = replace(survivors, norm_factors=to_regain).restored(gain)
-        return replace(restored, norm_factors=survivors.norm_factors).with_note(RelaxedLimits())
+        gains = {node: gain for node in survivors.round_.nodes if node not in grown}
+        return survivors.restored(gains).with_note(RelaxedLimits())
 
     def _is_consistent(self, round_: Round, directions: Directions) -> bool:
         if round_.has_statistics or directions.heterogeneity >= self.most_gain:

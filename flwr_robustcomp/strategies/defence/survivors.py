@@ -210,15 +210,19 @@ class Survivors:
         norm_factors, causes = self._lowered(self.norm_factors, self.by_node(factors), stage)
         return replace(self, norm_factors=norm_factors, causes=causes)
 
-    def restored(self, most: float) -> Survivors:
-        """Give each shortened update in weight what it lost in length, up to the factor ``most``. Believed sizes stay."""
+    def restored(self, most: float | Mapping[int, float]) -> Survivors:
+        """Give each shortened update in weight what it lost in length, up to the factor ``most``. Believed sizes stay.
+
+        A mapping gives that factor by node id, and the nodes that it lacks regain nothing.
+        """
+        gains = most if isinstance(most, Mapping) else dict.fromkeys(self.round_.nodes, most)
         credits = dict(self.credits)
         causes = dict(self.causes)
         for node, believed in zip(self.round_.nodes, self.updates.believed, strict=True):
             length_share = self.norm_factors.get(node, 1.0)
-            if believed or not 0 < length_share < 1:
+            if believed or node not in gains or not 0 < length_share < 1:
                 continue
-            credits[node] = credits.get(node, 1.0) * min(1 / length_share, most)
+            credits[node] = credits.get(node, 1.0) * min(1 / length_share, gains[node])
             if length_share < REPORTED <= length_share * credits[node]:
                 causes.pop(node, None)
         return replace(self, credits=credits, causes=causes)

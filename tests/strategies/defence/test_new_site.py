@@ -133,21 +133,45 @@ def test_only_a_site_that_began_long_may_oppose_converged_nodes(length, kept):
     assert (trained(map(rows, range(8))).shares[0] > 0.5) == kept
 
 
-@pytest.mark.parametrize("opposition", [0, 0.3])
+def test_a_first_round_that_only_just_has_a_direction_does_not_cost_a_differing_site_its_weight():
+    def rows(round_):
+        updates = converged(round_)
+        if round_ < 2:
+            updates += np.array([[0.15], [0.35], [0.5], [1.5], [1.5]]) * noise(7, 7, shape=(D,))
+        else:
+            updates[0] -= 0.3 * updates[1:].sum(axis=0)
+        return updates
+
+    assert trained(map(rows, range(10))).shares[0] > 0.5
+
+
+@pytest.mark.parametrize(("opposition", "screen"), [(0, "auto"), (0.3, "auto"), (0, 20), (0, 0)])
 @pytest.mark.parametrize(("own", "others", "favoured"), [(0.95, 1, True), (1.05, 1, False), (1.02, 1.04, True)])
-def test_a_long_update_that_keeps_growing_by_itself_regains_no_weight(own, others, favoured, opposition):
+def test_a_long_update_that_keeps_growing_by_itself_regains_no_weight(own, others, favoured, opposition, screen):
     def rows(round_):
         updates = converged(round_)
         updates[0] = 2.5 * own**round_ * (updates[0] - opposition * updates[1:].sum(axis=0))
         updates[1:] *= others**round_
         return updates
 
-    share = trained(map(rows, range(8))).shares[0]
+    run = trained(map(rows, range(7)), length_screen=screen)
+    run.resume()
+    run.play(rows(7))
+    share = run.shares[0]
     assert (share > 0.5) == favoured
     assert share > 0.2
 
 
-@pytest.mark.parametrize(("options", "share"), [({}, "7%"), ({"strict": True}, "0%")])
+@pytest.mark.parametrize(
+    ("options", "share"),
+    [
+        ({}, "7%"),
+        ({"strict": True}, "0%"),
+        ({"length_screen": 5}, "0%"),
+        ({"length_screen": 50}, "7%"),
+        ({"length_screen": 0}, "7%"),
+    ],
+)
 def test_a_site_that_is_held_back_is_named_with_its_share_and_a_roster_line_that_works(options, share):
     rounds = [converged(round_, 30) for round_ in range(5)]
     (finding,) = trained(rounds, **options).report.findings
