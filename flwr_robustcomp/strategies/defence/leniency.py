@@ -151,12 +151,13 @@ class Leniency(Stage):
         cost = "It may hold back a site whose inputs differ"
         if RelaxedLimits in survivors.notes:
             topic = "lenient"
-            cost = "It keeps a site whose inputs differ, but lets backdoors in"
+            cost = "It usually keeps a site whose inputs differ, but lets backdoors in"
             if directions.agreement < needed:
                 reason = f"its nodes repeat their own updates, with a consistency of {directions.consistency:.2f}"
         elif directions.consistency >= 1 / 2 and not survivors.round_.has_statistics:
             topic = "not lenient for now"
-            reason = "its nodes repeat their own updates, but they differ too much, or their updates have grown"
+            obstacle = "these have grown" if self._is_consistent(survivors.round_, directions) else "they differ too much"
+            reason = f"its nodes repeat their own updates, but {obstacle}"
         elif not survivors.round_.has_statistics:
             reason += ", unless each node comes to repeat its own update"
         return [Notice(topic, f"The run is {topic}: {reason}. {cost} (docs/aggregation.md#sites-that-differ)", logging.INFO)]

@@ -24,6 +24,8 @@ def log_settings(chain: StageChain, facts: RunFacts, memory: Memory | None) -> N
     screen = "none"
     if chain.length_screen is not None:
         screen = f"{chain.length_screen:g} times the median norm"
+        if chain.auto_screen:
+            screen = f"auto, from {screen}"
     decay = "none"
     if memory is not None:
         decay = f"{memory.keep:g}"

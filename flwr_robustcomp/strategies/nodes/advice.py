@@ -33,6 +33,7 @@ _TELL_INPUTS = (
 )
 
 _IF_SOUND = "A trusted node counts in full, and can ruin the model. Only if you know that its data and code are sound,"
+_REMEDIES = "If it proves sound, see docs/aggregation.md#sites-that-differ for how to give it its full weight."
 _TRUST_IN_ROSTER = "give it trusted = true in the roster."
 
 _MOST_HELD = 3
@@ -51,17 +52,22 @@ class Remedies:
     takes_root: bool = False
     strict: bool = False  # whether the run already drops the nodes with other inputs
 
-    def for_node(self, finding: Finding, trustable: Collection[int], held: Collection[int] = ()) -> str:
+    def for_node(
+        self, finding: Finding, trustable: Collection[int], held: Collection[int] = (), new: Collection[int] = ()
+    ) -> str:
         """Return what to check at a finding's node, and what to do if its data are the cause.
 
         Wrong labels look just like rare data, so only clean examples can settle that. Trust is safe for the ``trustable``
-        nodes, whose updates point the others' way and so cannot turn the step. For a ``held`` new site, it is a risk.
+        nodes, whose updates point the others' way and so cannot turn the step. For a node that is ``held`` back, it is a
+        risk, so only one that looks like a ``new`` site gets the setting spelt out.
         """
         advice = self._checks(finding, trustable)
         node = finding.node
         if self.roster is None or self.has_root or finding.level == "broken" or node not in held or node in trustable:
             return advice
-        if len(held) > _MOST_HELD:
+        if node not in new:
+            return f"{advice} {_REMEDIES}"
+        if len(set(held).intersection(new)) > _MOST_HELD:
             return f"{advice} {_IF_SOUND} {_TRUST_IN_ROSTER}"
         return f"{advice} {_IF_SOUND} {_trust([node], self.roster)}"
 
@@ -87,7 +93,7 @@ class Remedies:
         if self.roster is not None and finding.node in trustable:
             return f"{check}. If you know that they do, {_trust(trustable, self.roster)}"
         if self.takes_root:
-            return f"{check}: clean examples of every kind of site, passed as root=, would settle that."
+            return f"{check}: clean examples of every kind of site, passed as root=, can help to tell."
         return f"{check}."
 
     def _for_inputs(self) -> str:

@@ -127,7 +127,7 @@ class NodeWatch(BaseModel):
             evidence,
             trusted=lambda node: roster is not None and roster[node].trusted,
             advice=lambda finding: remedies.for_node(
-                finding, self.findings.trustable, self.findings.told_held.intersection(evidence.new_sites)
+                finding, self.findings.trustable, self.findings.told_held, evidence.new_sites
             ),
         )
         arisen = grouped(finding for finding in news if not finding.cleared)

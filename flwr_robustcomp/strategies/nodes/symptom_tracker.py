@@ -159,6 +159,8 @@ class SymptomTracker(BaseModel):
         if candidate is not None and (has_lapsed or current.level in ("unusual", candidate.level)):
             self.onsets[node] = min(self.onset(node), candidate.since)
             self.calm[node] = 0
+            if candidate.kind == current.kind:  # it only adds that the node is held back
+                return replace(candidate, since=current.since)
             return candidate
         if has_lapsed:
             del self.calm[node]

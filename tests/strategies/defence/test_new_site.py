@@ -188,6 +188,9 @@ def test_a_finding_is_renewed_once_when_its_site_comes_to_be_held_back():
     run = trained(converged(round_, 2.5 if round_ < 5 else 12) for round_ in range(12))
     lines = {report.round_: report.roster_warning for report in run.strategy.reports if report.roster_warning}
     assert {round_: "FedAvg" in line for round_, line in lines.items()} == {3: False, 8: True}
+    (finding,) = run.report.findings
+    assert finding.since == 1
+    assert "#sites-that-differ" in finding.advice and "trusted = true" not in finding.advice
 
 
 def test_a_site_that_becomes_huge_later_is_broken():
