@@ -28,6 +28,11 @@ def test_the_page_has_every_row_and_names_the_measured_filters():
 @pytest.mark.slow
 def test_the_cell_with_noise_compression_and_attack_reproduces():
     row = "20 % attackers, default defence"
-    runs = [run_scenario(private(32.0, seed, **ROWS[row])) for seed in SEEDS]
-    accuracies = [statistics.mean(record["accuracy"] for record in records[-3:]) for records in runs]
-    assert min(accuracies) <= published(row)[32.0] <= max(accuracies)  # another processor is like another seed
+    figure = published(row)[32.0]
+    accuracies = []
+    for seed in SEEDS:
+        records = run_scenario(private(32.0, seed, **ROWS[row]))
+        accuracies.append(statistics.mean(record["accuracy"] for record in records[-3:]))
+        if min(accuracies) <= figure <= max(accuracies):  # more seeds would only widen the range
+            break
+    assert min(accuracies) <= figure <= max(accuracies)  # another processor is like another seed
