@@ -63,9 +63,7 @@ WRONG_WEIGHTS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "difference": lambda old, new: new - old,
     # These attacks pass for a new site.
     "erasing": lambda old, new: 0.8 * old,
-    "posing": lambda old, new: (
-        old - 3 * (new - old)
-    ),  # its first update is twice as long, so that the later ones seem to shrink
+    "posing": lambda old, new: old - 3 * (new - old),  # its first update is doubled, so that the others seem to shrink
 }
 """What a faulty site returns in place of its new weights. The other fault is "shuffled" labels."""
 
@@ -181,14 +179,25 @@ def measure(data: Path, name: str, case: str, server: str, seed: int) -> Scores:
     return Scores(scores.round(2).tolist(), round(float(pooled), 2))
 
 
-def _mean(options: argparse.Namespace, name: str, case: str, server: str) -> Scores:
-    """Return the mean over the seeds, and measure the runs that the file lacks."""
+def _runs(options: argparse.Namespace, name: str, case: str, server: str) -> list[dict[str, Any]]:
+    """Return the run of each seed, and measure those that the file lacks."""
 
     def run_of(seed: int) -> dict[str, Any]:
         key = {"data": name, "case": case, "server": server, "seed": seed}
         return run_once(options.out, key, lambda: measure(options.data, name, case, server, seed)._asdict())
 
-    runs = [run_of(seed) for seed in options.seeds]
+    return [run_of(seed) for seed in options.seeds]
+
+
+def _worst_loss(options: argparse.Namespace, name: str, fault: str, server: str) -> float:
+    """Return the mean over the seeds of the largest loss of a sound site, against FedAvg without the faulty one."""
+    without = [run["sites"] for run in _runs(options, name, "absent", "fedavg")]
+    beside = [run["sites"] for run in _runs(options, name, fault, server)]
+    return float(np.subtract(without, beside).max(axis=1).mean())
+
+
+def _mean(options: argparse.Namespace, name: str, case: str, server: str) -> Scores:
+    runs = _runs(options, name, case, server)
     return Scores(np.mean([run["sites"] for run in runs], axis=0).tolist(), float(np.mean([run["pooled"] for run in runs])))
 
 
@@ -200,7 +209,9 @@ def _summary(options: argparse.Namespace, name: str, case: str) -> str:
     if case in FAULTS:
         servers = [server for server in SERVERS if server != "fedavgm"]
         sound = mean("absent", "fedavg").pooled
-        return f"the sound sites alone {sound:.1f}; " + _listed({server: mean(case, server).pooled for server in servers})
+        pooled = _listed({server: mean(case, server).pooled for server in servers})
+        losses = _listed({server: _worst_loss(options, name, case, server) for server in servers})
+        return f"the sound sites alone {sound:.1f}; {pooled}; the largest loss of a site: {losses}"
     runs = {server: mean(case, server) for server in SERVERS}
     pooled = _listed({server: run.pooled for server, run in runs.items()})
     if case == "scratch":
