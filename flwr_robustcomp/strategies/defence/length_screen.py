@@ -83,8 +83,8 @@ class LengthScreen(Stage):
         factor = self.factor_for(survivors.asked)
         median = length_limit(survivors.full_lengths, survivors.budget.expected(self.trim), 1)
         if factor is None:
-            survivors, state = self._with_growth(survivors, state, median)
-            return without_overflows(survivors), state
+            survivors, state = self._with_new_sites(survivors, state, median)
+            return self._with_grown(without_overflows(survivors), state), state
         limit = factor * median
         if self.lenient:
             limit = max(limit, float(state.get("limit", 0)))
@@ -96,21 +96,26 @@ class LengthScreen(Stage):
             cutoff = limit * self.factor_of_two / factor
         dropped = overlong(survivors, cutoff, by_claims=self.lenient) | _overflowing(survivors)
         survivors = replace(survivors, limit=limit)
-        survivors, state = self._with_growth(survivors, state, limit / factor)
+        survivors, state = self._with_new_sites(survivors, state, limit / factor)
         if self.excuses:
             dropped |= self._unexplained(survivors)
-        return _without(survivors, dropped), state
+        return self._with_grown(_without(survivors, dropped), state), state
 
-    def _with_growth(self, survivors: Survivors, state: Any, median: float) -> tuple[Survivors, Any]:
-        """Compare each update's norm with its node's first, and leave the notes on that. They do not depend on the factor."""
+    def _with_new_sites(self, survivors: Survivors, state: Any, median: float) -> tuple[Survivors, Any]:
+        """Remember each node's first norm, and note the updates that could be a new site's, whatever the factor is."""
         if not self.lenient:
             return survivors, state
         longest = min(_DIVERGED * median, LONGEST)
         lengths = survivors.by_node(np.minimum(survivors.full_lengths, longest))
         first_lengths = {node: length for node, length in lengths.items() if length} | state.get("first", {})
         survivors = survivors.with_note(_new_sites(survivors, first_lengths, _OVERLONG * median))
-        survivors = survivors.with_note(_grown(lengths, first_lengths, survivors.budget.expected(self.trim)))
         return survivors, {**state, "first": first_lengths}
+
+    def _with_grown(self, kept: Survivors, state: Any) -> Survivors:
+        """Note the `GrownUpdates`. Only the kept ones are compared, so that the length of a dropped one changes no step."""
+        if not self.lenient:
+            return kept
+        return kept.with_note(_grown(kept.by_node(kept.full_lengths), state["first"], kept.expected(self.trim)))
 
     def _unexplained(self, survivors: Survivors) -> Mask:
         """Mark the overlong updates that have no excuse. Only a round with such updates measures their directions."""

@@ -162,6 +162,17 @@ def test_a_long_update_that_keeps_growing_by_itself_regains_no_weight(own, other
     assert share > 0.2
 
 
+def test_the_length_of_a_dropped_update_does_not_decide_which_others_have_grown():
+    def step(dropped):
+        lengths = np.ones((10, 1))
+        lengths[:2, 0] = 20, 2
+        run = trained((lengths * converged(round_, m=10) for round_ in range(2)), length_screen=5)
+        lengths[:3, 0] = dropped, 2.4, 1.4
+        return run.play(lengths * converged(2, m=10))
+
+    np.testing.assert_array_equal(step(20), step(60))
+
+
 @pytest.mark.parametrize(
     ("options", "share"),
     [
