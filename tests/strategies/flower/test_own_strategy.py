@@ -22,7 +22,6 @@ from flwr_robustcomp import (
     configured_strategy,
 )
 from flwr_robustcomp.component import flatten
-from flwr_robustcomp.kernels import kernel
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.old_api.protected_fit import _LazyTensors
 from flwr_robustcomp.wire import LazyArray, view_dense
@@ -258,12 +257,8 @@ def test_an_override_works_with_a_rule_a_step_and_a_root(api, table):
     assert_close(*(one_round(cls, table, root=None if table else halve)[0] for cls in (passing_on(api.FedAvg), api.FedAvg)))
 
 
-QSGD = {"name": "qsgd", "coding": "entropy" if kernel("measure_words") else "fixed"}
-"""Both codings give the same levels, but NumPy decodes rANS very slowly."""
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("compressor", ["arraywise", "drive", "l1-sign", QSGD, "identity", {"name": "top-k", "ratio": 0.1}])
+@pytest.mark.parametrize("compressor", ["arraywise", "drive", "l1-sign", "qsgd", "identity", {"name": "top-k", "ratio": 0.1}])
 @pytest.mark.parametrize("granularity", ["model", "array"])
 @pytest.mark.parametrize(("roster", "strict"), [(None, True), ({"partition-0": {"trusted": True}}, True), (None, False)])
 def test_replies_of_a_deep_model_average_to_the_clipped_sum(compressor, granularity, roster, strict):
