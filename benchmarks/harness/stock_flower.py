@@ -36,7 +36,7 @@ _TOKEN_VARIABLE: Final = "FLWR_RUN_OWNER_TOKEN"
 _ANSI: Final = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 _RUN_ID: Final = re.compile(r"Successfully started run (\d+)")
 _DID_NOT_START: Final = re.compile("start local SuperLink within|node timed out during startup|in start_(head|ray)_processes")
-"""Flower and Ray give a process a fixed time to start, however busy the machine is. No code of the app has run by then."""
+"""Flower and Ray give a process a fixed time to start, however busy the machine is. No ClientApp has run by then."""
 _FOREIGN_PREFIXES: Final = ("FLWR_", "RAY_")
 _PROXY_VARIABLES: Final = frozenset({"http_proxy", "https_proxy", "all_proxy", "ftp_proxy"})
 
@@ -144,6 +144,9 @@ class LocalFlower:
         Keys of ``run_config`` must exist under ``[tool.flwr.app.config]``; write nested ones with dots. On a timeout
         and on any exception, KeyboardInterrupt included, everything is stopped before this returns or raises.
         A ServerApp that calls `sys.exit` counts as completed with Flower: check for what it was to write, too.
+
+        A run whose processes do not start is tried again. Its ServerApp may already have evaluated the initial model, so a
+        file that it appends to can hold round 0 more than once.
         """
         for _ in range(3):
             run = self._run_once(app_dir, num_supernodes, run_config, timeout, backend)

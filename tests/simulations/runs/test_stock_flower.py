@@ -43,7 +43,10 @@ def test_flwr_run_gives_the_curve_of_our_engines(tmp_path: Path) -> None:
             run_config={**scenario.to_run_config(), "record": str(record)},
             backend=Backend(init_num_cpus=1),
         ).check()
-    stock, ours = list(read_records(record)), run_scenario(scenario)
+    lines = list(read_records(record))
+    last_attempt = max(index for index, line in enumerate(lines) if line["round"] == 0)  # Ray may fail to start
+    stock = lines[last_attempt:]
+    ours = run_scenario(scenario)
     assert [line["round"] for line in stock] == [0, 1, 2]
     for line, expected in zip(stock, ours, strict=True):
         for name in ("loss", "accuracy"):
