@@ -11,6 +11,7 @@ decodes only one segment of each at a time.
 
 from __future__ import annotations
 
+import itertools
 from dataclasses import dataclass
 
 import numpy as np
@@ -176,9 +177,6 @@ READING = 10
 _LOWEST = 1 << 16
 """The lower bound of an rANS state, and its initial value."""
 
-_NO_WORD = RANGE
-"""A padding symbol. The NumPy rANS decoder advances many streams together, and records this for those that have ended."""
-
 Levels = npt.NDArray[np.int16]
 Ends = npt.NDArray[np.int64]
 
@@ -225,36 +223,28 @@ def _lanes(n: int) -> int:
     return max(1, n // _PER_LANE)
 
 
-# -- with numpy: all states of all segments at once -----------------------------------------------------------------------
+# -- without kernels ------------------------------------------------------------------------------------------------------
 
 
 def _write(levels: Levels, words: Words) -> list[bytes]:
-    whole = levels.size - levels.size % SEGMENT
-    groups = [levels[:whole].reshape(-1, SEGMENT), levels[None, whole:]]
-    return [part for group in groups if group.size for part in _write_group(group, words)]
+    first_slots = np.flatnonzero(words.tables["offsets"] == 0)
+    ranges = [*zip(first_slots.tolist(), words.tables["frequencies"][first_slots].tolist(), strict=True)]
+    segments = (levels[start : start + SEGMENT] for start in range(0, levels.size, SEGMENT))
+    return [_write_segment(_cut(segment, words).tolist(), ranges, _lanes(segment.size)) for segment in segments]
 
 
-def _write_group(levels: npt.NDArray[np.int16], words: Words) -> list[bytes]:
-    """Encode each row of ``levels`` as an independent rANS stream with the tables ``words``, vectorised over the rows."""
-    tables, lanes = words.tables, _lanes(levels.shape[1])
-    cut = [_cut(row, words) for row in levels]
-    shape = len(cut), -(-max(map(len, cut)) // lanes), lanes  # segments, steps, lanes
-    padded = np.zeros((len(cut), shape[1] * lanes), np.uint8)
-    for row, piece in zip(padded, cut, strict=True):
-        row[: len(piece)] = piece
-    word = padded.reshape(shape)
-    live = (np.arange(shape[1] * lanes) < np.array([[len(piece)] for piece in cut])).reshape(shape)
-    first = np.flatnonzero(tables["offsets"] == 0).astype(np.uint64)  # slot of each word
-    share = tables["frequencies"][first].astype(np.uint64)
-    states = np.full((len(cut), lanes), _LOWEST, np.uint64)
-    refills, sent = np.zeros(shape, "<u2"), np.zeros(shape, np.bool_)
-    for step in range(shape[1] - 1, -1, -1):
-        f, c, taken = share[word[:, step]], first[word[:, step]], live[:, step]
-        sent[:, step] = taken & (states >= f << np.uint64(32 - BITS))
-        refills[:, step] = states & np.uint64(0xFFFF)
-        states = np.where(sent[:, step], states >> np.uint64(16), states)
-        states = np.where(taken, (states // f << np.uint64(BITS)) + states % f + c, states)
-    return [x.astype("<u4").tobytes() + r[s].tobytes() for x, r, s in zip(states, refills, sent, strict=True)]
+def _write_segment(symbols: list[int], ranges: list[tuple[int, int]], lanes: int) -> bytes:
+    """Encode the words ``symbols``, from the last to the first. ``ranges`` has each word's first slot and frequency."""
+    states = [_LOWEST] * lanes
+    refills = []
+    for turn in reversed(range(len(symbols))):
+        first, frequency = ranges[symbols[turn]]
+        state = states[turn % lanes]
+        if state >= frequency << 32 - BITS:
+            refills.append(state & 0xFFFF)
+            state >>= 16
+        states[turn % lanes] = (state // frequency << BITS) + state % frequency + first
+    return np.array(states, "<u4").tobytes() + np.array(refills[::-1], "<u2").tobytes()
 
 
 def _cut(levels: Levels, words: Words) -> npt.NDArray[np.int64]:
@@ -276,63 +266,46 @@ def _cut(levels: Levels, words: Words) -> npt.NDArray[np.int64]:
 
 
 def _read(data: npt.NDArray[np.uint8], ends: Ends, d: int, words: Words) -> Levels | None:
-    whole = d // SEGMENT
-    starts = np.concatenate([[0], ends[:-1]])
-    parts = []
-    for group, n in ((slice(0, whole), SEGMENT), (slice(whole, None), d % SEGMENT)):
-        if n and ends[group].size:
-            levels = _read_group(data, starts[group], ends[group], n, words)
-            if levels is None:
-                return None
-            parts += levels
-    return np.concatenate(parts)
-
-
-def _read_group(data: npt.NDArray[np.uint8], starts: Ends, ends: Ends, n: int, words: Words) -> list[Levels] | None:
-    """Decode the rANS streams ``data[starts[i]:ends[i]]``, of n levels each, in lockstep; return None if any is invalid."""
-    tables, lanes = words.tables, _lanes(n)
-    if ((ends - starts < 4 * lanes) | ((ends - starts) % 2 != 0)).any():
-        return None
-    states = np.stack([data[start : start + 4 * lanes].view("<u4") for start in starts]).astype(np.int64)
-    if (states < _LOWEST).any():
-        return None
-    stream = np.append(data[: data.size - data.size % 2], [0, 0]).astype(np.uint8).view("<u2").astype(np.int64)
-    frequencies, offsets = (tables[name].astype(np.int64) for name in ("frequencies", "offsets"))
-    # All words are kept until the end, so they and their lengths use the narrowest dtypes.
-    lengths, word_of = np.append(tables["lengths"], np.uint8(0)), tables["words"].astype(np.uint16)
-    at, last, done = starts // 2 + 2 * lanes, ends // 2, np.zeros(starts.size, np.int64)
-    taken: list[npt.NDArray[np.uint16]] = []
-    while (done < n).any():
-        # Every segment has at least so many turns left: a turn reads `lanes` words, of at most eight levels each.
-        turns = max(0, n - int(done.max())) // (8 * lanes)
-        first = len(taken)
-        for _ in range(max(turns, 1)):
-            slots = states & (1 << BITS) - 1
-            word = word_of[slots]
-            made = frequencies[slots] * (states >> BITS) + offsets[slots]
-            if not turns:  # near the end, some lanes have no word left
-                reached = done[:, None] + np.cumsum(lengths[word], axis=1, dtype=np.int64)
-                live = reached - lengths[word] < n
-                made, word = np.where(live, made, states), np.where(live, word, np.uint16(_NO_WORD))
-            refilled = made < _LOWEST
-            place = np.cumsum(refilled, axis=1)
-            place += at[:, None]
-            at = place[:, -1]
-            if (at > last).any():
-                return None
-            states = np.where(refilled, made << 16 | stream.take(place - 1, mode="clip"), made)
-            taken.append(word)
-        new = np.stack(taken[first:], axis=1)  # (segments, turns, lanes)
-        done = done + lengths[new].sum(axis=(1, 2), dtype=np.int64)
-    if (states != _LOWEST).any() or (at != last).any():
-        return None
-    rows = np.stack(taken, axis=1).reshape(starts.size, -1)
-    taken.clear()
-    parts = []
-    for row in rows:
-        present = row[row != _NO_WORD]
-        levels = tables["levels"][present][np.arange(8) < tables["lengths"][present][:, None]]
+    tables = words.tables
+    out = np.empty(d, np.int16)
+    for start, segment in zip(range(0, d, SEGMENT), np.split(data, ends[:-1]), strict=True):
+        n = min(SEGMENT, d - start)
+        slots = _read_slots(segment, n, tables)
+        if slots is None:
+            return None
+        symbols = tables["words"][slots]
+        levels = tables["levels"][symbols][np.arange(_LONGEST) < tables["lengths"][symbols, None]]
         if (levels[n:] != words.low).any():
             return None
-        parts.append(levels[:n])
-    return parts
+        out[start : start + n] = levels[:n]
+    return out
+
+
+def _read_slots(segment: npt.NDArray[np.uint8], n: int, tables: npt.NDArray[np.void]) -> list[int] | None:
+    """Return the slots of the words that cover a segment's n levels, or None if its bytes encode no such words."""
+    lanes = _lanes(n)
+    if segment.size < 4 * lanes or segment.size % 2:
+        return None
+    states = segment[: 4 * lanes].view("<u4").tolist()
+    if min(states) < _LOWEST:
+        return None
+    refills = segment[4 * lanes :].view("<u2")[::-1].tolist()
+    frequencies = tables["frequencies"].tolist()
+    offsets = tables["offsets"].tolist()
+    lengths = tables["lengths"][tables["words"]].tolist()
+    slots = []
+    for lane in itertools.cycle(range(lanes)):
+        slot = states[lane] % _SLOTS
+        state = frequencies[slot] * (states[lane] >> BITS) + offsets[slot]
+        if state < _LOWEST:
+            if not refills:
+                return None
+            state = state << 16 | refills.pop()
+        states[lane] = state
+        slots.append(slot)
+        n -= lengths[slot]
+        if n <= 0:
+            break
+    if refills or states != [_LOWEST] * lanes:
+        return None
+    return slots
