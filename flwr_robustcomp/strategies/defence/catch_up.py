@@ -47,7 +47,7 @@ class CatchUp(Stage):
     The *lag* is the (t + 1)-th largest size or norm over the median, whichever ratio is smaller. It is squared if nodes are
     sampled, because a sample seldom holds enough large nodes to vouch for each other. With h the `Directions.heterogeneity`,
 
-        step = sqrt(lag) mean + (1 - 1 / gain) (the last step),  where gain = max(h, lag^exponent, shortfall).
+        step = sqrt(max(lag, shortfall)) mean + (1 - 1 / gain) (the last step),  where gain = max(h, lag^exponent, shortfall).
 
     So equal IID nodes get the plain mean. The mean is stretched, because high momentum takes many rounds to build up. The step
     is at most the lag times the longest clipped update.
@@ -98,7 +98,8 @@ class CatchUp(Stage):
         lag = skew.value
         if survivors.context.sampled:
             lag = min(lag**2, self.most_lag)
-        gain = max(survivors.directions.heterogeneity, lag**self.exponent, min(_shortfall(survivors), self.most_lag))
+        shortfall = min(_shortfall(survivors), self.most_lag)
+        gain = max(survivors.directions.heterogeneity, lag**self.exponent, shortfall)
         if gain <= 1 or not survivors.weights.any():
             return survivors, _State(skew)
 
@@ -114,7 +115,8 @@ class CatchUp(Stage):
                 opposed = last.opposed + 1
             overshot = opposed > (2 if survivors.context.sampled else 1)
             if progress > 0 and not overshot and _was_taken(last, survivors):
-                momentum = (1 - 1 / gain) * round_.folding.carry(last.vector) + (math.sqrt(lag) - 1) * mean
+                stretch = math.sqrt(max(lag, shortfall))
+                momentum = (1 - 1 / gain) * round_.folding.carry(last.vector) + (stretch - 1) * mean
                 momentum[mean == 0] = 0  # frozen weights stay
                 radius = min(lag * _longest_update(survivors), survivors.limit)
                 momentum *= _share_within(radius, mean, momentum)

@@ -17,7 +17,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.filters.cosines import AGREEING, Cosines
+from flwr_robustcomp.filters.cosines import Cosines
 from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Outcome, Round
@@ -82,9 +82,10 @@ class Comparison(Stage):
 
     An atypical node is among `Directions.differing` while its last and present updates both oppose the m nodes mildly:
 
-        -min(3 / (m - 1), agreement - the median support) <= support < 0.
+        -min(3 / (m - 1), max(agreement, consistency) - the median support) <= support < 0.
 
-    A run that never saw the nodes agree, as from a trained model, takes the consistency for the agreement if that is larger.
+    The consistency stands in for the agreement that a run has missed by beginning late, because nodes agree with each other at
+    most as with themselves.
 
     Parameters
     ----------
@@ -141,8 +142,9 @@ class Comparison(Stage):
         nodes = witnesses.nodes
         last = state.last
         cosines, past = _measure(witnesses, last, round_)
+        atypical_before = _atypical(state)
         state = _with_new_nodes(state, survivors, witnesses, cosines)
-        state = _with_round(state, cosines, sampled=survivors.context.sampled)
+        state = _with_round(state, cosines, sampled=survivors.context.sampled, new_site=state.atypical != atypical_before)
         if last is not None and past is not None and not cosines.have_direction():
             consistency = past.consistency(np.array([node not in round_.stand_ins for node in last.nodes]))
             if consistency is not None:
@@ -168,13 +170,18 @@ class Comparison(Stage):
         novelty = np.clip(cosines.change() / self.fresh_change, self.least_novelty, 1)
         scores = math.sqrt(novelty) * cosines.scores(last.conformity, last.lead, leeway)
         hindsight = dict(zip(last.nodes, scores.tolist(), strict=True))
-        before_convergence = directions.agreement
-        saw_agreement = directions.agreement >= AGREEING and not directions.settled
-        if not saw_agreement:  # nodes agree with each other at most as with themselves
-            before_convergence = max(before_convergence, directions.consistency)
-        mild_before = set(compress(last.nodes, cosines.oppose_mildly(before_convergence)))
-        mild_now = set(compress(directions.nodes, directions.cosines.oppose_mildly(before_convergence)))
-        return replace(directions, hindsight=hindsight, differing=(mild_before & mild_now) - typical)
+
+        def differing(before_convergence: float) -> set[int]:
+            mild_before = set(compress(last.nodes, cosines.oppose_mildly(before_convergence)))
+            mild_now = set(compress(directions.nodes, directions.cosines.oppose_mildly(before_convergence)))
+            return (mild_before & mild_now) - typical
+
+        return replace(
+            directions,
+            hindsight=hindsight,
+            differing=differing(max(directions.agreement, directions.consistency)),
+            differing_by_agreement=differing(directions.agreement),
+        )
 
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
         """Give the findings each node's mean cosine with the witnesses."""
@@ -249,15 +256,17 @@ class Comparison(Stage):
         return _LastRound(int(arrays["round"]), ids_from_bytes(arrays["nodes"]), updates, arrays["conformity"], arrays["lead"])
 
 
-def _with_round(state: _State, cosines: Cosines, *, sampled: bool) -> _State:
-    """Add a round's spread to the state, and its agreement if it is one of the first."""
+def _with_round(state: _State, cosines: Cosines, *, sampled: bool, new_site: bool) -> _State:
+    """Add a round's spread, its agreement if it is one of the first, and whether a site has begun on a trained model."""
     first_rounds = 3 if sampled else 1  # three outvote one sample that is full of attackers
     if state.spread.rounds < first_rounds:
         state = state._replace(agreements=(*state.agreements, cosines.agreement()))
     # A trained model carries the noise of its last steps, which all nodes undo together. So one more round counts here.
-    if state.spread.rounds <= first_rounds and not cosines.have_direction():
-        state = state._replace(settled=True)
-    return state._replace(spread=state.spread.after(cosines.spread()))
+    if state.spread.rounds <= first_rounds:
+        begins_trained = not cosines.have_direction()
+    else:
+        begins_trained = new_site and not sampled  # a sampled node's first reply may be late by chance
+    return state._replace(settled=state.settled or begins_trained, spread=state.spread.after(cosines.spread()))
 
 
 def _with_new_nodes(state: _State, survivors: Survivors, witnesses: Witnesses, cosines: Cosines) -> _State:

@@ -108,7 +108,7 @@ class Leniency(Stage):
         return state
 
     def length_excuses(self, state: Any) -> Collection[Excuse]:
-        """Excuse a new site too after a lenient round, if the run's median norm says little because it began settled."""
+        """Excuse a new site too after a lenient round, if the median norm says little because the run is settled."""
         if isinstance(state, dict) and state.get("admits"):
             return {"direction", "new site"}
         return {"direction"}

@@ -21,7 +21,8 @@ class Directions:
     agreement: float = 0.0  # the `Cosines.agreement` when the run began
     differing: Collection[int] = ()  # the atypical nodes whose last and present updates both oppose this round mildly
     consistency: float = 0.0  # the `Cosines.consistency` over the run so far
-    settled: bool = False  # whether the run began without a common direction, as it does from a trained model
+    settled: bool = False  # whether the run, or an atypical node that joined it later, began on a trained model
+    differing_by_agreement: Collection[int] = ()  # those of ``differing`` that need no consistency, for release 0.7.0's runs
 
 
 @dataclass(frozen=True)

@@ -95,6 +95,23 @@ def test_momentum_makes_up_for_what_a_new_site_cannot_regain_in_weight(length, g
     assert (pulls[-1] > 1.3 * pulls[2]) == gains
 
 
+def test_a_clipped_new_site_soon_moves_the_model_as_fast_as_under_fedavg():
+    run = trained([])
+    own_way = noise(9, 9, shape=(10, D))[0]
+    pulls = [run.play(converged(round_, 6, m=10)) @ own_way for round_ in range(5)]
+    assert pulls[-1] > 0.85 * converged(4, 6, m=10).mean(axis=0) @ own_way
+
+
+@pytest.mark.parametrize(("stages", "gains"), [({}, True), ({"leniency": OF_0_7}, False)])
+def test_a_site_that_joins_a_running_federation_gets_that_momentum_too(stages, gains):
+    aggregate = Aggregator(seed=0, momentum=True, stages=stages)
+    for round_ in range(4):
+        aggregate(converged(round_, m=6)[1:] + 4 * 0.5**round_ * noise(7, 7, shape=(D,)), nodes=range(1, 6))
+    own_way = noise(9, 9, shape=(6, D))[0]
+    pulls = [aggregate(converged(round_, 8, m=6), nodes=range(6)) @ own_way for round_ in range(4, 10)]
+    assert (pulls[-1] > 1.3 * pulls[0]) == gains
+
+
 def test_a_resumed_run_admits_the_site_as_the_whole_one_does():
     whole = trained([])
     resumed = trained([])
@@ -143,6 +160,19 @@ def test_a_first_round_that_only_just_has_a_direction_does_not_cost_a_differing_
         return updates
 
     assert trained(map(rows, range(10))).shares[0] > 0.5
+
+
+@pytest.mark.parametrize(("stages", "kept"), [({}, True), ({"leniency": OF_0_7}, False)])
+def test_a_differing_site_may_oppose_by_more_than_a_modest_first_agreement(stages, kept):
+    def rows(round_):
+        updates = converged(round_)
+        if round_ < 2:
+            updates[1:] += 0.6 * noise(7, 7, shape=(D,))
+        else:
+            updates[0] -= 0.7 * updates[1:].sum(axis=0)
+        return updates
+
+    assert (trained(map(rows, range(10)), stages=stages).shares[0] > 0.5) == kept
 
 
 @pytest.mark.parametrize(("opposition", "screen"), [(0, "auto"), (0.3, "auto"), (0, 20), (0, 0)])

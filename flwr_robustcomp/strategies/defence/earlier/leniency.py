@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import compress
 from typing import Any
 
@@ -39,7 +39,8 @@ class FirstRoundLeniency(Leniency):
 
     def _relaxed(self, survivors: Survivors, directions: Directions) -> Survivors:
         gain = max(1.0, self.most_gain / directions.heterogeneity)
-        return survivors.restored(gain).with_note(RelaxedLimits())
+        directions = replace(directions, differing=directions.differing_by_agreement, settled=False)
+        return replace(survivors, directions=directions).restored(gain).with_note(RelaxedLimits())
 
     def _is_consistent(self, round_: Round, directions: Directions) -> bool:
         return False
