@@ -237,9 +237,10 @@ class Survivors:
         causes = dict(self.causes)
         for node, spared in zip(self.round_.nodes, self.spared, strict=True):
             factor = 1.0 if spared else factors.get(node, 1.0)
+            if factor == 1:
+                continue
             before = products.get(node, 1.0)
-            if factor < 1:
-                products[node] = before * factor
+            products[node] = before * factor
             if before * factor < REPORTED and (factor < before or node not in causes):
                 causes[node] = Cause(stage)
         return products, causes

@@ -234,6 +234,18 @@ def test_a_finding_is_renewed_once_when_its_site_comes_to_be_held_back():
     assert "#sites-that-differ" in finding.advice and "trusted = true" not in finding.advice
 
 
+def test_a_stage_that_leaves_an_update_alone_is_not_named_for_its_clipping():
+    def rows(round_):
+        updates = converged(round_)
+        updates -= 0.5 * updates.mean(axis=0)  # so that they oppose each other, and size-fading looks at their norms
+        updates[0] *= 4
+        return updates
+
+    run = trained(map(rows, range(3)))
+    assert 0.5 < run.shares[0] < 1
+    assert 1000 not in run.report.filtered
+
+
 def test_a_site_that_becomes_huge_later_is_broken():
     run = trained(converged(round_, 1 if round_ < 2 else 30) for round_ in range(5))
     assert [finding.level for finding in run.report.findings] == ["broken"]
