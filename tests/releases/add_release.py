@@ -1,7 +1,7 @@
 """Add a release to the compatibility tests: ``python tests/releases/add_release.py COMMIT``.
 
 Checks the commit out into a temporary folder, where its own code writes ``COMMIT/surface.txt`` and the archives
-``stored``, ``objects``, ``entries`` and ``package``. A file that is there already stays as it is.
+``stored``, ``objects``, ``entries``, ``folded`` and ``package``. A file that is there already stays as it is.
 """
 
 import contextlib
@@ -31,6 +31,7 @@ def add(release):
 
 def record(release, checkout):
     import entries
+    import folded
     import objects
     import stored
     import surface
@@ -46,6 +47,8 @@ def record(release, checkout):
     pack(target / "objects.tar.xz", objects.write, stored.write_lone_files)
     if hasattr(flwr_robustcomp, "configured_strategy"):
         pack(target / "entries.tar.xz", entries.write)
+    if "bits" in flwr_robustcomp.Settings.model_fields:
+        pack(target / "folded.tar.xz", folded.write)
 
 
 def pack(path, *writers):

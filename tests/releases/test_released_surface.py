@@ -12,10 +12,7 @@ HERE = Path(__file__).parent
 RELEASES = (HERE / "releases.txt").read_text().split()
 
 # Since the last release. Each has an upgrade step in the changelog.
-CHANGED_DEFAULTS = (
-    "the default of better is None, was 'higher'",
-    "SignFlip the default of factor is -1.0, was 10.0",  # it showed its base class's, and could take none
-)
+CHANGED_DEFAULTS = ()
 
 # These take their former arguments too, which no single signature can show; test_deprecated_aliases.py calls them.
 ADAPTED = {"caecbb0": ("call .settings:build_strategy ", "call .theory:Coverage ")}

@@ -102,7 +102,7 @@ def test_a_resumed_run_takes_the_step_for_frozen_arrays(running, step, tmp_path)
     assert programs.run("frozen_array", {"checkpoint": tmp_path} | step) is bool(step)
 
 
-def test_the_last_release_goes_on_from_a_copy_of_its_checkpoints_but_not_from_ours(running, tmp_path):
+def test_0_7_0_goes_on_from_a_copy_of_its_checkpoints_but_not_from_ours(running, tmp_path):
     def as_released(folder, **options):
         return running(V7).call("run_program", "rooted", {"checkpoint": str(tmp_path / folder), **options})
 
