@@ -52,8 +52,8 @@ $(DOCS_READY): $(INPUTS) | $(BIN)/pip
 demo: $(DEMO_READY) ## Run two attacks on a ResNet under the default, FedAvg and two other defences; installs only what that needs
 	@OMP_NUM_THREADS=1 $(BIN)/robustcomp demo --out $(OUT)/demo
 
-test: $(READY) ## Run the quick tests
-	@$(BIN)/python $(QUICK)
+test: $(READY) ## Run the quick tests, or only those in TESTS
+	@$(BIN)/python $(QUICK) $(TESTS)
 
 lint: $(READY) ## Check style, format and the direction of imports
 	@$(BIN)/ruff check .
@@ -71,8 +71,8 @@ looks: demo docs ## Photograph the report, the live page and the site into out/l
 
 test-fast: test
 
-test-slow: $(READY) ## Run the slow tests
-	@$(BIN)/python -m pytest $(SPREAD) -m "slow and not deployment"
+test-slow: $(READY) ## Run the slow tests, or only those in TESTS
+	@$(BIN)/python -m pytest $(SPREAD) -m "slow and not deployment" $(TESTS)
 
 test-rest: test-slow
 
@@ -89,6 +89,9 @@ test-site: docs ## Test the built site in Chromium
 test-exhaustive: $(READY) ## Run all tests, with many more examples for the property tests
 	@EXHAUSTIVE=1 $(BIN)/python -m pytest $(SPREAD) -m "not deployment"
 	@EXHAUSTIVE=1 $(BIN)/python -m pytest -m deployment tests/deployment
+
+test-releases: $(READY) ## Run every compatibility test against every release; CI runs most for the oldest and the newest only
+	@EXHAUSTIVE=1 $(BIN)/python -m pytest $(SPREAD) tests/releases
 
 test-flower: $(READY) ## Try another Flower, VERSION=1.38 or nightly (default: the lowest declared versions): fast tests and flwr run; TOUCHES=1 for CI's part
 	@$(BIN)/python -m scripts.flower_version $(VERSION) --out $(OUT)/flower $(if $(TOUCHES),--touches) $(if $(PREPARE),--prepare)
@@ -156,7 +159,7 @@ wheels: $(READY) ## Build the source archive and the wheel of this system into o
 	$(INSTALL) '.[release]'
 	@$(BIN)/python -m scripts.wheels --out $(OUT)/dist
 
-release-check: $(DOCS_READY) docs test-mixed test-wine test-arm ## Test the emulated platforms, and say what this clone lacks for a release; then build and try its files, and cut its notes from CHANGELOG.md
+release-check: $(DOCS_READY) docs test-releases test-mixed test-wine test-arm ## Test every release and the emulated platforms, and say what this clone lacks for a release; then build and try its files, and cut its notes from CHANGELOG.md
 	$(INSTALL) '.[release]'
 	@$(BIN)/python -m scripts.release --out $(OUT)/dist
 

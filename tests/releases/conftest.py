@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.releases import peer
+from tests.support.effort import EXHAUSTIVE
 
 HERE = Path(__file__).parent
 RELEASES = (HERE / "releases.txt").read_text().split()
@@ -27,6 +28,18 @@ def since(release):
     return RELEASES[RELEASES.index(release) :]
 
 
+def sample_since(release):
+    """Return this release and the newest; in `make test-releases`, also those between them."""
+    if EXHAUSTIVE:
+        return since(release)
+    return list(dict.fromkeys([release, RELEASES[-1]]))
+
+
+def for_every(fixture, first=V1):
+    """Run a test for every release in CI too, where the fixtures `kept` and `release` take only a sample."""
+    return pytest.mark.parametrize(fixture, since(first), indirect=True)
+
+
 def unpack(name, kind, folder):
     with tarfile.open(HERE / name / f"{kind}.tar.xz") as archive:
         for member in filter(tarfile.TarInfo.isfile, archive):
@@ -34,14 +47,14 @@ def unpack(name, kind, folder):
             path.write_bytes(archive.extractfile(member).read())
 
 
-@pytest.fixture(params=RELEASES)
+@pytest.fixture(params=sample_since(V1))
 def kept(request, tmp_path):
     """Unpack a release's pickles and lone files into ``tmp_path``; return its name and what `objects.write` noted."""
     unpack(request.param, "objects", tmp_path)
     return SimpleNamespace(name=request.param, **json.loads((tmp_path / "noted.json").read_text()))
 
 
-@pytest.fixture(params=RELEASES)
+@pytest.fixture(params=sample_since(V1))
 def release(request, tmp_path):
     """Unpack what a release stored into ``tmp_path``; return its name and the results that it had."""
     unpack(request.param, "stored", tmp_path)

@@ -6,7 +6,7 @@ import pytest
 from flwr_robustcomp import QuorumError
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_6
 from tests.releases import stored, uneven
-from tests.releases.conftest import BESIDE, FILTERS_OF_V3, HERE, V1, V2, V2_TRIAL, V3, V4, V5, V6, since
+from tests.releases.conftest import BESIDE, FILTERS_OF_V3, HERE, V1, V2, V2_TRIAL, V3, V4, V5, V6, sample_since
 
 pytestmark = [*BESIDE, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -176,8 +176,8 @@ def test_a_private_run_outlasts_a_failing_node_unless_the_quorum_needs_it(runnin
 @pytest.mark.parametrize(
     ("name", "lines", "options"),
     [
-        *(case("default", name, [], faults=FAILING) for name in since(V6)),
-        *(case("root", name, [], root=0.4) for name in since(V6)),
+        *(case("default", name, [], faults=FAILING) for name in sample_since(V6)),
+        *(case("root", name, [], root=0.4) for name in sample_since(V6)),
         case("default", V5, [], faults=FAILING),
         case("sampling", V5, [DENSE], strategy="Sampling"),
         case("sparse", V5, [DENSE, TOP_K]),
@@ -207,7 +207,7 @@ def test_a_checkpoint_ends_where_the_release_ends_even_if_it_stops_again(running
     assert distance(resumed, then(running(name), lines, rounds=3, **options)) < SAME
 
 
-@pytest.mark.parametrize("name", since(V3))
+@pytest.mark.parametrize("name", sample_since(V3))
 def test_a_pickled_strategy_keeps_its_stages(running, name, tmp_path):
     options = {"strategy": "FedAvg", "pickled": str(tmp_path / "strategy")}
     former = then(running(name), [DENSE], **options)

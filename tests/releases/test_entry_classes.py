@@ -9,7 +9,7 @@ import pytest
 from flwr_robustcomp import Checkpointed
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5, CHAIN_OF_0_6
 from tests.releases import entries
-from tests.releases.conftest import FILTERS_OF_V3, V2_TRIAL, V3, V5, V6, since, unpack
+from tests.releases.conftest import FILTERS_OF_V3, V2_TRIAL, V3, V5, V6, sample_since, unpack
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -22,7 +22,7 @@ COMPRESSION = {"abs": 0.01}
 """A last bit can flip signs in the next round's two-bit code, which moves a projection of the large model by thousandths."""
 
 
-@pytest.fixture(scope="module", params=since(V2_TRIAL))
+@pytest.fixture(scope="module", params=sample_since(V2_TRIAL))
 def release(request, tmp_path_factory):
     unpack(request.param, "entries", folder := tmp_path_factory.mktemp(request.param))
     return folder, json.loads((folder / "entries.json").read_text())

@@ -6,10 +6,10 @@ from flwr_robustcomp import ConfigurationError
 from flwr_robustcomp.clients.state.privacy_ledger import spend
 from flwr_robustcomp.records.record import read_records
 from tests.releases import stored
-from tests.releases.conftest import V2_TRIAL, since
+from tests.releases.conftest import V2_TRIAL, sample_since
 
 
-@pytest.mark.parametrize("kept", since(V2_TRIAL), indirect=True)
+@pytest.mark.parametrize("kept", sample_since(V2_TRIAL), indirect=True)
 def test_a_released_ledger_keeps_its_count_and_its_form(kept, tmp_path):
     path = tmp_path / "privacy-spent.txt"
     before = path.read_bytes()

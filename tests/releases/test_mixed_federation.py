@@ -1,10 +1,12 @@
 """The code of a release, in a process of its own, trains with the current code, with either as the server."""
 
+import itertools
+
 import pytest
 
 from flwr_robustcomp import __version__
 from tests.releases import peer
-from tests.releases.conftest import BESIDE, V2_TRIAL, V4, since
+from tests.releases.conftest import BESIDE, V2_TRIAL, V4, sample_since, since
 
 pytestmark = BESIDE
 
@@ -20,11 +22,11 @@ FORMS = {
 }
 """What must cross the pipe, so that no run passes by falling back to an older form."""
 
+GRID = itertools.product(sample_since(V2_TRIAL), TABLES, ["old server", "new server"], [peer.NODES, 2])
+ROLLING_UPGRADES = [(other, "default", "new server", 2) for other in since(V2_TRIAL)]
 
-@pytest.mark.parametrize("remote", [peer.NODES, 2], ids=["other clients", "mixed clients"])
-@pytest.mark.parametrize("server", ["old server", "new server"])
-@pytest.mark.parametrize("name", TABLES)
-@pytest.mark.parametrize("other", since(V2_TRIAL))
+
+@pytest.mark.parametrize(("other", "name", "server", "remote"), sorted({*GRID, *ROLLING_UPGRADES}))
 def test_the_federation_trains_and_every_node_gets_the_model(running, other, name, server, remote, caplog):
     current, arguments = running(other), (TABLES[name], remote, 4)
     run = current.serve(*arguments) if server == "new server" else current.call("serve", *arguments)
@@ -43,7 +45,7 @@ def test_the_federation_trains_and_every_node_gets_the_model(running, other, nam
 
 
 @pytest.mark.parametrize("remote", [peer.NODES, 2], ids=["other clients", "mixed clients"])
-@pytest.mark.parametrize("other", since(V2_TRIAL))
+@pytest.mark.parametrize("other", sample_since(V2_TRIAL))
 def test_older_nodes_train_with_a_server_below_one_bit(running, other, remote):
     run = running(other).serve("", remote, 4, only_on_server="bits = 0.25")
     assert run["faults"] == []
@@ -52,7 +54,7 @@ def test_older_nodes_train_with_a_server_below_one_bit(running, other, remote):
     assert not any(run["resent"][1:])
 
 
-@pytest.mark.parametrize("other", since(V2_TRIAL))
+@pytest.mark.parametrize("other", sample_since(V2_TRIAL))
 def test_older_nodes_get_the_model_in_the_place_of_references(running, other):
     run = running(other).serve("", 2, 4, only_on_server="downlink.initial_arrays = true")
     assert run["faults"] == []

@@ -1,7 +1,5 @@
 """Checkpoints, records and state folders of each release open whole, and resume with the settings that they began with."""
 
-from pathlib import Path
-
 import pytest
 
 from flwr_robustcomp import Checkpointed, ConfigurationError
@@ -13,9 +11,7 @@ from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.runs.sweep import run_cells
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from tests.releases import stored
-
-RELEASES = (Path(__file__).parent / "releases.txt").read_text().split()
-with_deployments = pytest.mark.parametrize("release", RELEASES[1:], indirect=True)
+from tests.releases.conftest import V2, for_every
 
 SCENARIO = Scenario.parse(stored.BASE | {"compressor": "qsgd", "rounds": 1})
 
@@ -26,6 +22,7 @@ def edit(path, old, new):
 
 
 @pytest.mark.slow
+@for_every("release")
 def test_checkpoints_resume_on_their_curve_even_after_a_second_stop(release, tmp_path):
     for name, case in release.scenarios.items():
         scenario, folder, seen = Scenario.parse(case["fields"]), tmp_path / "checkpoints" / name, []
@@ -106,7 +103,7 @@ def test_a_folder_that_cannot_be_resumed_is_left_alone(tmp_path, old, new, messa
 
 
 @pytest.mark.slow
-@with_deployments
+@for_every("release", V2)
 def test_a_deployment_record_is_read_and_extended(release, tmp_path):
     stored.federate("", on_round=Recorder(out := tmp_path / "deployment"))
     assert [[record["accuracy"] for record in run] for run in read_curves(out).values()] == [[0.0, 0.1, 0.2]] * 2
@@ -114,7 +111,7 @@ def test_a_deployment_record_is_read_and_extended(release, tmp_path):
     assert not read_study(out).skipped
 
 
-@with_deployments
+@for_every("release", V2)
 def test_a_state_folder_keeps_its_residual_and_gets_a_format(release, tmp_path):
     folder, state = tmp_path / "state", stored.from_text(release.state["context"])
     reply = stored.answer_with_folder(folder, state, 2)

@@ -8,7 +8,7 @@ from flwr.app import Array, Message, RecordDict
 from flwr_robustcomp import QSGD, TernGrad, WireError, wire
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5, CHAIN_OF_0_6
 from tests.releases import stored
-from tests.releases.conftest import V6, since
+from tests.releases.conftest import V6, for_every, since
 
 pytestmark = pytest.mark.filterwarnings("ignore:LowRank.vectors:DeprecationWarning")
 
@@ -36,6 +36,7 @@ def replay(federation, nodes):
 
 
 @pytest.mark.slow
+@for_every("release")
 def test_every_codec_decodes_under_the_same_configuration(release):
     for compressor, array, decoded in payloads(release):
         x = compressor.decompress(read(array, compressor))

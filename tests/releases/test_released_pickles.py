@@ -9,6 +9,7 @@ import pytest
 from flwr_robustcomp import RobustCompressed, Sign
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from tests.releases import objects
+from tests.releases.conftest import for_every
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -18,6 +19,7 @@ def load(folder, name):
 
 
 @pytest.mark.slow
+@for_every("kept")
 def test_every_loaded_object_has_the_attributes_of_a_new_one(kept, tmp_path):
     """A new attribute needs a default in its class, or an entry in `_compat.pickles.UPGRADES`."""
     builders, missing = objects.builders(), set()
@@ -31,6 +33,7 @@ def test_every_loaded_object_has_the_attributes_of_a_new_one(kept, tmp_path):
 
 
 @pytest.mark.slow
+@for_every("kept")
 def test_a_strategy_and_a_mod_train_to_the_model_that_they_did(kept, tmp_path):
     for name, model in kept.models.items():
         strategy, mod = load(tmp_path, name)

@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from tests.releases import programs
-from tests.releases.conftest import BESIDE, V1, V2, V2_TRIAL, V3, V4, V5, V6, V7, since
+from tests.releases.conftest import BESIDE, V1, V2, V2_TRIAL, V3, V4, V5, V6, V7, sample_since
 from tests.releases.test_beside_releases import STAGES_OF_V4
 from tests.strategies.defence.test_new_site import OF_0_7
 
@@ -119,14 +119,14 @@ def test_a_constructed_strategy_sends_the_dense_model_until_it_is_given_the_down
     assert programs.run("dense_model", options | {"downlink": True}) is False
 
 
-@pytest.mark.parametrize("name", [V2, *since(V2_TRIAL)])
+@pytest.mark.parametrize("name", sample_since(V2))
 def test_updates_that_a_subclass_pickled_have_every_field(running, name, tmp_path):
     running(name).call("run_program", "pickle_updates", {"path": str(path := tmp_path / "updates")})
     update = dataclasses.replace(pickle.loads(path.read_bytes())[0])
     assert (update.metrics["accuracy"], update.key, update.padding) == (0.5, "arrays", {})
 
 
-@pytest.mark.parametrize("name", since(V3))
+@pytest.mark.parametrize("name", sample_since(V3))
 def test_a_checkpoint_with_a_root_goes_on_with_fl_trust(running, name, tmp_path):
     running(name).call("run_program", "rooted", {"checkpoint": str(tmp_path), "rounds": 2})
     whole = running(name).call("run_program", "rooted", {})
