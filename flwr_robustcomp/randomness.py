@@ -6,17 +6,18 @@ Node ids and the number of workers vary between runs and are not used, so every 
 from __future__ import annotations
 
 import functools
+import hashlib
 import random
 import secrets
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp._internal.lazy import torch
+from flwr_robustcomp._internal.lazy import torch, torch_is_loaded
 from flwr_robustcomp.errors import ConfigurationError
 
 __all__ = [
@@ -28,6 +29,7 @@ __all__ = [
     "global_random_state",
     "hashed_places",
     "integer_gaussians",
+    "isolated_globals",
     "random_signs",
     "reseed_global_generators",
     "restored_sampler",
@@ -176,6 +178,55 @@ def seeded_globals(seed: int, purpose: str, *, round_: int = 0, partition: int =
             yield
     finally:
         np.random.set_state(before)  # noqa: NPY002
+
+
+@contextmanager
+def isolated_globals(occasion: str) -> Iterator[None]:
+    """Keep what a user's function seeds or draws away from the global generators of Python, NumPy and torch.
+
+    Restoring them is not enough, because the function would have drawn the privacy noise that comes next. So each is also
+    seeded with a hash of its next numbers and the ``occasion``, which must differ between calls that should draw differently.
+    A seeded app stays repeatable. This does not import torch.
+    """
+    with ExitStack() as restore:
+        restore.callback(random.setstate, random.getstate())
+        random.seed(_hashed_seed(occasion, random.randbytes(32)))
+        restore.callback(np.random.set_state, np.random.get_state(legacy=False))  # noqa: NPY002
+        np.random.seed(_hashed_seed(occasion, np.random.bytes(32)) % 2**32)  # noqa: NPY002
+        if torch_is_loaded():
+            _isolate_torch(occasion, restore)
+        else:
+            restore.callback(_reseed_torch_if_loaded)
+        yield
+
+
+def _hashed_seed(occasion: str, draws: bytes) -> int:
+    return int(hashlib.blake2b(draws + occasion.encode(), digest_size=7).hexdigest(), 16)
+
+
+def _isolate_torch(occasion: str, restore: ExitStack) -> None:
+    """Seed torch for an occasion until ``restore`` closes. That includes the GPUs, which `torch.manual_seed` also seeds."""
+    app_seed = torch.initial_seed()
+    restore.callback(torch.set_rng_state, torch.get_rng_state())
+    seed = _hashed_seed(occasion, torch.randint(2**62, (4,), device="cpu").numpy().tobytes())
+    torch.default_generator.manual_seed(seed)
+    for backend in (torch.cuda, torch.xpu):
+        if backend.is_initialized():
+            for device in range(backend.device_count()):
+                restore.callback(backend.set_rng_state, backend.get_rng_state(device), device)
+            backend.manual_seed_all(seed)
+        elif backend.device_count():  # reading a state would open the GPU, but it has drawn nothing since the app's seed
+            restore.callback(backend.manual_seed_all, app_seed)
+            backend.manual_seed_all(seed)
+    if torch.backends.mps.is_available():
+        restore.callback(torch.mps.set_rng_state, torch.mps.get_rng_state())
+        torch.mps.manual_seed(seed)
+
+
+def _reseed_torch_if_loaded() -> None:
+    """Leave torch as unpredictable as a fresh import is."""
+    if torch_is_loaded():
+        torch.manual_seed(secret_seed())
 
 
 def rewinder(value: object) -> Callable[[], object] | None:

@@ -21,6 +21,7 @@ from flwr_robustcomp.compressors.coding.values import Values, rounded
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.randomness import isolated_globals
 from flwr_robustcomp.wire import npy, reference, to_array
 from flwr_robustcomp.wire.dense import record_of
 
@@ -78,8 +79,9 @@ class _Search:
         """Take the missing arrays that a source has, and note how that went."""
         before = len(self.found)
         try:
-            for array in source():
-                self._compare(_values_of(array))
+            with isolated_globals("initial arrays"):  # the server knows the seed from which a function builds them
+                for array in source():
+                    self._compare(_values_of(array))
         except (Exception, SystemExit) as error:  # noqa: BLE001 (whatever goes wrong, the server has the arrays)
             self.notes.insert(0, f"{name} cannot be read ({type(error).__name__}: {error})")
         else:

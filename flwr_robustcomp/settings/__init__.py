@@ -126,6 +126,10 @@ class Settings(ClientSettings):
             LOG.warning(
                 'The nodes reply with updates, but root is read as a model: pass TrustedRoot(root, reply="update" or "weights")'
             )
+        with self._isolated(self.strategy):
+            return self._build_strategy(options)
+
+    def _build_strategy(self, options: dict[str, Any]) -> CompressedStrategy | Decompressed:
         if self.step is not None:
             factory = find_strategy(f"{TABLE}.strategy", self.strategy.name)
             fits = isinstance(factory, type) and issubclass(factory, RobustCompressed)
@@ -155,7 +159,8 @@ class Settings(ClientSettings):
 
     def make_downlink(self) -> Downlink | None:
         """Build the `Downlink` that compresses the model for the nodes; None if the model is sent dense."""
-        downlink = build(f"{TABLE}.downlink", DOWNLINKS, self.downlink)
+        with self._isolated(self.downlink):
+            downlink = build(f"{TABLE}.downlink", DOWNLINKS, self.downlink)
         if downlink is None or not downlink.negotiates or self.bits is None or self.bits < 1:  # it folds with the uplink
             return downlink
         rungs = sorted({self.bits, max(self.bits, 2)})  # one bit can leave the replica too far behind

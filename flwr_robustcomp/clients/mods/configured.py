@@ -8,6 +8,7 @@ import functools
 import json
 import re
 from collections.abc import Collection, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Self
 
 from flwr.app import Context, Message
@@ -22,6 +23,7 @@ from flwr_robustcomp.compressors.arraywise import Arraywise, check_bits
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
 from flwr_robustcomp.packing import Granularity, Packing, build_compressor, component_name, reported_norm, with_own_compressor
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
+from flwr_robustcomp.randomness import isolated_globals
 
 __all__ = ["TABLE", "ClientSettings", "configured_mod"]
 
@@ -102,7 +104,15 @@ class ClientSettings(BaseModel):
             require(compressor.name == Arraywise.name, f"{TABLE}.bits", self.bits, allowed)
             require("bits" not in compressor.params, f"{TABLE}.bits", self.bits, f"left out beside {TABLE}.compressor.bits")
             compressor = Component(name=compressor.name, **compressor.params | {"bits": self.bits})
-        return Packing(build_compressor(f"{TABLE}.compressor", compressor), self.granularity, patterns)
+        with self._isolated(compressor):
+            return Packing(build_compressor(f"{TABLE}.compressor", compressor), self.granularity, patterns)
+
+    @staticmethod
+    def _isolated(component: Component) -> AbstractContextManager[None]:
+        """Protect the global generators if a component may hold an import path, whose module or constructor could seed them."""
+        if re.search(r"\w:\w", str(component.model_dump())):
+            return isolated_globals(f"building {component.name}")
+        return nullcontext()
 
     def make_compressor(self) -> Compressor | Choice:
         """Build the uplink compressor."""

@@ -15,7 +15,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp.errors import ConfigurationError, QuorumError, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.randomness import seeded_python
+from flwr_robustcomp.randomness import isolated_globals, seeded_python
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.nodes.changes import ChangeWatch
 from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
@@ -223,11 +223,13 @@ class RunHistory:
         self._count_rejections(report, screened)
 
         self.reports.append(report)
+        occasion = f"report {report.round_} {len(self.reports)}"
         if isinstance(self.on_round, Observer):
-            with harmless(self.on_round):
+            with harmless(self.on_round), isolated_globals(occasion):
                 self.on_round(report)
         elif self.on_round is not None:
-            self.on_round(report)
+            with isolated_globals(occasion):
+                self.on_round(report)
         self._ended_at = time.monotonic()
         metrics = report.metrics()
         metrics.update(self.ledger.metrics())
@@ -357,7 +359,7 @@ class RunHistory:
         best = self.progress.best
         if best is not None and best.round_ == server_round:
             labelled.best = {"metric": best.metric, "value": best.value}
-        with harmless(self.on_round):
+        with harmless(self.on_round), isolated_globals(f"evaluation {source} {server_round} {len(self.reports)}"):
             self.on_round.evaluated(server_round, labelled, seconds)
         self._ended_at = time.monotonic()
 

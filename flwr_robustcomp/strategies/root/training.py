@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 import traceback
+import zlib
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 import torch
 from flwr.app import ArrayRecord
@@ -15,10 +16,13 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.packing.buffers import statistics_of
+from flwr_robustcomp.randomness import isolated_globals
 from flwr_robustcomp.strategies.core.next_model import is_finite_model
 from flwr_robustcomp.strategies.core.round import Round
 
 __all__ = ["Functions", "loss_of", "statistics", "trained_update"]
+
+T = TypeVar("T")
 
 _LONGEST_MESSAGE = 300
 """The log shows so many characters of an exception from the user's function."""
@@ -56,7 +60,7 @@ def trained_update(root: Functions, round_: Round, arrays: ArrayRecord) -> tuple
     """
     layout = round_.layout
     try:
-        trained = root.train(round_.number, arrays)
+        trained = _call(root.train, round_.number, arrays)
         if isinstance(trained, list) and len(trained) == len(layout.order):
             trained = dict(zip(layout.order, trained, strict=True))
         root_arrays = _tensors(trained)
@@ -91,9 +95,19 @@ def loss_of(root: Functions, round_: Round, model: Mapping[str, Tensor]) -> floa
     if root.loss is None:  # the strategy has checked this against `shows`
         raise ConfigurationError("loss of the root must be given where a filter asks for losses, got None")
     try:
-        return float(root.loss(round_.number, wire.to_arrays(model)))
+        return float(_call(root.loss, round_.number, wire.to_arrays(model)))
     except Exception as error:  # as in `trained_update`
         raise ConfigurationError(f"the loss of the root raised {_one_line(error)}") from error
+
+
+def _call(function: Callable[[int, ArrayRecord], T], server_round: int, arrays: ArrayRecord) -> T:
+    """Call a function of the root with random numbers of its own.
+
+    They also depend on the model, because an app that calls ``start`` in a loop repeats the round numbers.
+    """
+    checksums = [zlib.crc32(wire.npy.read(array).values.tobytes()) for array in arrays.values()]
+    with isolated_globals(f"root {server_round} {checksums}"):
+        return function(server_round, arrays)
 
 
 def _tensors(returned: object) -> dict[str, Tensor]:
