@@ -168,6 +168,12 @@ class Packing:
             return self
         return replace(self, compressor=self.compressor.folded(folds))
 
+    def with_bits(self, bits: int | None) -> Packing:
+        """Return a copy whose `Arraywise` sends so many bits; ``self`` for None, and for other compressors."""
+        if bits is None or not isinstance(self.compressor, Arraywise) or bits == self.compressor.bits:
+            return self
+        return replace(self, compressor=self.compressor.with_bits(bits))
+
     @functools.cached_property
     def randomized(self) -> bool:
         """Whether any of the compressors needs a random generator."""

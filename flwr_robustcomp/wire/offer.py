@@ -11,8 +11,10 @@ from collections.abc import Mapping
 from flwr.app import ConfigRecord, RecordDict
 
 from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, MOST_FOLDS
+from flwr_robustcomp.compressors.arraywise.planes import STEPS
 
 __all__ = [
+    "BITS",
     "BRANCH",
     "BUNDLES",
     "FOLDS",
@@ -21,6 +23,7 @@ __all__ = [
     "RESUMED",
     "ROUND_RECORD",
     "TRAINING",
+    "bits",
     "folds",
     "offered",
     "reads",
@@ -36,6 +39,9 @@ READS = "robustcomp.reads"
 
 FOLDS = "robustcomp.folds"
 """Key in the server's message: how many times `Arraywise` folds large arrays in this round; omitted from one bit on."""
+
+BITS = "robustcomp.whole-bits"
+"""Key in the server's message: the bits of `Arraywise` if they are 1, 3 or 4."""
 
 TRAINING = "robustcomp.training"
 """Key in the server's message: how often this run has restarted training with another model; omitted if never."""
@@ -80,6 +86,14 @@ def folds(content: RecordDict) -> int:
     if type(asked) is int and FEWEST_FOLDS <= asked <= MOST_FOLDS:
         return asked
     return 1
+
+
+def bits(content: RecordDict) -> int | None:
+    """Return the whole number of bits that the server's message asks for; None if it asks for nothing that can be done."""
+    asked = offered(content, BITS)
+    if type(asked) is int and asked in STEPS:
+        return asked
+    return None
 
 
 def reads(content: RecordDict, stype: str) -> bool:

@@ -161,6 +161,14 @@ class PackedReader:
         self.compressor.check(payload)
         return payload
 
+    def read_reply(self, array: Array) -> Payload:
+        """Like `read`, but also accept `Arraywise` at the default bits, since nodes up to release 0.8.0 ignore `offer.BITS`."""
+        if not isinstance(self.compressor, Arraywise) or array.stype not in self._versions:
+            return self.read(array)
+        payload = self.compressor.requantised(self._parse(array))
+        self.compressor.check(payload)
+        return payload
+
     def _parse(self, array: Array) -> Payload:
         """Validate an Array's stype, dtype, shape, length and header; return its payload, upgraded to the current version."""
         compressor = self.compressor

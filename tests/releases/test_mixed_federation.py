@@ -61,3 +61,13 @@ def test_older_nodes_get_the_model_in_the_place_of_references(running, other):
     assert run["server"] < 0.4
     assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
     assert not any(run["resent"][1:])
+
+
+@pytest.mark.parametrize(("bits", "remote"), [(1, peer.NODES), (4, 2)])
+@pytest.mark.parametrize("other", sample_since(V2_TRIAL))
+def test_older_nodes_train_with_a_server_at_other_whole_bits(running, other, bits, remote):
+    run = running(other).serve("", remote, 4, only_on_server=f"bits = {bits}")
+    assert run["faults"] == []
+    assert run["server"] < 0.4
+    assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.15)
+    assert not any(run["resent"][1:])

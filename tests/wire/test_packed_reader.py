@@ -12,7 +12,7 @@ from flwr.app import Array
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp import wire
+from flwr_robustcomp import Arraywise, wire
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, L1Sign, Payload, TopK, keeping_zeros
 from flwr_robustcomp.compressors.coding.values import round_to
 from flwr_robustcomp.errors import WireError
@@ -70,3 +70,21 @@ def test_an_earlier_default_is_refused_in_the_current_format():
     array = wire.pack(earlier.compress(torch.ones(SHAPE), np.random.default_rng(0)), earlier)
     with pytest.raises(WireError, match="the compressor must be"):
         wire.read_packed(array, QSGD(), SHAPE, torch.float32)
+
+
+@pytest.mark.parametrize("bits", [1, 3, 4])
+def test_a_reply_at_two_bits_is_requantised_and_keeps_its_zeros_and_exact_arrays(bits):
+    shapes = [(64, 64), (2048,)]
+    update = torch.randn(6144, generator=torch.Generator().manual_seed(0))
+    update[:128] = 0
+    node = Arraywise().for_shapes(shapes).sparing([1])
+    server = Arraywise(bits).for_shapes(shapes)
+    reader = wire.PackedReader(server, (6144,), torch.float32)
+    array = wire.pack(node.compress(update), node)
+    decoded = server.decompress(reader.read_reply(array))
+    assert not decoded[:128].any()
+    assert torch.equal(decoded[4096:], update[4096:])
+    assert float(decoded @ update / (update @ update)) == pytest.approx(1, abs=0.05)
+    array.data = array.data[:-1]
+    with pytest.raises(WireError):
+        reader.read_reply(array)

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 __all__ = ["RESIDUAL", "CompressionMod", "Packed", "compress_with_feedback", "feedback_helps"]
 
-_OUR_KEYS = {RARELY_SAMPLED, offer.FOLDS, offer.READS, wire.release.KEY}
+_OUR_KEYS = {RARELY_SAMPLED, offer.BITS, offer.FOLDS, offer.READS, wire.release.KEY}
 """The keys that this package's server may add to the app's config, and that the mod hides from the app."""
 
 count_packed_arrays()  # on import, because Flower's mod sees the first message before ours does
@@ -159,7 +159,7 @@ class CompressionMod(TrainingMod):
     def for_message(self, message: Message) -> tuple[Packing, bool]:
         """Return the compression settings for the reply to this request, and whether to use error feedback.
 
-        They differ from the configured ones in three cases. The server says how far `Arraywise` goes below one bit. If it does
+        They differ from the configured ones in three cases. The server says how many bits `Arraywise` should send. If it does
         not announce support for that compressor, `Drive` replaces it.
 
         If the server samples each node rarely and ``error_feedback`` is unset, `Drive` runs unbiased and without error
@@ -167,7 +167,7 @@ class CompressionMod(TrainingMod):
         node would never get to send.
         """
         content = message.content
-        packing = self.packing.folded(offer.folds(content))
+        packing = self.packing.with_bits(offer.bits(content)).folded(offer.folds(content))
         feedback = self.error_feedback
         if isinstance(packing.compressor, Arraywise) and not offer.reads(content, wire.stype_of(packing.compressor)):
             packing = packing.fallback

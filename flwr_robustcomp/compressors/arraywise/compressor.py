@@ -128,6 +128,10 @@ class Arraywise(ShapeAware):
         """Return a copy that sends the model arrays at these indices unquantised. The receiver needs no matching setting."""
         return self._with("exact", frozenset(arrays))
 
+    def with_bits(self, bits: int) -> Self:
+        """Return a copy that sends this whole number of bits."""
+        return self._with("bits", bits)
+
     def for_feedback(self) -> Self:
         """Return a copy for use with error feedback. Its block scales minimise the error, at the cost of a shorter update.
 
@@ -388,6 +392,16 @@ class Arraywise(ShapeAware):
         if not _is_drive(payload) and payload.scalars[2] == _FOLDED:
             raise WireError(f"a folded payload must have the version {_FOLDED_VERSION}")
         return payload
+
+    def requantised(self, payload: Payload) -> Payload:
+        """Validate and repack a payload at the default bits if this compressor has others. Any other is returned as it is."""
+        if _is_drive(payload) or self.planes == Arraywise.bits or payload.scalars[2] != Arraywise.bits:
+            return payload
+        sender = self.with_bits(int(payload.scalars[2]))
+        sender.check(payload)
+        x = as_numpy(sender.decode(payload).nan_to_num()).reshape(payload.shape)
+        encoder = self.sparing(sender.coded(payload).exact)
+        return Payload(payload.shape, payload.dtype, *encoder.encode_values(x, dtype_name(payload.dtype)))
 
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
         """Return the compressor whose wire format the payload uses, and the unchanged payload."""

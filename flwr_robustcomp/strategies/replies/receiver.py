@@ -112,6 +112,8 @@ class UpdateReceiver:
             if compressor.folds > 1:
                 formats.append(wire.stype_of(compressor))
                 offer[wire.offer.FOLDS] = compressor.folds
+            if compressor.planes != Arraywise.bits:
+                offer[wire.offer.BITS] = compressor.planes
             if self._pads:
                 formats.append(wire.padding.FORMAT)
             offer[wire.offer.READS] = ",".join(formats)

@@ -211,7 +211,7 @@ def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequ
         if arrays.keys() != names:
             got = heapq.nsmallest(8, (name[:64] for name in arrays))
             raise Rejected(Reason.ARRAYS, f"arrays must be {sorted(names)[:8]}, got {got} ({len(arrays)})")
-        payloads = tuple([reader.read(arrays[name]) for name, reader in expected.readers.items()])
+        payloads = tuple([reader.read_reply(arrays[name]) for name, reader in expected.readers.items()])
         buffers = {
             s.name: _read_buffer(s.name, arrays[s.name], s.shape, s.dtype, expected.model.get(s.name))
             for s in expected.layout.uncompressed
