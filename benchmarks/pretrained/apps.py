@@ -49,16 +49,22 @@ APPS = {
 
 def parse_options(benchmark: str, description: str) -> argparse.Namespace:
     """Read the command line of a benchmark of accuracy."""
+    return option_parser(benchmark, description).parse_args()
+
+
+def option_parser(benchmark: str, description: str) -> argparse.ArgumentParser:
+    """Return a parser of the options that all benchmarks of accuracy have."""
     parser = argparse.ArgumentParser(prog=f"python -m benchmarks.pretrained.{benchmark}", description=description)
     parser.add_argument("--data", type=Path, default=Path("data"), help="holds fashion-mnist, banking77 and shakespeare")
     parser.add_argument("--out", type=Path, default=RESULTS / f"{benchmark}.jsonl")
     parser.add_argument("--only", default="", help="a regular expression for APP/SERVER")
-    return parser.parse_args()
+    return parser
 
 
 def read_runs(file: Path, **fields: object) -> list[dict[str, Any]]:
     """Return the finished runs of a JSON Lines file that have these values."""
-    lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
+    text = file.read_text(encoding="utf-8") if file.exists() else ""
+    lines = text.split("\n")[:-1]  # another process may be writing the last line
     return [run for run in map(json.loads, lines) if fields.items() <= run.items()]
 
 
@@ -70,7 +76,7 @@ def run_once(file: Path, case: dict[str, Any], measure: Callable[[], dict[str, A
 
 
 def append_run(file: Path, run: dict[str, Any]) -> None:
-    """Record a finished run."""
+    """Record a finished run in a single write, so that processes can share the file."""
     file.parent.mkdir(parents=True, exist_ok=True)
-    with file.open("a", encoding="utf-8") as lines:
-        lines.write(json.dumps(run) + "\n")
+    with file.open("ab", buffering=0) as lines:
+        lines.write(json.dumps(run).encode() + b"\n")

@@ -1,31 +1,61 @@
-"""What fewer than two bits cost and save: without attack, under attack, and beside NNCodec.
+"""The quality and the bytes below two bits: on apps of many kinds, under attack, and beside NNCodec.
 
-Runs that --out already has are skipped. The servers nncodec-STEP-THRESHOLD need NNCodec (nncodec_peer.py).
+Runs that --out already has are skipped. --only also matches APP/attacks and mlp/nncodec-tuning.
+The servers nncodec-STEP-THRESHOLD need NNCodec (nncodec_peer.py).
 """
 
 from __future__ import annotations
 
 import argparse
 import re
-from collections.abc import Iterable
-from statistics import fmean, harmonic_mean
-from typing import Any
+import sys
+from collections.abc import Sequence
+from contextlib import redirect_stdout
+from typing import NamedTuple
 
-from benchmarks.pretrained.apps import parse_options
+from benchmarks.pretrained.apps import option_parser, read_runs
 from benchmarks.pretrained.attacks import worst_attack
-from benchmarks.pretrained.training import FIRST_SEED, prepare_process, recorded
+from benchmarks.pretrained.bits_table import HEADER, Run, is_ruined, row
+from benchmarks.pretrained.set_aside_tasks import SET_ASIDE_TASKS
+from benchmarks.pretrained.training import FIRST_SEED, STEPS, prepare_process, recorded
 
 TEST_EXAMPLES = 3000
 
-SEEDS = {"resnet18": 2, "minilm": 2, "distilgpt2": 1, "mlp": 3, "cnn": 3, "from-scratch": 3, "devices": 3}
+BASELINES = ("default", "fedavg")
+"""Two bits come first, since the other rows are compared with them."""
 
-SERVERS = {
-    "resnet18": ("fedavg", "default", "bits-1/8", "nncodec-5-0"),
-    "minilm": ("default", "bits-1/4"),
-    "distilgpt2": ("fedavg", "bits-1/4"),
-    "mlp": ("fedavg", "fed-trimmed-avg", "default", "bits-1/4", "bits-1/32", "undefended-1/4", "nncodec-3-0", "nncodec-12-0"),
-    "from-scratch": ("default", "bits-1/8"),
-    "devices": ("fedavg", "fed-trimmed-avg", "default", "bits-1/8", "held-1/8"),
+SERVERS = (*BASELINES, "auto", "bits-1/4")
+
+
+class Setup(NamedTuple):
+    """An app's servers, a node's steps in a round, and the number of held-out seeds."""
+
+    servers: tuple[str, ...] = SERVERS
+    steps: int = STEPS
+    seeds: int = 3
+
+
+SETUPS = {
+    "head": Setup(),
+    "recommender": Setup(),
+    "trained-recommender": Setup(),
+    "lstm": Setup(steps=10),
+    "small-transformer": Setup(steps=10),
+    "mlp": Setup(
+        (*SERVERS, "longer-4", "longer-10", "fed-trimmed-avg", "bits-1/32", "undefended-1/4", "nncodec-3-0", "nncodec-12-0")
+    ),
+    "cnn": Setup(),
+    "resnet18": Setup((*SERVERS, "bits-1/8", "nncodec-5-0"), seeds=1),
+    "minilm": Setup((*SERVERS, "longer-4", "longer-8"), seeds=1),
+    "distilgpt2": Setup(seeds=1),
+    "keras-cnn": Setup(steps=10),
+    "peft-lora": Setup(steps=3),
+    "unet": Setup(steps=10),
+    "vae": Setup(),
+    "vit": Setup(steps=4, seeds=1),
+    "long-run": Setup(steps=10),
+    "from-scratch": Setup(("default", "auto", "bits-1/8")),
+    "devices": Setup((*BASELINES, "auto", "fed-trimmed-avg", "bits-1/8", "held-1/8")),
 }
 
 NNCODEC_SETTINGS = ("3-0", "4-0", "12-0", "3-2", "2-2.5", "1-3")
@@ -37,44 +67,75 @@ WORST_AT_TWO_BITS = "hide"
 """The worst of the five attacks on both models, as attacks.py finds."""
 
 
-def _run(options: argparse.Namespace, app: str, server: str, attack: str, seed: int) -> dict[str, Any]:
-    return recorded(options, app, server, attack, seed, test_examples=TEST_EXAMPLES)
+def _seeds(options: argparse.Namespace, app: str) -> Sequence[int]:
+    if options.seeds:
+        return options.seeds
+    return range(FIRST_SEED, FIRST_SEED + SETUPS[app].seeds)
 
 
-def _show(options: argparse.Namespace, app: str, server: str, attack: str = "none", seeds: Iterable[int] = ()) -> None:
-    """Print a server's accuracy, and how many times fewer bytes travel in the rounds after the first, and in all."""
-    runs = [_run(options, app, server, attack, seed) for seed in seeds or range(FIRST_SEED, FIRST_SEED + SEEDS[app])]
-    accuracies = [run["accuracy"] for run in runs]
-    later = [ratio for run in runs for ratio in run["fewer_bytes"][1:]]
-    line = f"{app:14}{server:18}{attack:15}{fmean(accuracies):.1f} {accuracies}"
-    if later:
-        in_all = harmonic_mean([ratio for run in runs for ratio in run["fewer_bytes"]])
-        line += f", {harmonic_mean(later):.0f} times fewer bytes, {in_all:.1f} with the first round"
-    if app == "distilgpt2":
-        line += f", first and last loss {runs[0]['losses']}"
-    if "slower" in runs[0]:
-        line += f", codes {fmean(run['slower'] for run in runs):.0f} times as slowly"
-    print(line, flush=True)
+def _may_measure(options: argparse.Namespace, app: str, server: str) -> bool:
+    if options.no_measure:
+        return False
+    return options.set_aside or app not in SET_ASIDE_TASKS or server in BASELINES
+
+
+def _finished_runs(options: argparse.Namespace, app: str, server: str, attack: str, seeds: Sequence[int]) -> list[Run]:
+    """Return each seed's first run: two processes may both have measured it."""
+    case = {"app": app, "server": server, "attack": attack, "steps": SETUPS[app].steps}
+    return [run for seed in seeds for run in read_runs(options.out, **case, seed=seed)[:1]]
+
+
+def _runs(options: argparse.Namespace, app: str, server: str, attack: str, seeds: Sequence[int]) -> list[Run]:
+    if _may_measure(options, app, server):
+        for seed in seeds:
+            with redirect_stdout(sys.stderr):  # the example apps print, which would break the table
+                recorded(options, app, server, attack, seed, SETUPS[app].steps, test_examples=TEST_EXAMPLES, may_fail=True)
+    return _finished_runs(options, app, server, attack, seeds)
+
+
+def _show(options: argparse.Namespace, app: str, server: str, attack: str, seeds: Sequence[int]) -> None:
+    """Print a server's row. Under attack, its baseline is the worst attack on two bits."""
+    runs = _runs(options, app, server, attack, seeds)
+    if not runs:
+        return
+    baselines = []
+    if server != "default":
+        baseline_attack = "none" if attack == "none" else WORST_AT_TWO_BITS
+        baselines = _finished_runs(options, app, "default", baseline_attack, seeds)
+    label = f"{app} (set aside)" if app in SET_ASIDE_TASKS else app
+    print(row(label, runs, baselines), flush=True)
 
 
 def _show_attacked(options: argparse.Namespace, app: str) -> None:
-    """Find the worst attack at a quarter of a bit on the first seed, and repeat it on the others."""
-    _show(options, app, "default", WORST_AT_TWO_BITS)
-    worst = worst_attack(lambda attack: _run(options, app, "bits-1/4", attack, FIRST_SEED)["accuracy"])
-    _show(options, app, "bits-1/4", worst)
+    """Find the worst attack on `auto` on the first seed, and repeat it on the others."""
+    seeds = _seeds(options, app)
+
+    def accuracy(attack: str) -> float:
+        runs = _runs(options, app, "auto", attack, seeds[:1])
+        if not runs:
+            return float("inf")
+        return 0.0 if is_ruined(runs[0]) else runs[0]["accuracy"]
+
+    _show(options, app, "default", WORST_AT_TWO_BITS, seeds)
+    _show(options, app, "auto", worst_attack(accuracy), seeds)
 
 
-def main() -> None:
-    """Measure the missing runs, and print them."""
-    options = parse_options("bits", __doc__)
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Measure the missing runs, and print the table."""
+    parser = option_parser("bits", __doc__)
+    parser.add_argument("--seeds", type=int, nargs="+", help=f"instead of the held-out seeds; tune below {FIRST_SEED}")
+    parser.add_argument("--set-aside", action="store_true", help="also measure the apps set aside below one bit")
+    parser.add_argument("--no-measure", action="store_true", help="only print the runs that --out has")
+    options = parser.parse_args(arguments)
     prepare_process()
-    for app, servers in SERVERS.items():
-        for server in servers:
+    print(HEADER)
+    for app, setup in SETUPS.items():
+        for server in setup.servers:
             if re.search(options.only, f"{app}/{server}"):
-                _show(options, app, server)
+                _show(options, app, server, "none", _seeds(options, app))
     if re.search(options.only, "mlp/nncodec-tuning"):
         for setting in NNCODEC_SETTINGS:
-            _show(options, "mlp", f"nncodec-{setting}", seeds=[0])
+            _show(options, "mlp", f"nncodec-{setting}", "none", [0])
     for app in ATTACKED:
         if re.search(options.only, f"{app}/attacks"):
             _show_attacked(options, app)

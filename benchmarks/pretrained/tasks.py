@@ -24,8 +24,9 @@ _HELD_OUT = np.arange(50_000, 52_000)
 
 @dataclass
 class Task:
-    """A model that nodes train, by default with AdamW. ``predict`` maps example numbers to logits and labels.
+    """A model that nodes train, by default with AdamW. ``predict`` maps example numbers to outputs and targets.
 
+    Targets that are integers are classes, and the task then has an accuracy.
     ``stolen`` are the inputs and labels of the training examples that searching attackers hold. Under a backdoor,
     ``marked`` are the held-out examples with its trigger and its label, and ``clean`` the training examples without.
     """
@@ -42,11 +43,16 @@ class Task:
     optimiser: Callable[..., torch.optim.Optimizer] = torch.optim.AdamW
     batch: int = _BATCH
     fraction: float = 1.0  # of the nodes, which trains in a round
+    loss: Callable[[Tensor, Tensor], Tensor] = functional.cross_entropy
 
     def arrays(self) -> ArrayRecord:
         """Return what travels: everything but frozen parameters."""
         frozen = {name for name, parameter in self.model.named_parameters() if not parameter.requires_grad}
         return ArrayRecord({name: tensor for name, tensor in self.model.state_dict().items() if name not in frozen})
+
+    def load(self, arrays: ArrayRecord) -> None:
+        """Copy arrays into the model."""
+        self.model.load_state_dict(arrays.to_torch_state_dict(), strict=False)
 
     def train(self, message: Message, context: Context) -> Message:
         """Take a few steps on a node's share."""
@@ -54,7 +60,7 @@ class Task:
         rng = np.random.default_rng([self.seed, server_round, node])
         torch.manual_seed(rng.integers(2**32))
         batches = rng.choice(self.shares[node], (context.run_config["local-steps"], self.batch))
-        arrays = self._fitted(server_round, message.content["arrays"], batches)
+        arrays = self.fit(server_round, message.content["arrays"], batches)
         metrics = MetricRecord({"num-examples": len(self.shares[node])})
         return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
 
@@ -63,37 +69,47 @@ class Task:
         examples = np.concatenate(self.shares) if self.clean is None else self.clean
         sample = np.random.default_rng(self.seed).choice(examples, ROOT_EXAMPLES, replace=False)
         order = np.random.default_rng(server_round).permutation(sample)
-        return self._fitted(server_round, arrays, np.array_split(order, min(local_steps, ROOT_EXAMPLES // _BATCH)))
+        return self.fit(server_round, arrays, np.array_split(order, min(local_steps, ROOT_EXAMPLES // _BATCH)))
 
-    def _fitted(self, server_round: int, arrays: ArrayRecord, batches: Iterable[Any]) -> ArrayRecord:
-        self.model.train().load_state_dict(arrays.to_torch_state_dict(), strict=False)
+    def fit(self, server_round: int, arrays: ArrayRecord, batches: Iterable[Any]) -> ArrayRecord:
+        """Take a step on each batch at the round's rate; return the new arrays, which the model keeps."""
+        self.load(arrays)
+        self.model.train()
         optimiser = self.optimiser(self.model.parameters(), self.rates[server_round - 1], fused=True)
         for batch in batches:
             optimiser.zero_grad()
-            functional.cross_entropy(*self.predict(batch)).backward()
+            self.loss(*self.predict(batch)).backward()
             optimiser.step()
         return self.arrays()
 
     @torch.no_grad()
     def evaluate(self, server_round: int, arrays: ArrayRecord) -> MetricRecord:
         """Test the server's model."""
-        self.model.eval().load_state_dict(arrays.to_torch_state_dict(), strict=False)
+        self.load(arrays)
+        self.model.eval()
         metrics = MetricRecord(self._test(self.held_out))
         if self.marked is not None:
             metrics["success"] = self._test(self.marked)["accuracy"]
         return metrics
 
     def _test(self, rows: Any) -> dict[str, Any]:
-        logits, labels = map(torch.cat, zip(*map(self.predict, np.array_split(rows, 10)), strict=True))
-        accuracy = (logits.argmax(dim=1) == labels).float().mean().item()
-        return {"accuracy": accuracy, "loss": functional.cross_entropy(logits, labels).item()}
+        outputs, targets = map(torch.cat, zip(*map(self.predict, np.array_split(rows, 10)), strict=True))
+        metrics = {"loss": self.loss(outputs, targets).item()}
+        if not targets.is_floating_point():
+            metrics["accuracy"] = (outputs.argmax(dim=1) == targets).float().mean().item()
+        return metrics
 
 
-def _fashion(data: Path) -> tuple[Tensor, Tensor]:
+def fashion(data: Path) -> tuple[Tensor, Tensor]:
     return APPS["resnet18"].module("task").load_data(str(data / "fashion-mnist"), train=True)
 
 
-def _dirichlet_shares(labels: Tensor, seed: int, alpha: float = 0.5, nodes: int = 10) -> list[Any]:
+def equal_shares(examples: int, nodes: int = 5) -> list[Any]:
+    """Divide the first examples of a shuffled data set among the nodes."""
+    return np.array_split(np.arange(examples), nodes)
+
+
+def dirichlet_shares(labels: Tensor, seed: int, alpha: float = 0.5, nodes: int = 10) -> list[Any]:
     """Divide each class among the nodes by a Dirichlet distribution."""
     rng = np.random.default_rng(seed)
     owners = np.empty(len(_TRAINING), int)
@@ -105,8 +121,8 @@ def _dirichlet_shares(labels: Tensor, seed: int, alpha: float = 0.5, nodes: int 
 
 def cnn(data: Path, seed: int) -> Task:
     """Fashion-MNIST on ten unequal, non-IID nodes."""
-    images, labels = _fashion(data)
-    return _cnn_task(images, labels, _dirichlet_shares(labels, seed), seed)
+    images, labels = fashion(data)
+    return _cnn_task(images, labels, dirichlet_shares(labels, seed), seed)
 
 
 def _mlp() -> nn.Module:
@@ -121,30 +137,30 @@ def initial_mlp(context: Context) -> dict[str, Tensor]:
 
 def mlp(data: Path, seed: int) -> Task:
     """Fashion-MNIST on ten very non-IID nodes, which train 508,810 weights with SGD. The default adds its momentum."""
-    images, labels = _fashion(data)
+    images, labels = fashion(data)
     model = _mlp()
 
     def predict(rows: Any) -> tuple[Tensor, Tensor]:
         return model(images[rows] / 255), labels[rows]
 
-    shares = _dirichlet_shares(labels, seed, alpha=0.2)
-    return Task(model, predict, shares, np.arange(50_000, 60_000), _decaying(0.05, 20), seed, optimiser=torch.optim.SGD)
+    shares = dirichlet_shares(labels, seed, alpha=0.2)
+    return Task(model, predict, shares, np.arange(50_000, 60_000), decaying(0.05, 20), seed, optimiser=torch.optim.SGD)
 
 
 def devices(data: Path, seed: int) -> Task:
     """As `mlp`, but on 100 non-IID devices, of which ten train in each of 100 rounds."""
-    shares = _dirichlet_shares(_fashion(data)[1], seed, nodes=100)
-    return replace(mlp(data, seed), shares=shares, rates=_decaying(0.05, 100), fraction=0.1)
+    shares = dirichlet_shares(fashion(data)[1], seed, nodes=100)
+    return replace(mlp(data, seed), shares=shares, rates=decaying(0.05, 100), fraction=0.1)
 
 
-def _decaying(rate: float, rounds: int) -> list[float]:
+def decaying(rate: float, rounds: int) -> list[float]:
     return [rate * (1 - t / rounds) for t in range(rounds)]
 
 
 def backdoor(data: Path, seed: int) -> Task:
     """As `cnn`, but two nodes put a white 6 x 6 corner on 30 % of their images, and label these class 0."""
-    images, labels = _fashion(data)
-    shares = _dirichlet_shares(labels, seed)
+    images, labels = fashion(data)
+    shares = dirichlet_shares(labels, seed)
     marked_images = images.clone()
     marked_images[:, -6:, -6:] = 255
     offset = len(images)  # from an image to its marked copy
@@ -157,7 +173,7 @@ def backdoor(data: Path, seed: int) -> Task:
 
 def scanner(data: Path, seed: int) -> Task:
     """Fashion-MNIST on five equal nodes. The last one's images are four pixels off centre, as are all held-out ones."""
-    images, labels = _fashion(data)
+    images, labels = fashion(data)
     shares = np.array_split(np.random.default_rng(seed).permutation(_TRAINING), 5)
     shifted = np.concatenate([shares[-1], _HELD_OUT])
     images = images.clone()
@@ -204,7 +220,7 @@ def transformer(data: Path, seed: int, width: int = _WIDTH, hidden: int = 2 * _W
 def from_scratch(data: Path, seed: int) -> Task:
     """As `transformer`, but with 1,653,376 weights, which three nodes train for 60 rounds."""
     task = transformer(data, seed, width=256, hidden=1024)
-    return replace(task, shares=np.array_split(np.concatenate(task.shares), 3), rates=_decaying(0.002, 60), batch=8)
+    return replace(task, shares=np.array_split(np.concatenate(task.shares), 3), rates=decaying(0.002, 60), batch=8)
 
 
 def distilgpt2(data: Path, seed: int) -> Task:
@@ -220,7 +236,7 @@ def distilgpt2(data: Path, seed: int) -> Task:
     def predict(rows: Any) -> tuple[Tensor, Tensor]:
         return model(windows[rows, :-1]).logits.flatten(0, 1), windows[rows, 1:].flatten()
 
-    return Task(model.transformer, predict, np.array_split(order[150:], 3), order[:150], _decaying(1e-4, 4), seed, batch=2)
+    return Task(model.transformer, predict, np.array_split(order[150:], 3), order[:150], decaying(1e-4, 4), seed, batch=2)
 
 
 class _Adapted(nn.Module):
@@ -242,12 +258,12 @@ def lora(data: Path, seed: int) -> Task:
         attention = layer.attention.self
         attention.query, attention.value = _Adapted(attention.query), _Adapted(attention.value)
     examples = app.load_data(folder, train=True)
-    order, rates = np.random.default_rng(seed).permutation(len(examples)), _decaying(0.003, 8)
+    order, rates = np.random.default_rng(seed).permutation(len(examples)), decaying(0.003, 8)
     shares = np.array_split(order[1000:], 5)
     return Task(model, lambda rows: model([examples[row] for row in rows]), shares, order[:1000], rates, seed)
 
 
-TASKS = {
+BASIC_TASKS = {
     "lora": lora,
     "transformer": transformer,
     "cnn": cnn,

@@ -7,14 +7,15 @@ import copy
 import gc
 import logging
 import sys
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import torch
-from flwr.app import ArrayRecord, Context, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg, FedTrimmedAvg, MultiKrum, Result
 from torch import Tensor, nn
@@ -23,10 +24,13 @@ from torch.optim.swa_utils import update_bn
 from benchmarks.harness.defences import BYZFL, ROOTED, SEARCHES, VARIANTS
 from benchmarks.pretrained.apps import APPS, append_run, read_runs
 from benchmarks.pretrained.nncodec_peer import NNCodecAvg
-from benchmarks.pretrained.tasks import TASKS, Task
+from benchmarks.pretrained.set_aside_tasks import SET_ASIDE_TASKS
+from benchmarks.pretrained.tasks import BASIC_TASKS, Task
+from benchmarks.pretrained.tuning_tasks import TUNING_TASKS
 from flwr_robustcomp import Settings, configured_mod
 from flwr_robustcomp.clients import GradientAscent, Zero
 from flwr_robustcomp.component import Component, build
+from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.attacks import ATTACKS, AttackerData, Collusion, HiddenAscent
@@ -37,6 +41,9 @@ from flwr_robustcomp.simulations.scenario.setup import knowledge_of
 from flwr_robustcomp.strategies.nodes.symptoms import OTHER_INPUTS
 
 Evaluate = Callable[[int, ArrayRecord], Any]
+Train = Callable[[Message, Context], Message]
+
+TASKS = BASIC_TASKS | TUNING_TASKS | SET_ASIDE_TASKS
 
 APP_NODES = 5
 FIRST_SEED = 100
@@ -47,6 +54,12 @@ STEPS = 20
 
 _BATCH_NORM = ("resnet18", "cnn")
 
+_SETUP_ERRORS = (ConfigurationError, ImportError, MemoryError, OSError)
+"""These say nothing about a server, so they never count as a ruined run."""
+
+LONGER = {f"longer-{n}": n for n in (2, 4, 8, 10)}
+"""The servers at two bits that merge several of an app's rounds into one, and how many."""
+
 COMPRESSORS: dict[str, dict[str, Any]] = {
     **{name: {"robustcomp.compressor": name} for name in ("l1-sign", "qsgd", "drive")},
     "sparse-ternary": {"robustcomp.compressor.name": "sparse-ternary", "robustcomp.compressor.ratio": 0.05},
@@ -55,6 +68,8 @@ COMPRESSORS: dict[str, dict[str, Any]] = {
 
 PLUGIN: dict[str, dict[str, Any]] = {
     "default": {},
+    "auto": {"robustcomp.bits": "auto"},
+    **{name: {} for name in LONGER},
     "strict": {"robustcomp.strategy.strict": True},
     **{f"bits-1/{n}": {"robustcomp.bits": 1 / n} for n in (2, 4, 8, 16, 32)},
     "held-1/8": {"robustcomp.bits": 1 / 8, "robustcomp.downlink.initial_arrays": "benchmarks.pretrained.tasks:initial_mlp"},
@@ -106,7 +121,7 @@ def _constructor(server: str, config: dict[str, Any], nodes: int) -> Callable[..
 
 
 def _costs(strategy: Any) -> dict[str, Any]:
-    """Return how many times fewer bytes travelled in each round and, for NNCodec, how many times as long it took to code."""
+    """Return each round's bytes, how many times fewer they are than dense, and how many times as long NNCodec codes."""
     if isinstance(strategy, NNCodecAvg):
         return {
             "fewer_bytes": strategy.fewer_bytes,
@@ -114,8 +129,47 @@ def _costs(strategy: Any) -> dict[str, Any]:
         }
     reports = getattr(strategy, "reports", [])
     return {
-        "fewer_bytes": [round(2 * report.bytes_dense / (report.bytes_sent + report.bytes_received), 2) for report in reports]
+        "fewer_bytes": [round(2 * report.bytes_dense / (report.bytes_sent + report.bytes_received), 2) for report in reports],
+        "bytes_down": [report.bytes_sent for report in reports],
+        "bytes_up": [report.bytes_received for report in reports],
     }
+
+
+def _verdicts(strategy: Any, partition_of: Mapping[int, int]) -> dict[str, Any]:
+    """Return the dropped updates, the partitions with findings, and the skipped rounds."""
+    reports = getattr(strategy, "reports", [])
+    trimmed = [partition_of[node] for report in reports for node in report.trimmed]
+    findings = [finding for report in reports for finding in report.findings if finding.node in partition_of]
+    return {
+        "trimmed": [trimmed.count(partition) for partition in range(len(partition_of))],
+        "named": sorted({partition_of[finding.node] for finding in findings if finding.kind == OTHER_INPUTS}),
+        "broken": sorted({partition_of[finding.node] for finding in findings if finding.level == "broken"}),
+        "rejected": sum(len(report.rejected) for report in reports),
+        "skipped": [report.round_ for report in reports if report.skipped],
+    }
+
+
+def merge_rounds(train: Train, merged: int) -> Train:
+    """Return a training that takes the steps of ``merged`` rounds at once, with their batches and their rates."""
+
+    def train_longer(message: Message, context: Context) -> Message:
+        last_round = merged * message.content["config"]["server-round"]
+        arrays = message.content["arrays"]
+        for server_round in range(last_round - merged + 1, last_round + 1):
+            part = copy.copy(message)
+            part.content = RecordDict({"arrays": arrays, "config": ConfigRecord({"server-round": server_round})})
+            content = train(part, context).content
+            arrays = content["arrays"]
+        return Message(content, reply_to=message)
+
+    return train_longer
+
+
+def _server_rounds(server: str, app_rounds: int) -> int:
+    merged = LONGER.get(server, 1)
+    if app_rounds % merged:
+        raise ValueError(f"{server} needs a multiple of {merged} rounds, got {app_rounds}")
+    return app_rounds // merged
 
 
 def _mods(server: str, attack: str, attackers: range) -> list[Any]:
@@ -158,8 +212,9 @@ def _root(task: Task | None, config: dict[str, Any]) -> Callable[[int, ArrayReco
     return lambda server_round, arrays: task.train_root(server_round, arrays, config["local-steps"])
 
 
-def _start_app(app: str, strategy: Any, grid: Any, config: dict[str, Any]) -> tuple[Result, Evaluate]:
+def _start_app(app: str, strategy: Any, grid: Any, rounds: int, config: dict[str, Any]) -> tuple[Result, Evaluate]:
     """Run an example's ServerApp with another strategy; return the result and the app's evaluation."""
+    config = config | {"num-server-rounds": rounds, "evaluate-every": rounds}
     runs = []
 
     def start(**arguments: Any) -> Result:
@@ -172,9 +227,8 @@ def _start_app(app: str, strategy: Any, grid: Any, config: dict[str, Any]) -> tu
     return runs[0]
 
 
-def _start_task(task: Task, strategy: Any, grid: Any) -> tuple[Result, Evaluate]:
+def _start_task(task: Task, strategy: Any, grid: Any, rounds: int) -> tuple[Result, Evaluate]:
     """Train a task, and test its first and last model; return the result and the evaluation."""
-    rounds = len(task.rates)
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
         return task.evaluate(server_round, arrays) if server_round in (0, rounds) else None
@@ -184,26 +238,39 @@ def _start_task(task: Task, strategy: Any, grid: Any) -> tuple[Result, Evaluate]
 
 
 def measure(
-    data: Path, app: str, server: str, attack: str, seed: int, steps: int = STEPS, *, test_examples: int = 1000
+    data: Path,
+    app: str,
+    server: str,
+    attack: str,
+    seed: int,
+    steps: int = STEPS,
+    *,
+    test_examples: int = 1000,
+    may_fail: bool = False,
 ) -> dict[str, Any]:
     """Train; return the final metrics in %, how many times fewer bytes travelled in both directions, and the dropped updates.
 
     A fifth of the nodes attack; under "absent" they weigh nothing. ``test_examples`` applies to the example apps.
+    With ``may_fail``, a training that raises returns its error as "ruined", in place of the metrics.
     """
     torch.manual_seed(seed)
     task = TASKS[app](data, seed) if app in TASKS else None
     nodes = APP_NODES if task is None else len(task.shares)
     config = PLUGIN.get(server, {}) | {"seed": seed, "local-steps": steps}
     if task is None:
-        config = APPS[app].run_config(data) | config | {"min-nodes": nodes, "evaluate-every": 1000}
+        config = APPS[app].run_config(data) | config | {"min-nodes": nodes}
         config["test-examples"] = test_examples
+    rounds = _server_rounds(server, config["num-server-rounds"] if task is None else len(task.rates))
     make_strategy = _constructor(server, config, nodes)
     root = {"root": _root(task, config)} if server in ROOTED else {}
     strategy = make_strategy(fraction_train=1.0 if task is None else task.fraction, fraction_evaluate=0.0, **root)
     if server in PLUGIN:
         strategy.draw_from(seed)
     client_app = ClientApp(mods=_mods(server, attack, attackers=range(nodes // 5)))
-    client_app.train()(APPS[app].module("client_app").train if task is None else task.train)
+    train = APPS[app].module("client_app").train if task is None else task.train
+    if server in LONGER:
+        train = merge_rounds(train, LONGER[server])
+    client_app.train()(train)
     with InProcessGrid(client_app, nodes, run_config=config) as honest_grid:
         grid: Any = honest_grid
         if attack in OMNISCIENT:
@@ -211,30 +278,36 @@ def measure(
             if attack in SEARCHES:
                 knowledge |= {"server": strategy, "data": AttackerData.of_classifier(*_network_and_examples(task, config))}
             grid = ColludingGrid(grid, OMNISCIENT[attack], **knowledge)
-        result, evaluate = _start_app(app, strategy, grid, config) if task is None else _start_task(task, strategy, grid)
+        try:
+            if task is None:
+                result, evaluate = _start_app(app, strategy, grid, rounds, config)
+            else:
+                result, evaluate = _start_task(task, strategy, grid, rounds)
+        except Exception as error:
+            if not may_fail or isinstance(error, _SETUP_ERRORS):
+                raise
+            return {"ruined": repr(error), **_costs(strategy), **_verdicts(strategy, honest_grid.partition_of)}
     last_round, tested = max(result.evaluate_metrics_serverapp.items())
     metrics = {name: tested[name] for name in ("accuracy", "success") if name in tested}
     if app in _BATCH_NORM:
         metrics["fresh_statistics"] = evaluate(last_round, _with_fresh_statistics(result.arrays, task, config))["accuracy"]
-    reports = getattr(strategy, "reports", [])
-    trimmed = [honest_grid.partition_of[node] for report in reports for node in report.trimmed]
-    findings = [finding for report in reports for finding in report.findings if finding.kind == OTHER_INPUTS]
     return {
         **{name: round(100 * value, 2) for name, value in metrics.items()},
         "losses": [round(record["loss"], 4) for record in result.evaluate_metrics_serverapp.values()],
         **_costs(strategy),
-        "trimmed": [trimmed.count(partition) for partition in range(nodes)],
-        "named": sorted({honest_grid.partition_of[finding.node] for finding in findings}),
-        "rejected": sum(len(report.rejected) for report in reports),
+        **_verdicts(strategy, honest_grid.partition_of),
     }
 
 
 def recorded(
-    options: argparse.Namespace, app: str, server: str, attack: str, seed: int, steps: int = STEPS, **method: int
+    options: argparse.Namespace, app: str, server: str, attack: str, seed: int, steps: int = STEPS, **method: Any
 ) -> dict[str, Any]:
     """Return a run from the file of results, and measure it first if the file lacks it."""
     case: dict[str, Any] = {"app": app, "server": server, "attack": attack, "seed": seed, "steps": steps}
     if not read_runs(options.out, **case):
-        append_run(options.out, case | measure(options.data, **case, **method))
+        began = time.process_time()
+        run = case | measure(options.data, **case, **method)
+        run["cpu_seconds"] = round(time.process_time() - began, 1)
+        append_run(options.out, run)
         gc.collect()
     return read_runs(options.out, **case)[0]

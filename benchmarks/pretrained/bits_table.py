@@ -1,0 +1,90 @@
+"""The Markdown table of `bits`. Each row compares a server's runs with those at two bits on the same seeds."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from statistics import fmean, harmonic_mean, stdev
+from typing import Any
+
+from benchmarks.pretrained.training import LONGER
+
+Run = dict[str, Any]
+
+HEADER = (
+    "| app | server | seeds | accuracy | loss | share of two bits' fall | minus two bits ± standard error "
+    "| fewer bytes, later | fewer bytes, whole run | notes |\n"
+    "|---|---|--:|--:|--:|--:|--:|--:|--:|---|"
+)
+
+
+def is_ruined(run: Run) -> bool:
+    """Return whether a run raised an exception, or ended without a finite loss."""
+    return "ruined" in run or not all(map(math.isfinite, run.get("losses", [])))
+
+
+def _mean(values: Iterable[float], spec: str) -> str:
+    values = list(values)
+    return format(fmean(values), spec) if values else ""
+
+
+def _share_of_fall(pairs: list[tuple[Run, Run]]) -> str:
+    if not pairs or any(len(run.get("losses", [])) < 2 for pair in pairs for run in pair):
+        return ""
+    fall = sum(run["losses"][0] - run["losses"][-1] for run, _ in pairs)
+    baseline_fall = sum(baseline["losses"][0] - baseline["losses"][-1] for _, baseline in pairs)
+    return f"{100 * fall / baseline_fall:.1f} %" if baseline_fall > 0 else ""
+
+
+def _paired_difference(pairs: list[tuple[Run, Run]]) -> str:
+    """Return the mean difference in accuracy, or else in loss, and its standard error."""
+    if all("accuracy" in run for run, _ in pairs):
+        differences = [run["accuracy"] - baseline["accuracy"] for run, baseline in pairs]
+        spec = ".2f"
+    else:
+        differences = [run["losses"][-1] - baseline["losses"][-1] for run, baseline in pairs]
+        spec = ".4f"
+    text = _mean(differences, f"+{spec}")
+    if len(differences) > 1:
+        standard_error = stdev(differences) / math.sqrt(len(differences))
+        text += f" ± {standard_error:{spec}}"
+    return text
+
+
+def _quality(runs: list[Run], baselines: list[Run]) -> list[str]:
+    if ruined := sum(map(is_ruined, runs)):
+        return [f"**{ruined} ruined**", "", "", ""]
+    by_seed = {baseline["seed"]: baseline for baseline in baselines if not is_ruined(baseline)}
+    pairs = []
+    if all(run["seed"] in by_seed for run in runs):
+        pairs = [(run, by_seed[run["seed"]]) for run in runs]
+    accuracy = _mean((run["accuracy"] for run in runs if "accuracy" in run), ".1f")
+    loss = _mean((run["losses"][-1] for run in runs if "losses" in run), ".3f")
+    return [accuracy, loss, _share_of_fall(pairs), _paired_difference(pairs)]
+
+
+def _fewer_bytes(runs: list[Run], first_round: int) -> str:
+    """Return the saving against FedAvg's ordinary rounds, at equal steps."""
+    ratios = [ratio for run in runs for ratio in run["fewer_bytes"][first_round - 1 :]]
+    merged = LONGER.get(runs[0]["server"], 1)
+    return f"{merged * harmonic_mean(ratios):.1f}" if ratios else ""
+
+
+def _notes(runs: list[Run]) -> str:
+    notes = []
+    for field, label in (("broken", "sites called broken"), ("skipped", "rounds skipped")):
+        if count := sum(len(run.get(field, [])) for run in runs):
+            notes.append(f"{label}: {count}")
+    if "slower" in runs[0]:
+        notes.append(f"codes {fmean(run['slower'] for run in runs):.0f} times as slowly")
+    return "; ".join(notes)
+
+
+def row(app: str, runs: list[Run], baselines: list[Run]) -> str:
+    """Return the row of one server under one attack. It has no comparison unless every run has a baseline."""
+    server = runs[0]["server"]
+    if runs[0]["attack"] != "none":
+        server += f" under {runs[0]['attack']}"
+    savings = [_fewer_bytes(runs, first_round=2), _fewer_bytes(runs, first_round=1)]
+    cells = [app, server, str(len(runs)), *_quality(runs, baselines), *savings, _notes(runs)]
+    return f"| {' | '.join(cells)} |"
