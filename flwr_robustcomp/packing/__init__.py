@@ -14,6 +14,7 @@ from flwr_robustcomp._internal.lazy import is_instance
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Arraywise, ByShape, Choice, Compressor, keeping_zeros
+from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.base import Composed
 from flwr_robustcomp.compressors.choice import is_matrix
 from flwr_robustcomp.errors import ConfigurationError, require
@@ -159,7 +160,7 @@ class Packing:
 
     @property
     def folds(self) -> int:
-        """How many times `Arraywise` folds a large array; 1 unless it is below one bit."""
+        """The most times that `Arraywise` folds an array; 1 unless it is below one bit."""
         return self.compressor.folds if isinstance(self.compressor, Arraywise) else 1
 
     def folded(self, folds: int) -> Packing:
@@ -173,6 +174,17 @@ class Packing:
         if bits is None or not isinstance(self.compressor, Arraywise) or bits == self.compressor.bits:
             return self
         return replace(self, compressor=self.compressor.with_bits(bits))
+
+    def for_offer(self, subspace: Subspace) -> Packing:
+        """Return a copy whose `Arraywise` folds as a server asks; ``self`` for other compressors, which cannot."""
+        if subspace.folds == self.folds == 1 or not isinstance(self.compressor, Arraywise):
+            return self
+        return replace(self, compressor=self.compressor.for_offer(subspace))
+
+    @property
+    def adaptive(self) -> bool:
+        """Whether the server chooses the bits of each array."""
+        return isinstance(self.compressor, Arraywise) and self.compressor.adaptive
 
     @functools.cached_property
     def randomized(self) -> bool:

@@ -161,7 +161,9 @@ class Settings(ClientSettings):
         """Build the `Downlink` that compresses the model for the nodes; None if the model is sent dense."""
         with self._isolated(self.downlink):
             downlink = build(f"{TABLE}.downlink", DOWNLINKS, self.downlink)
-        if downlink is None or not downlink.negotiates or self.bits is None or self.bits < 1:  # it folds with the uplink
+        if downlink is None or not downlink.negotiates or self.bits is None:
+            return downlink
+        if self.bits == "auto" or self.bits < 1:  # it folds with the uplink
             return downlink
         rungs = sorted({self.bits, max(self.bits, 2)})  # one bit can leave the replica too far behind
         return replace(downlink, replica=[Arraywise(bits) for bits in rungs])

@@ -253,6 +253,7 @@ class RobustCompressed(CompressedStrategy):
     def _aggregation_plan(self) -> AggregationPlan:
         plan = super()._aggregation_plan()
         chain = self._chain
+        plan = replace(plan, learning_rate=self.step.step_size)
         return replace(plan, trims=chain.trims, believes_sizes=chain.weighting != "equal", rooted=bool(chain.root_stage))
 
     def shows(self) -> tuple[str, ...]:

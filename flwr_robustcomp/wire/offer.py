@@ -6,11 +6,12 @@ Flower's old API has only one config per message, so there the keys go into that
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 
 from flwr.app import ConfigRecord, RecordDict
 
-from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, MOST_FOLDS
+from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, MOST_FOLDS, Subspace
 from flwr_robustcomp.compressors.arraywise.planes import STEPS
 
 __all__ = [
@@ -24,9 +25,10 @@ __all__ = [
     "ROUND_RECORD",
     "TRAINING",
     "bits",
-    "folds",
+    "folds_of",
     "offered",
     "reads",
+    "subspace",
     "with_offer",
     "withdraw",
 ]
@@ -38,7 +40,7 @@ READS = "robustcomp.reads"
 """Key in the server's message that lists the Array stypes it can decode, comma-separated; `Drive`'s stype is implied."""
 
 FOLDS = "robustcomp.folds"
-"""Key in the server's message: how many times `Arraywise` folds large arrays in this round; omitted from one bit on."""
+"""Key in the server's message: how `Arraywise` folds each array in this round (`folds_of`); omitted from one bit on."""
 
 BITS = "robustcomp.whole-bits"
 """Key in the server's message: the bits of `Arraywise` if they are 1, 3 or 4."""
@@ -80,12 +82,25 @@ def offered(content: RecordDict, key: str) -> object:
     return next((record[key] for record in content.values() if isinstance(record, ConfigRecord) and key in record), None)
 
 
-def folds(content: RecordDict) -> int:
-    """Return how many times the server's message asks to fold an update; 1 if it asks for nothing that can be done."""
+def folds_of(subspace: Subspace) -> str:
+    """Return the value of `FOLDS` that asks for a subspace: its most folds, its phase, and the folds of each array."""
+    return ",".join(map(str, (subspace.folds, subspace.phase, *subspace.by_array)))
+
+
+def subspace(content: RecordDict) -> Subspace:
+    """Return the subspace that the server's message asks for; the whole space if it asks for nothing that can be done.
+
+    A server of release 0.8.0 sends one integer, for format version 2.
+    """
     asked = offered(content, FOLDS)
     if type(asked) is int and FEWEST_FOLDS <= asked <= MOST_FOLDS:
-        return asked
-    return 1
+        return Subspace(asked)
+    if not (isinstance(asked, str) and re.fullmatch(r"[0-9]{1,2},[0-9]{1,10}(,[1-9][0-9]?)+", asked)):
+        return Subspace()
+    folds, phase, *by_array = map(int, asked.split(","))
+    if max(2, *by_array) <= folds <= MOST_FOLDS and phase < 2**32:
+        return Subspace(folds, phase, by_array=tuple(by_array))
+    return Subspace()
 
 
 def bits(content: RecordDict) -> int | None:

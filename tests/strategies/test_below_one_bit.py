@@ -22,6 +22,7 @@ DENSE = 4 * 128 * 1024
 BASIS = np.linalg.qr(noise(7, shape=(1024, 1024)))[0]
 OPTIMUM = noise(1, shape=SHAPE)
 START = {"w": noise(0, shape=SHAPE)}
+QUARTER = {"bits": 0.25}
 
 
 def regression(rank=4, rate=0.3):
@@ -63,7 +64,7 @@ def test_frozen_arrays_and_untouched_rows_stay_exact():
     def fit(model, node, round_):
         return model | {"w": np.vstack([regression()(model, node, round_)["w"][:100], model["w"][100:]])}
 
-    federation = Federation(fit, bits=0.25)
+    federation = Federation(fit, compressor=QUARTER)
     model = federation.run(START | {"frozen": OPTIMUM}, 5)
     assert model["frozen"].tobytes() == federation.received["train", 5, 0]["frozen"].tobytes() == OPTIMUM.tobytes()
     assert model["w"][100:].tobytes() == START["w"][100:].tobytes()
@@ -77,7 +78,7 @@ def test_a_large_array_stays_exact_only_if_most_nodes_need_that(senders):
         variances[0, 0] *= 1 if node < senders else -1
         return regression()(model, node, round_) | {"variances": variances}
 
-    federation = Federation(fit, bits=0.25, strategy={"trim": 0})
+    federation = Federation(fit, compressor=QUARTER, strategy={"trim": 0})
     model = federation.run(START | {"variances": np.ones((200, 200), "f4")}, 1)
     assert not federation.faults
     assert model["variances"].mean() == pytest.approx(0.5, abs=0.02)
@@ -89,7 +90,7 @@ def test_the_defence_and_the_root_drop_reversed_updates(attackers, rooted):
     def fit(model, node, round_):
         return regression(rate=-0.3 if node < attackers else 0.3)(model, node, round_)
 
-    federation = Federation(fit, bits=0.25)
+    federation = Federation(fit, compressor=QUARTER)
     root = {"root": lambda round_, arrays: record(fit(values(arrays), 9, round_))} if rooted else {}
     assert error(federation.run(START, 6, **root)) < 0.25
     assert {federation.grid.partition_of[node] for node in federation.strategy.reports[-1].trimmed} == {*range(attackers)}
@@ -102,8 +103,8 @@ def non_iid(model, node, round_):
 
 
 def test_the_momentum_speeds_training_up_and_costs_no_bytes():
-    federation = Federation(non_iid, nodes=6, bits=0.25)
-    without = Federation(non_iid, nodes=6, bits=0.25, strategy={"stages": {"catch-up": False}})
+    federation = Federation(non_iid, nodes=6, compressor=QUARTER)
+    without = Federation(non_iid, nodes=6, compressor=QUARTER, strategy={"stages": {"catch-up": False}})
     assert error(federation.run(START, 14), 7) < 0.85 * error(without.run(START, 14), 7)
     assert max(bits(federation, round_)[1] for round_ in range(4, 15)) < 0.26
 
@@ -125,14 +126,14 @@ class Reading(FedAvg):
     ids=["subclass", "median", "sampling", "momentum", "adam"],
 )
 def test_the_apps_own_strategy_trains(make):
-    federation = Federation(regression(), nodes=6, bits=0.25)
+    federation = Federation(regression(), nodes=6, compressor=QUARTER)
     assert error(federation.run(START, 12, strategy=configured_strategy(make(), federation.config))) < 0.25
     assert not federation.faults
     assert bits(federation, 12)[0] < 0.26
 
 
 def test_control_variates_that_the_nodes_replace_do_not_drift(caplog):
-    ours, theirs = summed(shape=SHAPE, bits=0.25)["c"], summed(shape=SHAPE, mod=None)["c"]
+    ours, theirs = summed(shape=SHAPE, compressor=QUARTER)["c"], summed(shape=SHAPE, mod=None)["c"]
     assert np.linalg.norm(ours - theirs) < 0.02 * np.linalg.norm(theirs)
     assert caplog.text.count("The bits rise") == 1
 
@@ -145,7 +146,7 @@ def test_replies_that_are_padded_with_zeros_stay_small_and_train():
             mean, metrics = super().aggregate_train(server_round, replies)
             return record({"w": values(mean)["w"] / held.mean(axis=0, dtype="f")}), metrics
 
-    federation = Federation(lambda model, node, round_: {"w": regression()(model, node, round_)["w"] * held[node]}, bits=0.25)
+    federation = Federation(lambda model, node, round_: {"w": regression()(model, node, round_)["w"] * held[node]}, compressor=QUARTER)
     final = federation.run(START, 6, strategy=configured_strategy(ByRank(fraction_evaluate=0.0), federation.config))
     assert error(final) < 0.25 and max(bits(federation, 6)) < 0.3
 
@@ -156,7 +157,7 @@ def test_a_strategy_may_change_the_form_of_the_model():
             arrays, metrics = super().aggregate_train(server_round, replies)
             return record({"w": values(arrays)["w"][: 128 - 50 * (server_round > 1)]}), metrics
 
-    federation = Federation(lambda model, node, round_: {"w": 0.99 * model["w"]}, bits=0.25)
+    federation = Federation(lambda model, node, round_: {"w": 0.99 * model["w"]}, compressor=QUARTER)
     assert federation.run(START, 4, strategy=configured_strategy(Pruning(), federation.config))["w"].shape == (78, 1024)
     assert not federation.faults
 
@@ -166,7 +167,7 @@ def test_a_huge_update_that_is_not_folded_costs_only_its_node(size):
     def fit(model, node, round_):
         return regression()(model, node, round_) if node else {"w": np.full(SHAPE, size, "f4")}
 
-    federation = Federation(fit, bits=0.25)
+    federation = Federation(fit, compressor=QUARTER)
     assert error(federation.run(START, 3)) < 0.5
     assert [len(report.kept) for report in federation.strategy.reports] == [4, 4, 4]
 
@@ -179,7 +180,7 @@ def test_an_app_of_the_old_api_folds_its_updates():
 
     stock = OldFedAvg(initial_parameters=old_apps.parameters([START["w"]]), min_available_clients=4, fraction_evaluate=0.0)
     app = old_apps.client_app([configured_mod], lambda partition: Client())
-    strategy = old_apps.run(app, lambda: configured_strategy(stock, {"robustcomp.bits": 0.25}), rounds=6)
+    strategy = old_apps.run(app, lambda: configured_strategy(stock, {"robustcomp.compressor.bits": 0.25}), rounds=6)
     assert error({"w": strategy.models[-1][0]}) < 0.25
     assert strategy.reports[-1].bytes_received < 4 * DENSE / 120
 
@@ -192,7 +193,7 @@ def test_a_late_reply_counts_and_gets_no_second_gain(arrivals):
     progress = {}
     wanted = (OPTIMUM - START["w"]) @ BASIS[:, 4]  # by the slow node alone
     for setting in (2, 0.25):
-        federation = Federation(fit, bits=setting, arrivals=arrivals)
+        federation = Federation(fit, compressor={"bits": setting}, arrivals=arrivals)
         federation.grid = ClockedGrid(federation.grid, lambda node, size: 2.5 if node == 0 else 1.0)
         progress[setting] = wanted @ (federation.run(START, 12)["w"] - START["w"]) @ BASIS[:, 4]
     assert progress[0.25] > 0.6 * progress[2] > 0
@@ -216,7 +217,7 @@ def test_colluders_get_the_whole_of_their_update_through():
     def mod(message, context, call_next):
         return Accomplice(partitions=[0])(message, context, lambda *request: configured_mod(*request, call_next))
 
-    federation = Federation(regression(), mod=mod, bits=0.25)
+    federation = Federation(regression(), mod=mod, compressor=QUARTER)
     strategy = configured_strategy(FedAvg(fraction_evaluate=0.0), federation.config)
     federation.grid = ColludingGrid(federation.grid, Uphill(), server=strategy)
     federation.run(START, 1, strategy=strategy)
@@ -238,7 +239,7 @@ def test_norm_threshold_trains_with_and_without_error_feedback(feedback):
 def test_a_solver_that_converges_within_a_round_never_diverges_silently(seed, caplog):
     rng = np.random.default_rng(seed)
     rank = [1024, 512, 256, 128, 64, 16][seed % 6]
-    federation = Federation(regression(rank, rng.uniform(0.5, 1)), nodes=3, bits=float(rng.choice([0.25, 0.5])))
+    federation = Federation(regression(rank, rng.uniform(0.5, 1)), nodes=3, compressor={"bits": float(rng.choice([0.25, 0.5]))})
     assert error(federation.run(START, 25), rank) < 0.3
     rises = sum(bool(report.skipped) for report in federation.strategy.reports)
     assert caplog.text.count("bits rise") == rises
@@ -247,12 +248,12 @@ def test_a_solver_that_converges_within_a_round_never_diverges_silently(seed, ca
 
 
 def test_the_bits_rise_where_the_noise_only_stalls_training():
-    federation = Federation(regression(200, 1.0), nodes=3, bits=0.5)
+    federation = Federation(regression(200, 1.0), nodes=3, compressor={"bits": 0.5})
     assert error(federation.run(START, 12), 200) < 0.06
 
 
 def test_they_also_rise_if_the_nodes_answer_an_overshoot_with_exact_arrays():
-    federation = Federation(lambda model, node, round_: {"w": OPTIMUM}, nodes=3, bits=0.25)
+    federation = Federation(lambda model, node, round_: {"w": OPTIMUM}, nodes=3, compressor=QUARTER)
     federation.run({"w": 0.01 * OPTIMUM}, 12)
     assert bits(federation, 2)[0] > 30
     assert bits(federation, 12)[0] == pytest.approx(2, rel=0.03)
@@ -263,7 +264,7 @@ def test_and_if_each_node_overshoots_in_rows_of_its_own():
         model["w"][node::2] = OPTIMUM[node::2]
         return model
 
-    assert error(Federation(fit, nodes=2, bits=0.25).run(START, 25), 1024) < 0.3
+    assert error(Federation(fit, nodes=2, compressor=QUARTER).run(START, 25), 1024) < 0.3
 
 
 def test_they_stay_where_sampled_nodes_only_undo_each_others_differences():
@@ -271,7 +272,7 @@ def test_they_stay_where_sampled_nodes_only_undo_each_others_differences():
         inputs = BASIS[:, :4]
         return {"w": model["w"] - (model["w"] @ inputs - noise(node, shape=(128, 4))) @ inputs.T}
 
-    federation = Federation(fit, nodes=30, bits=0.25)
+    federation = Federation(fit, nodes=30, compressor=QUARTER)
     federation.run(START, 20, fraction_train=0.17)
     assert bits(federation, 20)[0] < 0.26
 
@@ -280,7 +281,7 @@ def test_they_stay_where_sampled_nodes_only_undo_each_others_differences():
 def test_what_needs_two_bits_gets_them_with_one_line(feature, caplog):
     strategy = {"strict": feature == "strict"}
     small = feature == "large enough"
-    federation = Federation(*([] if small else [regression()]), bits=0.25, strategy=strategy)
+    federation = Federation(*([] if small else [regression()]), compressor=QUARTER, strategy=strategy)
     stock = FedAvg(fraction_evaluate=0.0)
     if feature == "privacy":
         stock = DifferentialPrivacyServerSideFixedClipping(stock, 1e-4, 10.0, 5)
@@ -297,7 +298,7 @@ def test_nodes_that_do_not_fold_count_in_full_and_only_a_majority_raises_the_bit
             wire.offer.withdraw(message.content, wire.offer.FOLDS)
         return configured_mod(message, context, call_next)
 
-    federation = Federation(regression(), mod=mod, bits=0.25)
+    federation = Federation(regression(), mod=mod, compressor=QUARTER)
     assert error(federation.run(START, 6)) < 0.25
     assert not federation.faults
     norms = federation.strategy.reports[0].norms.values()
@@ -308,7 +309,7 @@ def test_nodes_that_do_not_fold_count_in_full_and_only_a_majority_raises_the_bit
 
 @pytest.mark.parametrize(("fit", "pause"), [(non_iid, 4), (regression(256, 1.0), 1), (regression(256, 1.0), 3)])
 def test_a_resumed_run_has_the_same_model_and_the_same_bits(fit, pause, tmp_path):
-    whole, parted = (Federation(fit, nodes=6, bits=0.25, strategy={"seed": 0}) for _ in range(2))
+    whole, parted = (Federation(fit, nodes=6, compressor=QUARTER, strategy={"seed": 0}) for _ in range(2))
     for rounds in (pause, 7):
         resumed = parted.run(START, rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
     np.testing.assert_array_equal(resumed["w"], whole.run(START, 7)["w"])

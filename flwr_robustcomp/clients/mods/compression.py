@@ -124,6 +124,7 @@ class CompressionMod(TrainingMod):
         require(report_norm is None or report_norm in NORM_ORDERS, "report_norm", report_norm, "one of 1, 2, inf, None")
         known = error_feedback is None or isinstance(error_feedback, bool)
         require(known, "error_feedback", error_feedback, "True, False or None")  # "no" would count as True
+        require(not (error_feedback and self.packing.adaptive), "error_feedback", True, "off where the server chooses the bits")
         if error_feedback is None:
             self.error_feedback = feedback_helps(self.packing.compressors)
         else:
@@ -167,7 +168,7 @@ class CompressionMod(TrainingMod):
         node would never get to send.
         """
         content = message.content
-        packing = self.packing.with_bits(offer.bits(content)).folded(offer.folds(content))
+        packing = self.packing.for_offer(offer.subspace(content)).with_bits(offer.bits(content))
         feedback = self.error_feedback
         if isinstance(packing.compressor, Arraywise) and not offer.reads(content, wire.stype_of(packing.compressor)):
             packing = packing.fallback

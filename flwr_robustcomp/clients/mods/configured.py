@@ -9,7 +9,7 @@ import json
 import re
 from collections.abc import Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 from flwr.app import Context, Message
 from flwr.clientapp.typing import ClientAppCallable
@@ -39,7 +39,7 @@ class ClientSettings(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
-    bits: int | float | None = None
+    bits: int | float | Literal["auto"] | None = None
     compressor: Component = Component(name="arraywise")
     strategy: Component = Component(name="robust-compressed")
     error_feedback: bool | None = None
@@ -103,7 +103,10 @@ class ClientSettings(BaseModel):
             allowed = f"left out with the compressor {compressor.name!r}"
             require(compressor.name == Arraywise.name, f"{TABLE}.bits", self.bits, allowed)
             require("bits" not in compressor.params, f"{TABLE}.bits", self.bits, f"left out beside {TABLE}.compressor.bits")
-            compressor = Component(name=compressor.name, **compressor.params | {"bits": self.bits})
+            params: dict[str, Any] = {"bits": self.bits}
+            if self.bits != "auto" and self.bits < 1:
+                params["adaptive"] = not self.error_feedback  # which sends later what it leaves out, and so adds no noise
+            compressor = Component(name=compressor.name, **params | compressor.params)
         with self._isolated(compressor):
             return Packing(build_compressor(f"{TABLE}.compressor", compressor), self.granularity, patterns)
 

@@ -6,7 +6,7 @@ import functools
 import math
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, ClassVar, Self, cast
+from typing import TYPE_CHECKING, ClassVar, Literal, Self, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -14,7 +14,7 @@ import numpy.typing as npt
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.arraywise import queries
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
-from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, LIFETIME, MOST_FOLDS, Folding, Subspace, can_fold
+from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, LIFETIME, MOST_FOLDS, PACE, Folding, Subspace, most_folds_of
 from flwr_robustcomp.compressors.arraywise.form import QUIET, Coded, Form, exact_numbers, read_subspace, subspace_size
 from flwr_robustcomp.compressors.arraywise.planes import STEPS, Doubles, worst_error
 from flwr_robustcomp.compressors.base import Compressor, Scalars, ShapeAware
@@ -36,20 +36,21 @@ __all__ = ["Arraywise", "check_bits"]
 _FIELDS = 6
 """Number of scalars in an `Arraywise` header. A received payload with fewer is in the `Drive` format instead."""
 
-_FOLDED = 0
-"""The header's number of bits in a folded payload, which has `_FOLDED_PLANES` and the format version `_FOLDED_VERSION`."""
+_MARKS = {2: 0, 3: 255}
+"""By format version, what the header of a folded payload has in the place of its bits, which are `_FOLDED_PLANES`."""
 
 _FOLDED_PLANES = 2
 """One plane and half the folds would be about as noisy. But two keep the cosines that the defence is made for."""
 
-_FOLDED_VERSION = 2
+_AUTO_FOLDS = 32
+"""The most folds of ``bits = "auto"``. Beyond them, small arrays and buffers take most of the bytes."""
 
 
 def check_bits(field: str, bits: object) -> None:
     """Raise `ConfigurationError` unless `Arraywise` can send so many bits per coordinate."""
     is_whole = type(bits) in (int, float) and bits in STEPS
     is_fraction = isinstance(bits, float) and _FOLDED_PLANES / MOST_FOLDS <= bits < 1
-    require(is_whole or is_fraction, field, bits, "1, 2, 3, 4, or a number in [0.03125, 1)")
+    require(is_whole or is_fraction or bits == "auto", field, bits, '"auto", 1, 2, 3, 4, or a number in [0.03125, 1)')
 
 
 @dataclass(frozen=True)
@@ -58,10 +59,13 @@ class Arraywise(ShapeAware):
 
     Parameters
     ----------
-    bits : int or float
-        Bits per coordinate: 1 to 4, or a fraction down to 1/32 (docs/compression.md#below-one-bit).
+    bits : int, float or "auto"
+        Bits per coordinate: 1 to 4, or a fraction down to 1/32 (docs/compression.md#below-one-bit). "auto" is short for 1/16
+        with ``adaptive``.
     seed : int
         Rotation seed in [0, 2**64), equal on all nodes.
+    adaptive : bool
+        Whether a fraction is only the fewest bits. The server then gives each array as many as it needs, up to two.
 
     Notes
     -----
@@ -96,16 +100,18 @@ class Arraywise(ShapeAware):
     (1036, [0.5, -0.25])
     """
 
-    bits: int | float = 2
+    bits: int | float | Literal["auto"] = 2
     seed: int = 0
+    adaptive: bool = field(default=False, kw_only=True)
     round_: int = field(default=0, init=False, repr=False)
     shapes: tuple[tuple[int, ...], ...] = field(default=(), init=False, repr=False)
     exact: frozenset[int] = field(default=frozenset(), init=False, repr=False)
     least_error: bool = field(default=False, init=False, repr=False)
     subspace: Subspace | None = field(default=None, init=False, repr=False)
+    offered: Subspace | None = field(default=None, init=False, repr=False)
 
     name: ClassVar[str] = "arraywise"
-    later_versions: ClassVar[tuple[int, ...]] = (_FOLDED_VERSION,)
+    later_versions: ClassVar[tuple[int, ...]] = (*_MARKS,)
     header: ClassVar[str] = "<QIBIII"
     refuses_non_finite: ClassVar[bool] = True
     exact_size = False
@@ -114,6 +120,15 @@ class Arraywise(ShapeAware):
     def __post_init__(self) -> None:
         check_bits("bits", self.bits)
         require(isinstance(self.seed, int) and 0 <= self.seed < 2**64, "seed", self.seed, "an integer in [0, 2**64)")
+        require(isinstance(self.adaptive, bool), "adaptive", self.adaptive, "True or False")
+        if self.bits == "auto":
+            object.__setattr__(self, "bits", _FOLDED_PLANES / _AUTO_FOLDS)
+            object.__setattr__(self, "adaptive", True)
+        require(self.folds > 1 or not self.adaptive, "adaptive", self.adaptive, f"False with bits = {self.bits}")
+
+    def __repr__(self) -> str:
+        adaptive = ", adaptive=True" if self.adaptive else ""
+        return f"{type(self).__qualname__}(bits={self.bits!r}, seed={self.seed!r}{adaptive})"
 
     def for_round(self, round_: int) -> Self:
         """Return this compressor with the given round's rotation."""
@@ -149,7 +164,7 @@ class Arraywise(ShapeAware):
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Self:
         """Reconstruct the compressor from the seed, round and bit width in a header."""
-        planes = _FOLDED_PLANES if scalars[2] == _FOLDED else int(scalars[2])
+        planes = _FOLDED_PLANES if _version_in(scalars) > 1 else int(scalars[2])
         return cls(bits=planes, seed=int(scalars[0])).for_round(int(scalars[1]))
 
     @property
@@ -181,12 +196,12 @@ class Arraywise(ShapeAware):
         """Return the largest body size in bytes: every array unquantised, plus the bitmap of non-zero rows."""
         shapes = self._shapes(shape)
         rows = sum(sides[0] if len(sides) > 1 else 1 for sides in shapes)
-        largest_subspace = Subspace(self.folds, unfolded=tuple(range(len(shapes))))
+        largest_subspace = self._asked(shapes)._replace(unfolded=tuple(range(len(shapes))))
         return subspace_size(largest_subspace) + math.prod(shape) * dtype.itemsize + 4 * len(shapes) + packed_size(rows)
 
     def quantised_size(self, shape: Sequence[int], dtype: torch.dtype) -> int:
         """Return the body size in bytes if no row is omitted and every large array is quantised."""
-        subspace = Subspace(self.folds)
+        subspace = self._asked(self._shapes(shape))
         blocks = self._form(shape, dtype_name(dtype), subspace).blocks
         levels = packed_size(blocks.bodies.size, self.planes)
         return subspace_size(subspace) + blocks.tails.size * dtype.itemsize + 4 * blocks.sizes.size + levels
@@ -195,25 +210,38 @@ class Arraywise(ShapeAware):
 
     @property
     def folds(self) -> int:
-        """How many times a large array is folded: 1 from one bit on."""
-        if self.bits >= 1:
+        """The most times that an array is folded: 1 from one bit on."""
+        chosen = self.subspace or self.offered
+        if chosen is not None:
+            return chosen.folds
+        if float(self.bits) >= 1:
             return 1
-        return max(FEWEST_FOLDS, math.ceil(round(_FOLDED_PLANES / self.bits, 9)))
+        ratio = round(_FOLDED_PLANES / float(self.bits), 9)
+        if self.adaptive:
+            return math.floor(ratio)
+        return max(FEWEST_FOLDS, math.ceil(ratio))
 
     @property
     def planes(self) -> int:
         """The bits of a coordinate that is sent."""
-        return _FOLDED_PLANES if self.bits < 1 else int(self.bits)
+        return _FOLDED_PLANES if self.folds > 1 else int(self.bits)
 
     @property
     def phase(self) -> int:
         """The round's `Subspace.phase`. A residual lies outside the last subspace, so error feedback draws all signs anew."""
-        return self.round_ * LIFETIME % 2**32 if self.least_error else self.round_
+        if self.least_error:
+            return self.round_ * LIFETIME % 2**32
+        if self.offered is None:
+            return self.round_ * PACE % 2**32
+        return self.round_ if self.offered.version == 2 else self.offered.phase
 
     @property
     def sent_version(self) -> int:
         """The format version of this compressor's payloads. From one bit on, they stay readable for earlier releases."""
-        return _FOLDED_VERSION if self.bits < 1 else self.version
+        chosen = self.subspace or self.offered
+        if chosen is not None:
+            return chosen.version
+        return max(_MARKS) if self.folds > 1 else self.version
 
     @property
     def _has_gain(self) -> bool:
@@ -221,7 +249,14 @@ class Arraywise(ShapeAware):
 
     def folded(self, folds: int) -> Self:
         """Return a copy that folds large arrays so many times; with 1, it sends its `planes` for every coordinate."""
-        return self._with("bits", self.planes if folds == 1 else _FOLDED_PLANES / folds)._with("subspace", None)
+        bits = self.planes if folds == 1 else _FOLDED_PLANES / folds
+        return self._with("bits", bits)._with("adaptive", False)._with("subspace", None)._with("offered", None)
+
+    def for_offer(self, subspace: Subspace) -> Self:
+        """Return a copy that folds each array as a server asks, and accepts no payload that is folded otherwise."""
+        if subspace.folds == 1:
+            return self.folded(1)
+        return self.folded(subspace.folds)._with("offered", subspace)
 
     def within(self, subspace: Subspace) -> Self:
         """Return a copy that projects onto a subspace, without the gain k. It is for a vector that has had its gain."""
@@ -235,36 +270,55 @@ class Arraywise(ShapeAware):
             payload.notes["subspace"] = Subspace() if _is_drive(payload) else _subspace_in(payload.scalars, payload.body)
         return cast("Subspace", payload.notes["subspace"])
 
-    def moved(self, payload: Payload, subspace: Subspace) -> Payload:
-        """Repack a payload in another subspace. An array gets the gain if it is folded for the first time."""
-        source = self.form(payload)
+    def moved(self, payload: Payload, subspace: Subspace, scale: float = 1.0) -> Payload:
+        """Repack ``scale`` times a payload of any round in a subspace of this one. An array's first folding gets the gain."""
+        writer = self.for_round(int(payload.scalars[1])) if self.is_own(payload) else self
+        source = writer.form(payload)
         target = self._form(payload.shape, source.dtype, subspace)
         exact = set(subspace.unfolded)
         if self.is_own(payload):
-            exact.update(self.coded(payload).exact.keys() - target.folding.arrays)
-        x = np.nan_to_num(as_numpy(self.decode(payload)))
+            coded = writer.coded(payload)
+            if writer is self and scale == 1 and target.folding.overlaps(source.folding).min() == 1:
+                return Payload(payload.shape, payload.dtype, *self._write(target, coded))
+            exact.update(coded.exact.keys() - target.folding.arrays)
+        x = scale * np.nan_to_num(as_numpy(writer.decode(payload)))
         unbiased = set(target.folding.arrays).difference(source.folding.arrays)
         return Payload(payload.shape, payload.dtype, *self._serialise(target, x, exact, unbiased))
 
-    def _subspace_for(self, x: Floats) -> Subspace:
-        """Return the round's subspace, with the whole of each large array that x must send exactly."""
+    def _asked(self, shapes: Sequence[Sequence[int]]) -> Subspace:
+        """Return the round's subspace for an update without exact arrays. An offer for another model folds nothing."""
         if self.subspace is not None:
             return self.subspace
         if self.folds == 1:
             return Subspace()
+        if self.offered is None:
+            by_array = tuple(min(self.folds, most_folds_of(shape)) for shape in shapes)
+        elif len(self.offered.by_array) in (0, len(shapes)):
+            by_array = self.offered.by_array
+        else:
+            by_array = (1,) * len(shapes)
+        return Subspace(self.folds, self.phase, by_array=by_array)
+
+    def _subspace_for(self, x: Floats) -> Subspace:
+        """Return the round's subspace, with the whole of each large array that x must send exactly."""
         shapes = self._shapes(x.shape)
+        asked = self._asked(shapes)
+        if self.subspace is not None or self.folds == 1:
+            return asked
         arrays = np.split(x.reshape(-1), blocks_of(shapes).edges[1:-1])
-        unfolded = [i for i, shape in enumerate(shapes) if i in self.exact and can_fold(shape) and arrays[i].any()]
-        return Subspace(self.folds, self.phase, tuple(unfolded))
+        unfolded = [i for i in Folding(shapes, self.seed, asked).arrays if i in self.exact and arrays[i].any()]
+        return asked._replace(unfolded=tuple(unfolded))
 
     def _check_subspace(self, subspace: Subspace, shape: Sequence[int]) -> None:
-        if subspace.folds == 1:
-            return
-        phases = (self.round_, self.round_ * LIFETIME % 2**32)
-        if subspace != self.subspace and (subspace.folds != self.folds or subspace.phase not in phases):
-            raise WireError(f"(folds, phase) must be {(self.folds, self.phase)}, as offered, got {subspace[:2]}")
+        shapes = self._shapes(shape)
+        without_exact = subspace._replace(unfolded=())
+        if subspace.folds > 1 and self.offered is not None:
+            asked = self._asked(shapes)
+            if without_exact not in (asked, asked._replace(phase=self.for_feedback().phase)):
+                wanted, got = ((each.folds, each.phase, each.by_array[:8]) for each in (asked, subspace))
+                raise WireError(f"(folds, phase, folds by array) must be {wanted}, as offered, got {got}")
         if subspace.unfolded:
-            large = {i for i, sides in enumerate(self._shapes(shape)) if can_fold(sides)}
+            large = set(Folding(shapes, self.seed, without_exact).arrays)
             if list(subspace.unfolded) != sorted(large.intersection(subspace.unfolded)):
                 raise WireError(f"unfolded arrays must be ascending and large, got {list(subspace.unfolded[:8])}")
 
@@ -280,8 +334,11 @@ class Arraywise(ShapeAware):
         return self._serialise(form, x.reshape(-1), self.exact, unbiased=form.folding.arrays if self._has_gain else ())
 
     def _serialise(self, form: Form, x: Floats, exact: Collection[int], unbiased: Collection[int]) -> tuple[Scalars, bytes]:
-        *lengths, body = form.write(form.encode(form.fold(x, unbiased), exact, least_error=self.least_error))
-        return (*self._parameters(len(form.folding.shapes), folded=form.folding.subspace.folds > 1), *lengths), body
+        return self._write(form, form.encode(form.fold(x, unbiased), exact, least_error=self.least_error))
+
+    def _write(self, form: Form, coded: Coded) -> tuple[Scalars, bytes]:
+        *lengths, body = form.write(coded)
+        return (*self._parameters(len(form.folding.shapes), form.folding.subspace.version), *lengths), body
 
     def decode_values(self, scalars: Scalars, body: bytes, shape: tuple[int, ...], dtype: str) -> Floats:
         """Validate and decode a header and body into a NumPy array. A half-precision ``dtype`` is decoded as float32."""
@@ -301,7 +358,8 @@ class Arraywise(ShapeAware):
         _finite(self.coded(payload))
 
     def _check_header(self, scalars: Scalars, shape: Sequence[int]) -> None:
-        wanted = self._parameters(len(self._shapes(shape)), folded=self.bits < 1 and scalars[2] == _FOLDED)
+        version = _version_in(scalars) if self.folds > 1 else 1
+        wanted = self._parameters(len(self._shapes(shape)), version)
         if scalars[:4] != wanted:
             raise WireError(f"(seed, round, bits, arrays) must be {wanted}, as configured, got {scalars[:4]}")
 
@@ -383,14 +441,12 @@ class Arraywise(ShapeAware):
 
     @property
     def other_forms(self) -> tuple[Compressor, ...]:
-        """The formats of older clients, which can also be decoded: the variants of `Drive` and, below one bit, two bits."""
-        drives = (*self._drive.other_forms, self._drive)
-        return drives if self.bits >= 1 else (self.folded(1), *drives)
+        """The formats of older clients, which can also be decoded: the variants of `Drive`, and the earlier versions."""
+        earlier = [self._in_version(version) for version in range(1, self.sent_version) if self.folds > 1]
+        return (*earlier, *self._drive.other_forms, self._drive)
 
     def adopted(self, payload: Payload) -> Payload:
-        """Return a payload that came in one of the `other_forms`, which are never folded."""
-        if not _is_drive(payload) and payload.scalars[2] == _FOLDED:
-            raise WireError(f"a folded payload must have the version {_FOLDED_VERSION}")
+        """Return a payload that came in one of the `other_forms` as it is."""
         return payload
 
     def requantised(self, payload: Payload) -> Payload:
@@ -407,9 +463,16 @@ class Arraywise(ShapeAware):
         """Return the compressor whose wire format the payload uses, and the unchanged payload."""
         if _is_drive(payload):
             return self._drive.sent_as(payload)
-        if self.bits < 1 and payload.scalars[2] != _FOLDED:
-            return self.folded(1), payload
-        return self, payload
+        return self._in_version(_version_in(payload.scalars)), payload
+
+    def _in_version(self, version: int) -> Self:
+        if version == 1 == self.folds or version == self.sent_version:
+            return self
+        if version == 1:
+            return self.folded(1)
+        if version == 2:
+            return self.for_offer(Subspace(MOST_FOLDS))
+        return self.folded(MOST_FOLDS)
 
     @property
     def _drive(self) -> MaskedDrive:
@@ -449,8 +512,8 @@ class Arraywise(ShapeAware):
     def _shapes(self, shape: Sequence[int]) -> tuple[tuple[int, ...], ...]:
         return self.shapes if tuple(shape) == (_total_size(self.shapes),) else (tuple(shape),)
 
-    def _parameters(self, arrays: int, *, folded: bool) -> Scalars:
-        return self.seed, self.round_, _FOLDED if folded else self.planes, arrays
+    def _parameters(self, arrays: int, version: int) -> Scalars:
+        return self.seed, self.round_, _MARKS.get(version, self.planes), arrays
 
 
 @functools.lru_cache(maxsize=256)
@@ -482,5 +545,9 @@ def _is_drive(payload: Payload) -> bool:
     return len(payload.scalars) < _FIELDS
 
 
+def _version_in(scalars: Scalars) -> int:
+    return next((version for version, mark in _MARKS.items() if scalars[2] == mark), 1)
+
+
 def _subspace_in(scalars: Scalars, body: bytes) -> Subspace:
-    return read_subspace(body, int(scalars[3])) if scalars[2] == _FOLDED else Subspace()
+    return read_subspace(body, int(scalars[3]), _version_in(scalars))

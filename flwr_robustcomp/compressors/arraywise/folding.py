@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Self
 
@@ -19,36 +19,32 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.arraywise.blocks import WORD, blocks_of
+from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY, WORD, blocks_of
 from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.randomness import random_signs, signs_seed
 
-__all__ = ["FEWEST_FOLDS", "LIFETIME", "MOST_FOLDS", "Folding", "Subspace", "can_fold"]
+__all__ = ["FEWEST_FOLDS", "LIFETIME", "MOST_FOLDS", "PACE", "Folding", "Subspace", "can_fold", "most_folds_of"]
 
 LIFETIME = 8
-"""A sign lasts so many rounds, and the signs take turns to be drawn anew. The kernel needs a power of two.
+"""A sign lasts so many phases, and the signs take turns to be drawn anew. The kernel needs a power of two."""
 
-Consecutive rounds thus share 7/8 of their subspace. Hindsight, momentum, late replies and the downlink's error feedback all
-carry a vector into the next round, and would keep only 1/k of it in an independent subspace.
+PACE = LIFETIME // 2
+"""The phases of a round, which thus draws half of the signs anew.
+
+A sign that stays repeats its noise, where a fresh one averages it out. But only the signs that stay let the server compare two
+rounds, for hindsight and to notice a step that overshoots.
 """
 
 FEWEST_FOLDS = 3
-"""Two folds would give one bit, for which one plane of the whole array is less noisy."""
+"""The fewest of a fixed rate. Two folds would give one bit, for which one plane of the whole array is less noisy."""
 
 MOST_FOLDS = 64
 
-_FEWEST_ENTRIES = 16_384
-"""A folded array keeps at least so many entries. A smaller one has too few unimportant directions to take the noise."""
+_FEWEST_ENTRIES = 2 * SMALL_ARRAY
+"""A folded array keeps at least so many entries. Much of a smaller one would travel exactly, and take more bytes."""
 
-_FEWEST_COLUMNS = 16
-"""The same for a folded row."""
-
-_TALL = 16
-"""In an array with so many times more rows than columns, as for a vocabulary, all rows have the same signs.
-
-A softmax over the rows ignores what they have in common, which is most of their update. With signs of its own, each row would
-turn that into another error of its logit. Elsewhere the rows' errors add up, so independent ones do less harm.
-"""
+_SIGNS_AT_ONCE = 1 << 22
 
 _FIRST_DRAW = 2**32
 """The signs are drawn as those of rounds from this one on, so they are independent of every rotation."""
@@ -59,9 +55,17 @@ Shapes = tuple[tuple[int, ...], ...]
 class Subspace(NamedTuple):
     """The parameters that choose a subspace. The default is the whole space."""
 
-    folds: int = 1  # k, the most strips of a row
+    folds: int = 1  # the most strips of any row
     phase: int = 0  # each step of it draws one sign in `LIFETIME` anew
-    unfolded: tuple[int, ...] = ()  # the ascending indices of the arrays that could fold, but do not
+    unfolded: tuple[int, ...] = ()  # the ascending indices of the arrays that could fold, but travel exactly
+    by_array: tuple[int, ...] = ()  # k, the strips of each array's rows; format version 2 has none
+
+    @property
+    def version(self) -> int:
+        """The format version of the payloads in this subspace."""
+        if self.folds == 1:
+            return 1
+        return 3 if self.by_array else 2
 
 
 class _Rows(NamedTuple):
@@ -70,20 +74,27 @@ class _Rows(NamedTuple):
     number: int
     width: int
     folded_width: int
+    shares_signs: bool = False
 
     @classmethod
-    def of(cls, shape: tuple[int, ...], folds: int) -> Self:
+    def of(cls, shape: Sequence[int], folds: int) -> Self:
         number = shape[0] if len(shape) > 1 else 1
         width = math.prod(shape) // number
-        folded_width = max(math.ceil(width / folds), math.ceil(_FEWEST_ENTRIES / number), _FEWEST_COLUMNS)
+        return cls(number, width, math.ceil(width / folds))
+
+    @classmethod
+    def of_version_2(cls, shape: Sequence[int], folds: int) -> Self:
+        """Fold as format version 2 does, in which the shape sets the limits and chooses the signs."""
+        number, width, folded_width, _ = cls.of(shape, folds)
+        folded_width = max(folded_width, math.ceil(16_384 / number), 16)
         if 2 * folded_width > width:
             folded_width = width
-        return cls(number, width, folded_width)
+        return cls(number, width, folded_width, shares_signs=number >= 16 * width)
 
     @property
     def patterns(self) -> int:
         """The number of rows that have signs of their own."""
-        return 1 if self.number >= _TALL * self.width else self.number
+        return 1 if self.shares_signs else self.number
 
     def roots(self, dtype: np.dtype[np.floating]) -> Floats:
         """Return the root of the number of strips that reach each folded column. The last strip may be short."""
@@ -93,10 +104,15 @@ class _Rows(NamedTuple):
         return roots
 
 
-def can_fold(shape: tuple[int, ...]) -> bool:
-    """Whether a non-empty array is large enough, and its rows are long enough, to be folded."""
-    rows = _Rows.of(shape, MOST_FOLDS)
-    return rows.folded_width < rows.width
+def most_folds_of(shape: Sequence[int]) -> int:
+    """Return the most folds that still save bytes in a non-empty array. A row keeps at least one entry."""
+    most_by_size = max(1, math.prod(shape) // _FEWEST_ENTRIES)
+    return min(most_by_size, _Rows.of(shape, 1).width, MOST_FOLDS)
+
+
+def can_fold(shape: Sequence[int]) -> bool:
+    """Whether a non-empty array is large enough to be folded."""
+    return most_folds_of(shape) > 1
 
 
 @dataclass(frozen=True)
@@ -112,10 +128,14 @@ class Folding:
 
     @functools.cached_property
     def _rows(self) -> dict[int, _Rows]:
-        if self.subspace.folds == 1:
+        subspace = self.subspace
+        if subspace.version == 1:
             return {}
-        arrays = [array for array, shape in enumerate(self.shapes) if can_fold(shape) and array not in self.subspace.unfolded]
-        return {array: _Rows.of(self.shapes[array], self.subspace.folds) for array in arrays}
+        if subspace.version == 2:
+            matrices = [_Rows.of_version_2(shape, subspace.folds) for shape in self.shapes]
+        else:
+            matrices = [_Rows.of(shape, folds) for shape, folds in zip(self.shapes, subspace.by_array, strict=True)]
+        return {i: rows for i, rows in enumerate(matrices) if rows.folded_width < rows.width and i not in subspace.unfolded}
 
     @property
     def arrays(self) -> Collection[int]:
@@ -140,11 +160,13 @@ class Folding:
         """For each array, its size over its folded size. The squared norm of an unbiased update grows by this factor."""
         return np.asarray(np.diff(blocks_of(self.shapes).edges) / np.diff(blocks_of(self.folded_shapes).edges))
 
-    def overlaps(self, earlier: Folding) -> bool:
-        """Whether most folded coordinates mean the same as in an earlier folding of these arrays."""
-        if earlier.subspace._replace(phase=0) != self.subspace._replace(phase=0):
-            return False
-        return not self.arrays or 2 * abs(self.subspace.phase - earlier.subspace.phase) < LIFETIME
+    def overlaps(self, earlier: Folding) -> npt.NDArray[np.float64]:
+        """Return, for each array, the share of its folded coordinates that mean the same as in an earlier folding."""
+        kept_signs = max(0.0, 1 - abs(self.subspace.phase - earlier.subspace.phase) / LIFETIME)
+        shares = np.ones(len(self.shapes))
+        for array in {*self.arrays, *earlier.arrays}:
+            shares[array] = kept_signs if self._rows.get(array) == earlier._rows.get(array) else 0.0
+        return shares
 
     def fold(self, x: Floats, unbiased: Collection[int] = ()) -> Floats:
         """Return B x, and k B x in the arrays at the indices ``unbiased``. It is x itself if no array folds."""
@@ -192,12 +214,18 @@ class Folding:
         return self.unfold(self.fold(x, unbiased=self.arrays))
 
     def carry(self, x: Floats) -> Floats:
-        """Project a vector of the last round's subspace onto this one, and stretch it by what that loses in expectation."""
+        """Project a vector of the last round's subspace onto this one, and stretch each array by the share that it loses.
+
+        An array whose folds have changed keeps little. Stretching that in full would sketch its noise a second time.
+        """
         if not self.arrays:
             return x
-        kept = 1 - (1 - 1 / self.gains) / LIFETIME
-        sizes = np.diff(blocks_of(self.folded_shapes).edges)
-        return self.unfold(self.fold(x) / np.repeat(kept.astype(x.dtype), sizes))
+        y = self.fold(x)
+        for array, entries, folded in self._side_by_side(x, y):
+            if array in self.arrays and folded.any():
+                kept = (array_norm(folded) / array_norm(entries)) ** 2
+                folded /= max(kept, 1 - PACE / LIFETIME)
+        return self.unfold(y)
 
     def _side_by_side(self, x: Floats, y: Floats) -> Iterator[tuple[int, Floats, Floats]]:
         """Yield the index of each array, and its entries in the whole vector x and in the folded vector y."""
@@ -217,24 +245,31 @@ class Folding:
         kernel = kernels.kernel(f"add_folded_f{8 * x.itemsize}")
         if kernel is not None:
             seeds = np.array([signs_seed(self.seed, draw) for draw in self._draws], np.uint64)
-            kernel(*map(kernels.address, (matrix, folded, seeds)), LIFETIME, *rows, rows.patterns, unfolds)
+            sides = (rows.number, rows.width, rows.folded_width)
+            kernel(*map(kernels.address, (matrix, folded, seeds)), LIFETIME, *sides, rows.patterns, unfolds)
             return
-        for start, signs in zip(range(0, rows.width, rows.folded_width), self._signs(rows), strict=True):
-            strip = matrix[:, start : start + rows.folded_width]
-            reached = slice(strip.shape[1])
-            if unfolds:
-                strip += signs[:, reached] * folded[:, reached]
-            else:
-                folded[:, reached] += signs[:, reached] * strip
+        starts = range(0, rows.width, rows.folded_width)
+        rows_at_once = math.ceil(_SIGNS_AT_ONCE / (rows.width + WORD * len(starts)))
+        for first in range(0, rows.number, rows_at_once):
+            batch = slice(first, first + rows_at_once)
+            patterns = range(1) if rows.shares_signs else range(rows.number)[batch]
+            for start, signs in zip(starts, self._signs(rows, patterns), strict=True):
+                strip = matrix[batch, start : start + rows.folded_width]
+                reached = slice(strip.shape[1])
+                if unfolds:
+                    strip += signs[:, reached] * folded[batch, reached]
+                else:
+                    folded[batch, reached] += signs[:, reached] * strip
 
-    def _signs(self, rows: _Rows) -> npt.NDArray[np.int8]:
-        """Return an array's signs, shape (strips, patterns, folded columns padded to whole runs)."""
+    def _signs(self, rows: _Rows, patterns: range) -> npt.NDArray[np.int8]:
+        """Return the signs of some consecutive rows, shape (strips, patterns, folded columns padded to whole runs)."""
         strips = math.ceil(rows.width / rows.folded_width)
         runs = math.ceil(rows.folded_width / WORD)
-        shape = (rows.patterns, strips, runs, WORD)
-        first = self._draws[0]
-        older, newer = (random_signs(self.seed, draw, math.prod(shape)).reshape(shape) for draw in (first, first + 1))
-        turns = np.add.outer(np.arange(rows.patterns), np.arange(runs)) % LIFETIME
-        is_renewed = np.array(self._draws)[turns] > first
+        shape = (len(patterns), strips, runs, WORD)
+        offset = patterns.start * strips * runs * WORD
+        draws = (self._draws[0], self._draws[0] + 1)
+        older, newer = (random_signs(self.seed, draw, math.prod(shape), first=offset).reshape(shape) for draw in draws)
+        turns = np.add.outer(np.array(patterns), np.arange(runs)) % LIFETIME
+        is_renewed = np.array(self._draws)[turns] > draws[0]
         signs = np.where(is_renewed[:, None, :, None], newer, older)
-        return signs.reshape(rows.patterns, strips, -1).swapaxes(0, 1)
+        return signs.reshape(len(patterns), strips, -1).swapaxes(0, 1)

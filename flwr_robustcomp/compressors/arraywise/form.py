@@ -19,7 +19,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, Blocks, Piece, blocks_of
-from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, MOST_FOLDS, Folding, Subspace
+from flwr_robustcomp.compressors.arraywise.folding import MOST_FOLDS, Folding, Subspace
 from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes, level_norms, quantise
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask, read_mask, write_mask
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, rotate
@@ -270,25 +270,34 @@ def subspace_size(subspace: Subspace) -> int:
     """Return the bytes that a subspace takes at the start of a payload body; none for the whole space."""
     if subspace.folds == 1:
         return 0
-    return 1 + 4 * (2 + len(subspace.unfolded))
+    return 1 + 4 * (2 + len(subspace.unfolded)) + len(subspace.by_array)
 
 
 def _subspace_bytes(subspace: Subspace) -> bytes:
     if subspace.folds == 1:
         return b""
-    return bytes([subspace.folds]) + np.array([subspace.phase, len(subspace.unfolded), *subspace.unfolded], "<u4").tobytes()
+    numbers = np.array([subspace.phase, len(subspace.unfolded), *subspace.unfolded], "<u4")
+    return bytes([subspace.folds]) + numbers.tobytes() + bytes(subspace.by_array)
 
 
-def read_subspace(body: bytes, arrays: int) -> Subspace:
-    """Parse the start of a folded payload's body, for so many ``arrays``. Raise `WireError` if it is out of range."""
+def read_subspace(body: bytes, arrays: int, version: int) -> Subspace:
+    """Parse the start of a payload's body, for so many ``arrays``. Raise `WireError` if it is out of range."""
+    if version == 1:
+        return Subspace()
     cursor = _Cursor(body)
     folds = cursor.take(1, "u1").item()
     phase, count = cursor.take(2, "<u4").tolist()
-    if not FEWEST_FOLDS <= folds <= MOST_FOLDS:
-        raise WireError(f"folds must be in [{FEWEST_FOLDS}, {MOST_FOLDS}], got {folds}")
+    if not 2 <= folds <= MOST_FOLDS:
+        raise WireError(f"folds must be in [2, {MOST_FOLDS}], got {folds}")
     if count > arrays:
         raise WireError(f"unfolded arrays must be at most {arrays}, got {count}")
-    return Subspace(folds, phase, tuple(cursor.take(count, "<u4").tolist()))
+    unfolded = tuple(cursor.take(count, "<u4").tolist())
+    if version == 2:
+        return Subspace(folds, phase, unfolded)
+    by_array = cursor.take(arrays, "u1")
+    if not (arrays and 1 <= by_array.min() <= by_array.max() <= folds):
+        raise WireError(f"the folds of each array must be in [1, {folds}], got {by_array[:8].tolist()}")
+    return Subspace(folds, phase, unfolded, tuple(by_array.tolist()))
 
 
 def exact_numbers(count: int, body: bytes, offset: int) -> npt.NDArray[np.uint32]:

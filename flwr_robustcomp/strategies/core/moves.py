@@ -7,6 +7,7 @@ from collections.abc import Container, Mapping, Sequence
 
 import numpy as np
 
+from flwr_robustcomp.compressors.arraywise.folding import can_fold
 from flwr_robustcomp.compressors.ops.count_sketch import CountSketch
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.randomness import generator
@@ -27,7 +28,9 @@ def measure_moves(
     round_: Round, norms: Mapping[int, float], weights: Sequence[float], followed: Container[int]
 ) -> dict[int, Move]:
     """Return the moves by node id, with sketches for the heavy and the ``followed`` nodes. A dropped update has none."""
-    pulls = {node: weight * norms.get(node, 0.0) for node, weight in zip(round_.nodes, weights, strict=True)}
+    inflations = zip(round_.nodes, round_.inflations.tolist(), strict=True)
+    norms = {node: norms.get(node, 0.0) / inflation for node, inflation in inflations}
+    pulls = {node: weight * norms[node] for node, weight in zip(round_.nodes, weights, strict=True)}
     pulls = {node: pull for node, pull in pulls.items() if 0 < pull < math.inf}
     heavy_pull = _HEAVY * sum(pulls.values())
     sketched = [node for node, pull in pulls.items() if pull > heavy_pull or node in followed]
@@ -37,12 +40,18 @@ def measure_moves(
 
 @np.errstate(all="ignore")  # an update that overflows as it is decoded gets zeros
 def _sketch_directions(round_: Round, nodes: Sequence[int]) -> dict[int, tuple[int, ...]]:
-    """Return count sketches of some nodes' directions, in int8. All rounds sample and sketch a model's coordinates alike."""
+    """Return count sketches of some nodes' directions, in int8. All rounds sample and sketch a model's coordinates alike.
+
+    Folded coordinates change their meaning, so a run below one bit reads only the arrays that never fold.
+    """
     layout = round_.layout
     arrays = len(layout.shapes)
     payloads = {update.node_id: update.payloads for update in round_.updates}
     updates = PackedUpdates(layout, round_.spans, [payloads[node] for node in nodes], np.ones((len(nodes), arrays)))
-    strata = draw_blocks(round_.folding.folded_shapes, np.ones(arrays, np.bool_), MAX_BLOCK, generator(0, "directions"), 1)
+    never_folds = np.array([round_.packing.folds == 1 or not can_fold(shape) for shape in layout.shapes])
+    if not never_folds.any():
+        return {}
+    strata = draw_blocks(round_.folding.folded_shapes, never_folds, MAX_BLOCK, generator(0, "directions"), 1)
     scales = [math.sqrt(stratum.weight) for stratum in strata for _ in stratum.ranges]
     rows = np.hstack([scale * values for scale, values in zip(scales, updates.decoded(strata), strict=True)])
     sketch = CountSketch(rows.shape[1], _SKETCHED, 0)

@@ -1,8 +1,8 @@
 """`PackedUpdates`, and the cosines between those of two rounds.
 
 Each round has its own rotation, so these cosines cannot come from the packed bits. The updates are decoded a few blocks at a
-time, and a large model only in a sample of its blocks. Folded updates are compared as they are folded: most signs are the same
-in consecutive rounds, and the others only add a little noise.
+time, and a large model only in a sample of its blocks. Folded updates are compared as they are folded: the signs that two
+rounds share stand for all, and the others only add a little noise.
 """
 
 from __future__ import annotations
@@ -180,12 +180,13 @@ def _cosines(rounds: Sequence[PackedUpdates], witnesses: npt.NDArray[np.intp], s
     readers = [updates.decoded(strata) for updates in rounds]
     products = [np.zeros((len(updates), len(witnesses))) for updates in rounds]
     squares = [np.zeros(len(updates)) for updates in rounds]
-    for weight in (stratum.weight for stratum in strata for _ in stratum.ranges):
+    overlaps = _overlaps(rounds)
+    for array, _, weight in (stratum for stratum in strata for _ in stratum.ranges):
         for index, reader in enumerate(readers):
             values = next(reader)  # (m, n)
             if index == 0:
                 witness_values = values[witnesses].T  # (n, w)
-            products[index] += weight * (values @ witness_values)
+            products[index] += weight / overlaps[index][array] * (values @ witness_values)
             squares[index] += weight * np.einsum("ij,ij->i", values, values)
             del values  # so that only one round's values are in memory
     return _normalised(products, squares, witnesses)
@@ -196,18 +197,23 @@ def _packed_cosines(
     rounds: Sequence[PackedUpdates], witnesses: npt.NDArray[np.intp], strata: Sequence[Stratum]
 ) -> list[Matrix]:
     """Like `_cosines`, for many updates of `Arraywise`. Only the witnesses are decoded, and rounded to 16 bits."""
-    weights = [stratum.weight for stratum in strata for _ in stratum.ranges]
+    by_range = [stratum for stratum in strata for _ in stratum.ranges]
+    overlaps = _overlaps(rounds)
     witness_values = rounds[0].take(witnesses).decoded(strata)
     multipliers = [updates.multipliers(strata) for updates in rounds]
     products = [np.zeros((len(updates), len(witnesses))) for updates in rounds]
     squares = [np.zeros(len(updates)) for updates in rounds]
-    for weight, in_range in zip(weights, map(Witnesses, witness_values), strict=True):
+    for (array, _, weight), in_range in zip(by_range, map(Witnesses, witness_values), strict=True):
         for index, of_round in enumerate(multipliers):
             multiply = next(of_round)
             dots, range_squares = multiply(in_range)
-            products[index] += weight * dots
+            products[index] += weight / overlaps[index][array] * dots
             squares[index] += weight * range_squares
     return _normalised(products, squares, witnesses)
+
+
+def _overlaps(rounds: Sequence[PackedUpdates]) -> list[list[float]]:
+    return [rounds[0].folding.overlaps(updates.folding).tolist() for updates in rounds]
 
 
 def _normalised(products: Sequence[Matrix], squares: Sequence[Matrix], witnesses: npt.NDArray[np.intp]) -> list[Matrix]:

@@ -132,6 +132,15 @@ class Round:
         """The map onto the subspace in which all updates lie; the identity unless the round is below one bit."""
         return folding_of(self.layout, self.spans, self.updates[0].payloads if self.updates else ())
 
+    @functools.cached_property
+    def inflations(self) -> Matrix:
+        """The factor by which folding has lengthened each update, shape (m,). Divide norms by it to compare two rounds."""
+        if not self.folding.arrays:
+            return np.ones(len(self))
+        norms = np.hypot.reduce(self.array_norms(), axis=1)
+        unfolded_norms = np.hypot.reduce(self.array_norms() / np.sqrt(self.folding.gains), axis=1)
+        return np.asarray(np.divide(norms, unfolded_norms, out=np.ones(len(self)), where=unfolded_norms > 0))
+
     def without(self, nodes: Container[int]) -> Round:
         """Return the same round without the updates of some nodes."""
         kept = [i for i, update in enumerate(self.updates) if update.node_id not in nodes]
@@ -303,6 +312,8 @@ class Outcome:
         What is left of some ``sizes`` after stages have lowered the nodes' weights.
     after_step : callable, optional
         Gets the next model once the strategy has taken its step, and returns it with any corrections.
+    has_momentum : bool
+        Whether ``step`` repeats a part of earlier steps. Below one bit, the subspace then changes slowly, as with a ``state``.
 
     Examples
     --------
@@ -328,6 +339,7 @@ class Outcome:
     sizes: Mapping[int, float] = field(default_factory=dict)
     credited_sizes: Mapping[int, float] = field(default_factory=dict)
     after_step: Callable[[NextModel], NextModel] | None = None
+    has_momentum: bool = False
 
 
 class SkippedRound(Exception):

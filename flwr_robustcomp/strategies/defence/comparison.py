@@ -293,7 +293,7 @@ def _measure(witnesses: Witnesses, last: _LastRound | None, round_: Round) -> tu
     """Return the cosines of this round's updates, and those of the last round's if they can be compared."""
     if last is not None:
         updates = _comparable(last, round_)
-        if updates is not None and round_.folding.overlaps(updates.folding):
+        if updates is not None:
             return witnesses.cosines_beside(last.nodes, updates)
     return witnesses.cosines(), None
 

@@ -87,10 +87,11 @@ class LengthScreen(Stage):
             return self._with_grown(without_overflows(survivors), state), state
         limit = factor * median
         if self.lenient:
-            limit = max(limit, float(state.get("limit", 0)))
+            inflation = float(np.median(survivors.round_.inflations))
+            limit = max(limit, inflation * float(state.get("limit", 0)))
             has_majority = survivors.asked >= FEWEST_DEFENDED
             if has_majority and limit < LONGEST:
-                state = {**state, "limit": np.array(limit)}
+                state = {**state, "limit": np.array(limit / inflation)}
         cutoff = limit
         if (self.deferred or self.excuses) and self.factor_of_two:
             cutoff = limit * self.factor_of_two / factor
@@ -106,7 +107,7 @@ class LengthScreen(Stage):
         if not self.lenient:
             return survivors, state
         longest = min(_DIVERGED * median, LONGEST)
-        lengths = survivors.by_node(np.minimum(survivors.full_lengths, longest))
+        lengths = survivors.by_node(np.minimum(survivors.full_lengths, longest) / survivors.round_.inflations)
         first_lengths = {node: length for node, length in lengths.items() if length} | state.get("first", {})
         survivors = survivors.with_note(_new_sites(survivors, first_lengths, _OVERLONG * median))
         return survivors, {**state, "first": first_lengths}
@@ -115,7 +116,8 @@ class LengthScreen(Stage):
         """Note the `GrownUpdates`. Only the kept ones are compared, so that the length of a dropped one changes no step."""
         if not self.lenient:
             return kept
-        return kept.with_note(_grown(kept.by_node(kept.full_lengths), state["first"], kept.expected(self.trim)))
+        lengths = kept.by_node(kept.full_lengths / kept.round_.inflations)
+        return kept.with_note(_grown(lengths, state["first"], kept.expected(self.trim)))
 
     def _unexplained(self, survivors: Survivors) -> Mask:
         """Mark the overlong updates that have no excuse. Only a round with such updates measures their directions."""
@@ -169,12 +171,12 @@ def _new_sites(survivors: Survivors, first_lengths: Mapping[int, float], limit: 
     round_ = survivors.round_
     lengths = survivors.updates.lengths
     longest = NORM_MARGIN * np.array([first_lengths.get(node, 0.0) for node in round_.nodes])
-    steady = (limit < lengths) & (lengths <= longest)
+    steady = (limit < lengths) & (lengths / round_.inflations <= longest)
     if not steady.any():
         return _NewSites()
     array_norms = (vector_norm(round_.model[slot.name], 2) for slot in round_.layout.compressed)
     model_norm = math.hypot(*filter(math.isfinite, array_norms))  # a mask can hold infinities
-    unfolded_norms = np.hypot.reduce(round_.array_norms() / np.sqrt(round_.folding.gains), axis=1)
+    unfolded_norms = np.hypot.reduce(round_.array_norms(), axis=1) / round_.inflations
     return _NewSites(frozenset(compress(round_.nodes, steady & (unfolded_norms < model_norm / 2))))
 
 

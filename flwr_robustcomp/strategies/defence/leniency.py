@@ -88,7 +88,7 @@ class Leniency(Stage):
         directions = survivors.directions
         if directions is None:
             return survivors, state
-        median = float(statistics.median_low(survivors.full_lengths))
+        median = float(statistics.median_low(survivors.full_lengths / survivors.round_.inflations))
         remembers = isinstance(state, dict)  # a subclass may have a state of its own kind
         usual = EarlyMean(*state.get("norm", ())) if remembers else EarlyMean()
         usual = usual.after(median)

@@ -95,6 +95,7 @@ def outcome_of(survivors: Survivors, step: Step, norms: dict[int, float], filter
         buffers=None if reference is None else reference.aside,
         filtered=filtered,
         terms=step.terms,
+        has_momentum=survivors.momentum is not None,
     )
 
 

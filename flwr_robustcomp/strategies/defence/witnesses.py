@@ -63,10 +63,20 @@ class Witnesses:
         (present,) = cosines_with_witnesses([self.updates], self.rows, self.strata)
         return self._labelled(self.nodes, present)
 
-    def cosines_beside(self, nodes: Sequence[int], updates: PackedUpdates) -> tuple[Cosines, Cosines]:
-        """Return the `cosines`, and those of an earlier round's ``updates``. The witnesses are decoded once for both."""
-        present, past = cosines_with_witnesses([self.updates, updates], self.rows, self.strata)
-        return self._labelled(self.nodes, present), self._labelled(nodes, past)
+    def cosines_beside(self, nodes: Sequence[int], updates: PackedUpdates) -> tuple[Cosines, Cosines | None]:
+        """Return the `cosines`, and those of an earlier round's ``updates``. The witnesses are decoded once for both.
+
+        Below one bit, the two rounds are compared in the arrays whose folds have not changed, if there are any.
+        """
+        overlaps = self.updates.folding.overlaps(updates.folding)
+        strata = [stratum for stratum in self.strata if overlaps[stratum.array] > 0]
+        if not strata:
+            return self.cosines(), None
+        present, past = cosines_with_witnesses([self.updates, updates], self.rows, strata)
+        if len(strata) == len(self.strata):
+            return self._labelled(self.nodes, present), self._labelled(nodes, past)
+        dimension = sum(part.stop - part.start for stratum in strata for part in stratum.ranges)
+        return self.cosines(), replace(self._labelled(nodes, past), dimension=dimension)
 
     def lone_among(self, group: npt.NDArray[np.bool_]) -> set[int]:
         """Return the nodes of a mask, shape (m,), whose cosines with the rest of it are at most 1/2. Up to w are tested."""

@@ -72,6 +72,7 @@ class _Checksums(TypedRecord):
     gap: float = 0.0  # ||w - v||
     rounded_at: Version = 0  # the last version that was rounded
     coded_at: Version = 0  # the last version whose change has an Array of `wire.rounded`, or a folded one
+    folded_at: Version = 0  # the last version whose change has a folded one
 
 
 class NegotiatedRing(Ring):
@@ -114,6 +115,10 @@ class NegotiatedRing(Ring):
     def is_plain_since(self, version: int) -> bool:
         """Whether no model diff after ``version`` is folded or uses ten bits, which nodes on older releases cannot decode."""
         return version >= self._checksums.coded_at
+
+    def is_folded_since(self, version: int) -> bool:
+        """Whether a model diff after ``version`` is folded."""
+        return version < self._checksums.folded_at
 
     def follow(
         self, model: Mapping[str, Tensor], step: float | None, whole: int, in_use: Collection[int], *, settled: bool = True
@@ -196,7 +201,7 @@ class NegotiatedRing(Ring):
             aim |= {name: _moved_rows(model[name], old[name]) for name in lossy}
         rotation = 2**32 - 1 - self.replica.version  # none of the uplink's
         for compressors in self._rungs():
-            prepared = {name: compressor.for_round(rotation).for_feedback() for name, compressor in compressors.items()}
+            prepared = {name: compressor.for_round(rotation) for name, compressor in compressors.items()}
             change = change_of(aim, self.replica, prepared)
             replica = self.replica.after(change)
             if step is None:
@@ -211,7 +216,7 @@ class NegotiatedRing(Ring):
             replica = self.replica.after(change)
         self._note(gap=gap)
         if any(compressor.folds > 1 for compressor in compressors.values()):
-            self._note(coded_at=replica.version)
+            self._note(coded_at=replica.version, folded_at=replica.version)
         if self.was_rounded:
             change.update(self._rests(change, replica))
         return change, replica
@@ -222,7 +227,7 @@ class NegotiatedRing(Ring):
         The coarsest projects the difference onto the subspace of the last step. What lies outside waits for a later subspace.
         """
         lossy = self._checksums.lossy
-        rungs = cast("tuple[Arraywise, ...]", self.downlink.rungs)
+        rungs = [cast("Arraywise", rung).for_feedback() for rung in self.downlink.rungs]
         if self.folded:
             yield {name: self.folded.get(name, rungs[0]) for name in lossy}
             if not self._has_unfolded:
@@ -388,8 +393,11 @@ class NegotiatedContents(Contents):
         sizes = self._sizes(node.version)
         if whole or (node.older and not self.ring.is_plain_since(node.version)):
             sizes[Form.REPLICA] = None
+        cannot_unfold = not node.folds and self.ring.is_folded_since(node.version)
+        if cannot_unfold:
+            sizes[Form.REPLICA] = None
         size = sizes[Form.QUANTISED]
-        if node.older:
+        if node.older or cannot_unfold:
             sizes[Form.QUANTISED] = None
         elif node.version and sizes[Form.REPLICA] is not None and size is not None:
             # A whole model would round the frozen arrays, so it also costs the bytes that make them exact again.

@@ -64,7 +64,7 @@ class Node:
 
     version: int = 0  # of the replica that it holds
     logged: int = 0  # its version when it was last logged as behind
-    older: bool = False  # it runs an older release, which could not decode a form
+    older: bool = False  # it runs an older release, which could not decode a form; until it names this one
     rounded_for: bool = False  # it has already triggered a rounding of the replica
     losses: int = 0  # consecutive times that it had lost its replica
     pause: int = 0  # number of coming messages that carry the whole model
@@ -72,6 +72,7 @@ class Node:
     debt: int = 0  # extra bytes spent on whole models instead of changes
     handlers: defaultdict[str, Handler] = field(default_factory=lambda: defaultdict(Handler))  # by the kind of message
     lacks: frozenset[str] = frozenset()  # the digests of the initial arrays that it has asked for
+    folds: bool = True  # whether its latest update was folded as offered, so that it can read folded changes
 
     def built_on_replica(self, *, could: bool) -> None:
         """Record whether the node ``could`` apply model diffs. Each further failure suspends its diffs for longer."""
@@ -103,6 +104,7 @@ class _NodesRecord(TypedRecord):
     blind: list[_Pair]
     older: list[int] = Field(default=[])
     rounded_for: list[int] = Field(default=[])
+    unfolded: list[int] = Field(default=[])
 
 
 class _DebtsRecord(TypedRecord):
@@ -142,6 +144,7 @@ class Nodes:
             blind=[pair for pair, handler in handlers.items() if handler.blind],
             older=[id_ for id_ in ids if self.by_id[id_].older],
             rounded_for=[id_ for id_ in ids if self.by_id[id_].rounded_for],
+            unfolded=[id_ for id_ in ids if not self.by_id[id_].folds],
         )
         debts = _DebtsRecord(nodes=ids, versions=[node.asked for node in nodes], owed=[node.debt for node in nodes])
         return {_NODES: known.record(), _DEBTS: debts.record()}
@@ -154,6 +157,7 @@ class Nodes:
             nodes.model = known.model
             for id_, version in _rows(_NODES, known.nodes, known.versions):
                 nodes.by_id[id_] = Node(version, older=id_ in known.older, rounded_for=id_ in known.rounded_for)
+                nodes.by_id[id_].folds = id_ not in known.unfolded
             for pair in known.seen:
                 nodes._handler(pair).unpacks = True
             for pair in known.blind:

@@ -239,12 +239,13 @@ class Outgoing:
         """Return the decoded model that a node trains from; None if the downlink did not process this round's messages."""
         return self.contents.model_of(self._sent[node].message) if node in self._sent and self.traffic.forms else None
 
-    def note_older(self, nodes: Iterable[int]) -> None:
-        """Note that some nodes do not fold their updates, and so cannot read folded changes either."""
-        for node in nodes:
-            if not self._nodes.by_id[node].older:
-                LOG.warning("\t> node %d seems to run an older release: below one bit, it gets the whole model each time", node)
-            self._nodes.by_id[node].older = True
+    def note_folding(self, folds: Mapping[int, bool]) -> None:
+        """Note, by node id, whether the latest update was folded. A node that does not fold cannot read folded changes."""
+        for id_, has_folded in folds.items():
+            node = self._nodes.by_id[id_]
+            if node.folds and not has_folded:
+                LOG.warning("\t> node %d seems to run an older release: while others fold, it gets the whole model", id_)
+            node.folds = has_folded
 
     def take_back(self, messages: Sequence[Message]) -> None:
         """Deduct messages that were packed but never sent from the traffic."""
@@ -333,6 +334,8 @@ class Outgoing:
             encoding = (id(sent.plain), form, sent.base, node.older, node.lacks)
             if encoding not in shared:
                 content = self.contents.of(sent.plain, form, node)
+                if node.older and wire.ROUND_RECORD in content:  # it may have been upgraded
+                    content = wire.offer.with_offer(content, {wire.release.KEY: True})
                 shared[encoding] = content, references_in(content)
             content, sent.references = shared[encoding]
             if form is Form.QUANTISED or isinstance(self._grid, Grid):
@@ -390,6 +393,8 @@ class Outgoing:
         self._handler(sent).answered(packed=sent.packed, bundles=reads_bundles)
         if self.downlink is None:
             return None
+        if node.older and not wire.release.is_older(content):
+            node.older = False
         if RESEND in content and (why := self._read_lacks(Resend.read(content[RESEND]), sent)) is not None:
             return why
         needs_replica = sent.base is not None and sent.base.version > 0

@@ -29,6 +29,7 @@ from flwr_robustcomp.strategies.observer import MetricNames, Observer, Source, h
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.tracker import Progress
 from flwr_robustcomp.strategies.replies.evaluation import EvaluationSample
+from flwr_robustcomp.strategies.replies.savings import EARLY, Savings
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RolledBack, RoundReport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
@@ -59,6 +60,7 @@ class RunHistory:
     rolled_back: RolledBack | None = None  # until the next report has it
     way_back: WayBack | None = None
     last_sample: Sample | None = None  # of the latest round that trained, since the last start from a checkpoint
+    savings: Savings | None = None  # of the latest step, in a run below one bit
     _left_out = 0  # how many of the connected nodes the exclusion holds back
     _summarised = 0  # the number of reports at the last table of findings
 
@@ -223,6 +225,8 @@ class RunHistory:
         self._count_rejections(report, screened)
 
         self.reports.append(report)
+        if self.savings is not None and len(self.reports) == EARLY:
+            self.savings.log(self.reports)
         occasion = f"report {report.round_} {len(self.reports)}"
         if isinstance(self.on_round, Observer):
             with harmless(self.on_round), isolated_globals(occasion):
@@ -304,7 +308,10 @@ class RunHistory:
                 LOG.info("%s", line)
 
     def conclude(self, result: T) -> T:
-        """End a run: log the findings, and return its result, with the best model if the policy keeps one."""
+        """End a run: log its savings and findings, and return its result, with the best model if the policy keeps one."""
+        if self.savings is not None and len(self.reports) != EARLY:
+            self.savings.log(self.reports)
+        self.savings = None
         self.log_findings()
         return self.progress.conclude(result)
 

@@ -1,137 +1,193 @@
-"""`BitRate`: how far a run below one bit folds its updates, and when the server raises the bits."""
+"""`BitRate`: how far a run below one bit folds each array, and when the server unfolds."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Self
+from typing import Annotated, NamedTuple, Self
 
 import numpy as np
-from flwr.app import RecordDict
-from pydantic import Field, FiniteFloat
-from torch import Tensor
+from flwr.app import ArrayRecord, RecordDict
+from pydantic import ConfigDict, Field, FiniteFloat, TypeAdapter, ValidationError, with_config
 
+from flwr_robustcomp import wire
+from flwr_robustcomp.component import one_line
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, MOST_FOLDS, Folding, Subspace, can_fold
-from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.arraywise import budget
+from flwr_robustcomp.compressors.arraywise.folding import LIFETIME, MOST_FOLDS, PACE, Subspace, most_folds_of
 from flwr_robustcomp.compressors.coding.values import as_tensor
-from flwr_robustcomp.downlink.records import Names, Version
 from flwr_robustcomp.downlink.typed_record import TypedRecord
+from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.strategies.replies.reading import ArrayReading, Reading
+from flwr_robustcomp.strategies.report import listed
 
-__all__ = ["BitRate"]
+__all__ = ["BitRate", "Step"]
 
 _RECORD = "robustcomp.bits"
 
+_RISE = "The bits rise to 2%s, because %s (docs/compression.md#when-the-server-uses-more-bits)"
+
 _MOST_UNDONE = 0.3
-"""The largest share of a step that the next one may undo, on an average in which the latest counts half.
+"""The largest share of an array's update that the next one may undo, on an average in which the latest counts half.
 
 At a lasting share of about 1/2, each round adds as much noise as it corrects, and training stalls. Beyond that it diverges.
 """
 
 _LEAST_OPPOSITION = 0.25
-"""The two steps' cosine must also be below minus this, because a long step can undo a very short one by chance."""
+"""The two updates' cosine must also be below minus this, because a long update can undo a very short one by chance."""
 
-_SAMPLE = 1 << 13
-"""About so many entries of the large arrays stand for a step."""
+_GROWTH = 2.0
+"""An update has grown if it is so many times as long as its node's last."""
 
-_STRIDE = 2_654_435_761
-"""The distance between them, modulo an array's size. It is prime, so that they do not align with the rows."""
+_SHORTEST_PAUSE = 8
+"""If several updates grow or fail, nothing folds for as many rounds as the run has had, and at least for so many."""
+
+_SLOW_PACE = 1
+"""The phases of a round if momentum or late replies carry over. They lose the coordinates whose signs are drawn anew."""
+
+_Folds = Annotated[int, Field(ge=1, le=MOST_FOLDS)]
+_Phase = Annotated[int, Field(ge=0, lt=2**32)]
+
+
+class Step(NamedTuple):
+    """The step that a round has taken."""
+
+    model: ArrayRecord  # after it
+    norm: float
+    learning_rate: float
+    carries_over: bool  # into later rounds
+
+
+class _Folded(NamedTuple):
+    """An array in the last step, as in its `ArrayReading`."""
+
+    folds: _Folds
+    centre: list[FiniteFloat]
+    norm: FiniteFloat
 
 
 class _Stored(TypedRecord):
-    most_folds: Annotated[int, Field(ge=1, le=MOST_FOLDS)]
-    folds: Annotated[int, Field(ge=1, le=MOST_FOLDS)]
-    phase: Version
-    folded: Names
-    step: list[FiniteFloat]
-    undone: FiniteFloat
+    model_config = ConfigDict(extra="ignore")  # checkpoint format 9 describes its last step in a subspace of version 2
+
+    most_folds: _Folds
+    rate: str = "{}"  # a `BitRate` as JSON
 
 
+@with_config(ConfigDict(ser_json_inf_nan="constants"))
 @dataclass(frozen=True)
 class BitRate:
-    """The server's state below one bit. The bits of a strategy only ever rise.
+    """The server's state below one bit. Its mappings are by array name, except ``norms``.
 
-    A node multiplies its folded update by k, which is unbiased if training moves the model in few of its directions. A local
-    solver that converges in all of them overshoots k times. The next round then undoes the step, and overshoots further.
+    An adaptive compressor begins unfolded, and then folds each array as far as the `budget` allows. Two guards also protect a
+    fixed rate. A node multiplies its folded update by k, which is harmless if training moves the model in few directions.
+
+    - A local solver that converges in all directions overshoots k times. The next round then undoes the step, and overshoots
+      further. Such an array is unfolded for good.
+    - If more nodes grow or fail at once than can be Byzantine, the noise may have done that. All arrays unfold for a while.
     """
 
-    most_folds: int = MOST_FOLDS  # the limit that the server has set
-    subspace: Subspace = field(default_factory=Subspace)  # of the last step
-    folded: tuple[str, ...] = ()  # the names of the arrays that were folded in it
-    step: Floats = field(default_factory=lambda: np.zeros(0))  # a sample of it
-    undone: float = 0.0  # the average that `_MOST_UNDONE` limits
+    most_folds: _Folds = MOST_FOLDS  # 1 if the run needs two bits
+    folds: Mapping[str, _Folds] = field(default_factory=dict)  # that the budget allows in the next round
+    phase: _Phase = 0  # of the next round
+    last_step: Mapping[str, _Folded] = field(default_factory=dict)
+    last_phase: _Phase = 0
+    undone_shares: Mapping[str, float] = field(default_factory=dict)  # the averages that `_MOST_UNDONE` limits
+    overshot: tuple[str, ...] = ()
+    norms: Mapping[int, float] = field(default_factory=dict)  # of the last `Reading`
+    paused_until: int = 0  # the last round in which nothing folds
 
-    def limit(self, packing: Packing) -> Packing:
-        """Return the configured packing with the bits that are now in force."""
-        return packing.folded(min(packing.folds, self.most_folds))
+    def offer(self, packing: Packing, layout: Layout, round_: int) -> Subspace:
+        """Return the subspace of a round. It is offered even if nothing folds, so that the replies show who could."""
+        most = min(packing.folds, self.most_folds)
+        if most == 1:
+            return Subspace()
+        by_array = []
+        for slot in layout.compressed:
+            folds = min(most, most_folds_of(slot.sides))
+            if round_ <= self.paused_until or slot.name in self.overshot:
+                folds = 1
+            elif packing.adaptive:
+                folds = min(folds, self.folds.get(slot.name, 1))
+            by_array.append(folds)
+        return Subspace(most, self.phase, by_array=tuple(by_array))
 
-    def raised(self, packing: Packing, why: str, by: float = math.inf) -> Self:
-        """Return the state with ``by`` times the bits of ``packing``, or with two bits if that reaches one; and say why."""
-        folds = min(packing.folds, self.most_folds)
-        if folds == 1:
+    def at_two_bits(self, packing: Packing, why: str) -> Self:
+        """Return the state in which nothing folds any more, and say why."""
+        if min(packing.folds, self.most_folds) == 1:
             return self
-        fewer = int(folds / by)
-        if fewer < FEWEST_FOLDS:
-            fewer = 1
-        LOG.warning(
-            "The bits rise from %.3g to %.3g, because %s (docs/compression.md#below-one-bit)", 2 / folds, 2 / fewer, why
-        )
-        return type(self)(fewer)
+        LOG.warning(_RISE, "", why)
+        return type(self)(most_folds=1)
 
-    def after_step(
-        self,
-        packing: Packing,
-        folding: Folding,
-        before: Mapping[str, Tensor],
-        after: Mapping[str, Tensor],
-        agreement: Callable[[], float],
-    ) -> Self:
-        """Note the step between two models, and raise the bits if it undoes too much. ``before`` has the folding's arrays.
+    def paused(self, round_: int, rounds: int, why: str) -> Self:
+        """Return the state in which nothing folds for some rounds after this one. Say why, unless a pause only goes on."""
+        if round_ > self.paused_until:
+            LOG.warning(_RISE, f" at least until round {round_ + rounds}", why)
+        return replace(self, paused_until=max(self.paused_until, round_ + rounds))
 
-        The sample includes the large arrays that came exactly, because a node sends a ruined one that way.
+    def after_replies(self, reading: Reading) -> tuple[Self, bool]:
+        """Apply the guards to the replies to a folded step. Also return whether the round may take its own step."""
+        rate = replace(self, norms=reading.norms)
+        uses_feedback = reading.phase != self.phase  # such updates have no gain, and grow with their residuals
+        if not self.last_step or uses_feedback or reading.round_ <= self.paused_until:
+            return rate, True
 
-        Steps also undo each other where the nodes differ and are sampled. But only amplified noise is the same for all nodes,
-        so a share counts in proportion to the ``agreement`` of the round's updates, unless it is far more than all.
-        """
-        names = [*before]
-        large = [name for name, shape in zip(names, folding.shapes, strict=True) if can_fold(shape)]
-        step = _sampled_step(before, after, large)
-        share = 0.0
-        if self.folded and self.step.shape == step.shape:
-            share = _share_undone(self.step, step)
-        undone = self.undone / 2
-        if share > 0:
-            undone += share * max(0.0, agreement(), share - 1) / 2
-        if undone > _MOST_UNDONE:
-            why = f"a step undoes {share:.0%} of the last one, as when local training converges within a round"
-            return self.raised(packing, why, by=max(2, 1 + share))
-        folded = tuple(names[array] for array in folding.arrays)
-        return replace(self, subspace=folding.subspace._replace(unfolded=()), folded=folded, step=step, undone=undone)
+        kept_signs = 1 - (self.phase - self.last_phase) / LIFETIME
+        shares = {name: _share_undone(last, reading.arrays.get(name), kept_signs) for name, last in self.last_step.items()}
+        averages = {name: (self.undone_shares.get(name, 0.0) + share) / 2 for name, share in shares.items()}
+        rate = replace(rate, undone_shares=averages)
+        overshot = [name for name, average in averages.items() if average > _MOST_UNDONE and name not in self.overshot]
+        if overshot:
+            worst = max(shares[name] for name in overshot)
+            names = listed([repr(printable(name, 80)) for name in overshot])
+            why = f"the nodes undo {worst:.0%} of the last step, as when local training converges within a round"
+            LOG.warning(_RISE, f" in {names}", why)
+            return replace(rate, overshot=(*self.overshot, *overshot)), worst < 1
+
+        longest = max(filter(math.isfinite, self.norms.values()), default=math.inf)
+        grown = sum(norm > _GROWTH * (self.norms.get(node) or longest) for node, norm in reading.norms.items())
+        if grown > max(reading.attackers, 1):
+            why = f"{grown} nodes fail or send far longer updates at once, which the noise of fewer bits may have caused"
+            return rate.paused(reading.round_, max(reading.round_, _SHORTEST_PAUSE), why), False
+        return rate, True
+
+    def after_step(self, packing: Packing, reading: Reading, step: Step) -> Self:
+        """Note a round's step, and choose the signs and the folds of the next round."""
+        if self.most_folds == 1:
+            return self
+        last_step = {
+            name: _Folded(array.folds, array.centre.tolist(), array.norm)
+            for name, array in reading.arrays.items()
+            if array.folds > 1 and reading.round_ >= self.paused_until
+        }
+        pace = _SLOW_PACE if step.carries_over else PACE
+        rate = replace(self, phase=(self.phase + pace) % 2**32, last_step=last_step, last_phase=reading.phase)
+        if not packing.adaptive or not reading.mean_norm > 0:
+            return rate
+        return replace(rate, folds=_within_budget(reading, step, min(packing.folds, self.most_folds)))
 
     def downlink(self, packing: Packing) -> dict[str, Arraywise]:
-        """Return, by array name, the compressors that send a change of the model within the last step's subspace."""
-        if not isinstance(packing.compressor, Arraywise) or self.limit(packing).folds == 1:
+        """Return, by array name, the compressors that send a change of the model within the last step's subspace.
+
+        They do not shorten a change, as error feedback would: once an array folds, the rest would take k rounds to follow.
+        """
+        if not isinstance(packing.compressor, Arraywise) or min(packing.folds, self.most_folds) == 1:
             return {}
-        return dict.fromkeys(self.folded, Arraywise(seed=packing.compressor.seed).within(self.subspace))
+        two_bits = Arraywise(seed=packing.compressor.seed)
+        compressors = {name: two_bits for name, folds in self.folds.items() if folds > 1}
+        for name, last in self.last_step.items():
+            compressors[name] = two_bits.within(Subspace(last.folds, self.last_phase, by_array=(last.folds,)))
+        return compressors
 
     def state(self) -> RecordDict:
-        """Return the records for a checkpoint; none unless the run has been below one bit."""
-        if not self.folded and self.most_folds == MOST_FOLDS:
+        """Return the records for a checkpoint; none unless the run is set below one bit."""
+        if self == BitRate():
             return RecordDict()
-        folds, phase, _ = self.subspace
-        step = self.step.tolist()
-        stored = _Stored(
-            most_folds=self.most_folds,
-            folds=folds,
-            phase=phase,
-            folded=self.folded,
-            step=step,
-            undone=self.undone,
-        )
-        return RecordDict({_RECORD: stored.record()})
+        text = TypeAdapter(BitRate).dump_json(self, exclude={"most_folds"}).decode()
+        return RecordDict({_RECORD: _Stored(most_folds=self.most_folds, rate=text).record()})
 
     @classmethod
     def restored(cls, state: RecordDict) -> Self:
@@ -139,24 +195,36 @@ class BitRate:
         stored = _Stored.in_checkpoint(state, _RECORD)
         if stored is None:
             return cls()
-        return cls(stored.most_folds, Subspace(stored.folds, stored.phase), stored.folded, np.array(stored.step), stored.undone)
+        try:
+            rate = TypeAdapter(cls).validate_json(stored.rate)
+        except ValidationError as error:
+            raise ConfigurationError(f"{_RECORD!r} must be what a checkpoint leaves: {printable(one_line(error), 300)}") from error
+        return replace(rate, most_folds=stored.most_folds)
 
 
-def _sampled_step(before: Mapping[str, Tensor], after: Mapping[str, Tensor], names: Sequence[str]) -> Floats:
-    """Return the difference of two models in the same entries of the named arrays each time; zero where it is not finite."""
-    total = sum(before[name].numel() for name in names)
-    parts = [np.zeros(0)]
-    for name in names:
-        size = before[name].numel()
-        places = as_tensor(np.arange(math.ceil(_SAMPLE * size / total)) * _STRIDE % size)
-        difference = before[name].take(places).float() - after[name].take(places).float()
-        parts.append(difference.nan_to_num(0.0, 0.0, 0.0).numpy())
-    return np.concatenate(parts)
+def _within_budget(reading: Reading, step: Step, most: int) -> dict[str, int]:
+    """Return each array's folds in the next round. Whatever has lengthened the step, such as momentum, adds to its noise."""
+    amplification = max(step.learning_rate, step.norm / reading.mean_norm)
+    model = wire.shared_tensors(step.model)
+    next_round = reading.round_ + 1
+    folds = {}
+    for name, array in reading.arrays.items():
+        weights = model[name]
+        sample = weights.take(as_tensor(budget.sampled_places(weights.numel()))).double().numpy()
+        affordable = budget.affordable_folds(budget.spread(sample), amplification * array.step, next_round)
+        folds[name] = budget.next_folds(array.folds, affordable, min(most, most_folds_of(weights.shape)), next_round)
+    return folds
 
 
-def _share_undone(last: Floats, step: Floats) -> float:
-    """Return how much of the last step another one undoes; 0 unless they clearly oppose each other."""
-    opposition = -(last @ step)
-    if opposition > _LEAST_OPPOSITION * np.linalg.norm(last) * np.linalg.norm(step) > 0:
-        return float(opposition / (last @ last))
+def _share_undone(last: _Folded, now: ArrayReading | None, kept_signs: float) -> float:
+    """Return how much of an array's last update the nodes agree on undoing; 0 unless they clearly oppose it.
+
+    Steps also undo each other where the nodes differ and are sampled. But only amplified noise is the same for all nodes. So
+    this compares the medians, in units of a whole update.
+    """
+    if now is None or now.folds != last.folds or now.centre.size != len(last.centre) or kept_signs <= 0:
+        return 0.0
+    opposition = -float(now.centre @ last.centre) / kept_signs
+    if opposition > _LEAST_OPPOSITION * last.norm * now.norm > 0:
+        return opposition / last.norm / last.norm
     return 0.0

@@ -13,6 +13,7 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp._compat.strategies import receiver_aliases
 from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import LOG, Metadata, addressed
@@ -75,6 +76,7 @@ class UpdateReceiver:
     resumed = False  # whether this run took over an earlier run's training
     branch = ""  # see `wire.offer.BRANCH`
     rate = BitRate()
+    _subspace = Subspace()  # of the latest request
 
     def __init__(
         self,
@@ -111,7 +113,7 @@ class UpdateReceiver:
             formats = [wire.stype_of(compressor.folded(1))]
             if compressor.folds > 1:
                 formats.append(wire.stype_of(compressor))
-                offer[wire.offer.FOLDS] = compressor.folds
+                offer[wire.offer.FOLDS] = wire.offer.folds_of(self._subspace)
             if compressor.planes != Arraywise.bits:
                 offer[wire.offer.BITS] = compressor.planes
             if self._pads:
@@ -121,12 +123,12 @@ class UpdateReceiver:
 
     @property
     def round_packing(self) -> Packing:
-        """The configured packing, with more bits if the server has raised them."""
-        return self.rate.limit(self.packing)
+        """The configured packing, with the bits of the latest request."""
+        return self.packing.for_offer(self._subspace)
 
     def use_two_bits(self, why: str) -> None:
         """Stop a training that is below one bit from folding the updates of its further requests, and log why."""
-        self.rate = self.rate.raised(self.packing, why)
+        self.rate = self.rate.at_two_bits(self.packing, why)
 
     @property
     def _pads(self) -> bool:
@@ -142,6 +144,12 @@ class UpdateReceiver:
         sent = list(messages)
         if self.packing.changing or self.packing.randomized:
             sent = [with_round(message, server_round, override=bool(self.packing.changing)) for message in sent]
+        models = {message.metadata.dst_node_id: model_in(message, self.arrays_key) or arrays for message in sent}
+        distinct = {id(model): model for model in models.values()}
+        first = next(iter(models.values()), arrays)
+        common = first if not arrays or all(same_model(model, first) for model in distinct.values()) else arrays
+        if self.packing.folds > 1:
+            self._subspace = self.rate.offer(self.packing, self.packing.layout(wire.shared_tensors(common)), server_round)
         if offer := self.offer:
             contents = {id(message.content): message.content for message in sent}  # shared contents stay shared
             offering = {identity: wire.offer.with_offer(content, offer) for identity, content in contents.items()}
@@ -149,10 +157,6 @@ class UpdateReceiver:
         requests = {message.metadata.dst_node_id: message.metadata for message in sent}
         if len(requests) < len(sent):
             LOG.warning("configure_train asks a node twice, and both its replies will be rejected: sample without replacement")
-        models = {message.metadata.dst_node_id: model_in(message, self.arrays_key) or arrays for message in sent}
-        distinct = {id(model): model for model in models.values()}
-        first = next(iter(models.values()), arrays)
-        common = first if not arrays or all(same_model(model, first) for model in distinct.values()) else arrays
         others = {
             identity: self._request(server_round, model, requests)
             for identity, model in distinct.items()

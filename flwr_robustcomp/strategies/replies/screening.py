@@ -16,6 +16,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._compat.strategies import request_aliases
+from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors import Arraywise, Payload
 from flwr_robustcomp.compressors.coding.values import is_finite
 from flwr_robustcomp.errors import WireError
@@ -75,9 +76,10 @@ class RoundRequest:
         return possible_statistics(self.model)
 
     @property
-    def folds(self) -> int:
-        """How many times the nodes are asked to fold their updates; 1 unless the round is below one bit."""
-        return max((span.compressor.folds for span in self.spans if isinstance(span.compressor, Arraywise)), default=1)
+    def subspace(self) -> Subspace:
+        """The subspace that the nodes are offered; the whole space unless the round is below one bit."""
+        offers = (span.compressor.offered for span in self.spans if isinstance(span.compressor, Arraywise))
+        return next(offers, None) or Subspace()
 
     def abstains(self, update: Update) -> bool:
         """Whether a reply reports zero examples."""

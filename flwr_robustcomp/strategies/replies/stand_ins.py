@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
 from dataclasses import replace
+from itertools import zip_longest
 from typing import NamedTuple
 
 import numpy as np
@@ -11,6 +12,7 @@ from flwr.app import Message
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Arraywise, Compressor, Payload, vector_norm
+from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.ops.count_sketch import CountSketch
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Matrix
@@ -65,9 +67,9 @@ class StandIns:
         self._unused: set[int] = set()  # the nodes whose latest update no round has counted yet
 
     def enter_round(self, round_: int, now: RoundRequest) -> None:
-        """Start a round; discard the cached updates and model sketches that are too old, or had other arrays or bits."""
+        """Start a round; discard the cached updates and sketches that are too old, had other arrays, or may overshoot."""
         oldest = round_ - self._arrivals.staleness_limit if self._past and self._now.layout == now.layout else round_
-        if self._past and self._now.folds != now.folds:  # these updates may be the ones that overshot
+        if self._past and _unfolds(self._now.subspace, now.subspace):  # these updates may be the ones that overshot
             oldest = round_
         self._past = {number: past for number, past in self._past.items() if oldest <= number < round_}
         self._latest = {node: latest for node, latest in self._latest.items() if latest[0] in self._past}
@@ -172,9 +174,14 @@ class StandIns:
         return float(np.nan_to_num(left).clip(0, 1))
 
     def _repacked(self, update: Update, x: Tensor, left: float) -> Update:
-        pairs = zip(self._now.spans, update.payloads, strict=True)
-        spans = [replace(span, compressor=_repacking(span.compressor, payload)) for span, payload in pairs]
-        payloads = compress_spans(x * left, spans, generator(0, "stand-in", round_=self._round))
+        compressor = self._now.spans[0].compressor
+        if isinstance(compressor, Arraywise) and compressor.offered and compressor.is_own(update.payloads[0]):
+            unfolded = compressor.subspace_of(update.payloads[0]).unfolded
+            payloads = [compressor.moved(update.payloads[0], compressor.offered._replace(unfolded=unfolded), left)]
+        else:
+            pairs = zip(self._now.spans, update.payloads, strict=True)
+            spans = [replace(span, compressor=_repacking(span.compressor, payload)) for span, payload in pairs]
+            payloads = [*compress_spans(x * left, spans, generator(0, "stand-in", round_=self._round))]
         return replace(update, payloads=tuple(payloads), reported_norm=update.reported_norm and update.reported_norm * left)
 
     def _sketch(self, x: Tensor) -> Matrix:
@@ -182,14 +189,12 @@ class StandIns:
 
 
 def _repacking(compressor: Compressor, payload: Payload) -> Compressor:
-    """Return ``compressor``, set to leave uncompressed the same arrays that ``payload`` holds uncompressed.
-
-    A folded payload has had its gain, so it is only projected onto this round's subspace.
-    """
+    """Return ``compressor``, set to leave uncompressed the same arrays that ``payload`` holds uncompressed."""
     if not isinstance(compressor, Arraywise) or not compressor.is_own(payload):
         return compressor
-    earlier = compressor.subspace_of(payload)
-    compressor = compressor.sparing(compressor.coded(payload).exact)
-    if earlier.folds == 1:
-        return compressor
-    return compressor.within(earlier._replace(folds=compressor.folds, phase=compressor.phase))
+    return compressor.sparing(compressor.coded(payload).exact)
+
+
+def _unfolds(before: Subspace, now: Subspace) -> bool:
+    """Whether an array that was folded is no longer."""
+    return any(old > new == 1 for old, new in zip_longest(before.by_array, now.by_array, fillvalue=1))

@@ -23,7 +23,7 @@ def align(screened: Screened, expected: RoundRequest, compressor: Arraywise) -> 
         for index, update in enumerate(screened.accepted)
         if expected.of(update.node_id).layout == expected.layout
     }
-    subspace = _of_majority(compressor, [*payloads.values()])
+    subspace = _of_majority(compressor, expected.subspace, [*payloads.values()])
     for index, payload in payloads.items():
         if compressor.subspace_of(payload) != subspace:
             update = screened.accepted[index]
@@ -32,12 +32,12 @@ def align(screened: Screened, expected: RoundRequest, compressor: Arraywise) -> 
     return subspace
 
 
-def _of_majority(compressor: Arraywise, payloads: Sequence[Payload]) -> Subspace:
+def _of_majority(compressor: Arraywise, offered: Subspace, payloads: Sequence[Payload]) -> Subspace:
     """Return the subspace that most payloads agree on, in each array and in the use of error feedback."""
     subspaces = [*map(compressor.subspace_of, payloads)]
     with_feedback = compressor.for_feedback().phase
-    phase = compressor.phase
+    phase = offered.phase
     if 2 * sum(subspace.phase == with_feedback for subspace in subspaces) > len(subspaces):
         phase = with_feedback
     unfolded = common_to_most([set(subspace.unfolded) for subspace in subspaces])
-    return Subspace(compressor.folds, phase, tuple(sorted(unfolded)))
+    return offered._replace(phase=phase, unfolded=tuple(sorted(unfolded)))

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import functools
-import itertools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-import numpy as np
 from flwr.app import ArrayRecord, Message, MetricRecord
 from flwr.serverapp.strategy import Bulyan, FedTrimmedAvg, MultiKrum
 from torch import Tensor
@@ -21,19 +19,17 @@ from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.moves import measure_moves
 from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
-from flwr_robustcomp.strategies.core.order import by_content
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
 from flwr_robustcomp.strategies.flower.builtin import has_rule, is_optimiser
 from flwr_robustcomp.strategies.hosting import Combined, Host
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates, sizes_of
+from flwr_robustcomp.strategies.replies.bit_rate import Step
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import NO_GARBAGE, RoundReport
 from flwr_robustcomp.strategies.server.transport import Transport
 
 __all__ = ["AggregationPlan", "RoundResult", "Server"]
-
-_COMPARED = 32
 
 
 @dataclass(frozen=True)
@@ -54,6 +50,8 @@ class AggregationPlan:
         Whether reported example counts serve as weights when no Byzantine nodes are expected.
     rooted : bool
         Whether a root weights the nodes, in the place of a robust rule of Flower's.
+    learning_rate : float
+        The factor on the mean update that ``aggregate`` has already put into its step.
     """
 
     name: str
@@ -64,6 +62,7 @@ class AggregationPlan:
     believes_sizes: bool = False
     step_size: float = 1.0
     rooted: bool = False
+    learning_rate: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -116,12 +115,16 @@ class Server:
         largest_minority = max(0, (len(screened.accepted) - 1) // 2)
         trim = min(trim_of(plan.trim, screened.voters), largest_minority)
         self._prepare_replies(screened, plan, trim)
-        folding = self.transport.align(screened)
+        attackers = max(trim_of(each, screened.voters) for each in self.transport.trims)
+        reading = self.transport.align(screened, min(attackers, max(0, screened.voters - 1) // 2))
+        overshoots = reading is not None and not self.transport.admits_step(reading)
         report = self.transport.outgoing.traffic.account(RoundReport(server_round), bytes_sent_ahead=self.transport.sent_ahead)
         self.transport.sent_ahead = 0
         why = self.transport.policy.shortfall(len(screened.accepted), screened.voters)
         if why is not None:
             return RoundResult(replace(report, skipped=why, quorum=False), screened)
+        if overshoots:  # before the defence and the app's strategy, which would remember the round
+            return RoundResult(replace(report, skipped="the step overshoots at so few bits"), screened)
 
         round_ = self._round(server_round, screened)
         report = replace(report, kept=tuple(round_.nodes), delta=median_delta(round_.updates))
@@ -144,12 +147,18 @@ class Server:
         if combined.model is None:
             return RoundResult(report, screened, None, combined.metrics)
         model = combined.model
-        is_step = model.step is not None  # the app's strategy may also return a model of another form
-        if folding and is_step and not self.transport.admits_step(folding, model.arrays, lambda: _agreement(round_)):
-            return RoundResult(replace(report, skipped="the step overshoots at so few bits"), screened, None, combined.metrics)
+        if reading is not None and model.step is not None:  # the app's strategy may also return a model of another form
+            learning_rate = plan.learning_rate * decoded.step_size
+            self.transport.note_step(reading, Step(model.arrays, model.step, learning_rate, self._carries_over(outcome)))
         if outcome is not None and outcome.after_step is not None:
             model = outcome.after_step(model)
         return RoundResult(replace(report, step=model.step), screened, model.arrays, combined.metrics, outcome)
+
+    def _carries_over(self, outcome: Outcome | None) -> bool:
+        """Whether a part of this round will enter later steps, as momentum or as late replies."""
+        has_optimiser = self.host is not None and is_optimiser(self.host.core)
+        has_momentum = outcome is not None and (outcome.has_momentum or bool(outcome.state))
+        return has_optimiser or has_momentum or self.transport.arrivals.staleness_limit > 0
 
     def _prepare_replies(self, screened: Screened, plan: AggregationPlan, trim: int) -> None:
         """Fit the replies to the app's strategy, in place. Their zero padding moves the start of the step, past the stages."""
@@ -181,7 +190,7 @@ class Server:
             known_norms[receiver.sort_order] = self._norms(screened, receiver.sort_order)
         return Round(
             server_round,
-            transport.packing.folded(expected.folds),
+            transport.packing if expected.subspace.folds > 1 else transport.packing.folded(1),
             expected.layout,
             expected.spans,
             receiver.model,
@@ -318,19 +327,6 @@ def _defend(
     if not is_finite_model(outcome.state):
         return None, replace(report, kept=(), skipped="what the step carries overflows")
     return outcome, report
-
-
-def _agreement(round_: Round) -> float:
-    """Return the median cosine among up to `_COMPARED` updates of the round's model; 1 if there is no pair."""
-    size = round_.layout.dim
-    updates = by_content([update for update in round_.updates if update.payloads[0].size == size])
-    if not updates:
-        return 1.0
-    compared = updates[:: math.ceil(len(updates) / _COMPARED)]
-    gram = replace(round_, updates=compared).gram()
-    norms = np.sqrt(gram.diagonal())
-    cosines = [gram[i, j] / norms[i] / norms[j] for i, j in itertools.combinations(np.flatnonzero(norms), 2)]
-    return float(np.median(cosines)) if cosines else 1.0
 
 
 def _trims_of(host: Host | None) -> tuple[int | float, ...]:

@@ -25,7 +25,9 @@ from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
 from flwr_robustcomp.strategies.nodes.sampling import Need, mark_rare_sampling
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.replies.bit_rate import BitRate
+from flwr_robustcomp.strategies.replies.bit_rate import BitRate, Step
+from flwr_robustcomp.strategies.replies.reading import Reading
+from flwr_robustcomp.strategies.replies.savings import Savings
 from flwr_robustcomp.strategies.replies.common import Timing
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
@@ -147,6 +149,7 @@ class Transport:
         asked = self.history.ask(server_round, grid, sampling, sample, need)
         if server_round == 1:
             self.receiver.rate = BitRate(self.receiver.rate.most_folds)
+            self.outgoing.folded = {}
         if self.packing.may_be_unbiased:
             mark_rare_sampling(asked, len(list(grid.get_node_ids())), sampling.configrecord_key)
         self.receiver.training = training_on(grid).enter_round(server_round, arrays)
@@ -238,29 +241,35 @@ class Transport:
             self._stand_ins.suspend("the nodes replace some of the model's arrays")
         return replaced
 
-    def align(self, screened: Screened) -> Folding | None:
-        """Below one bit, bring the updates into one subspace, in place, and return its folding; otherwise return None."""
-        expected = self.receiver.expected
-        if expected.folds == 1:
+    def align(self, screened: Screened, attackers: int) -> Reading | None:
+        """Below one bit, bring the updates into one subspace, in place, and measure them; otherwise return None."""
+        receiver = self.receiver
+        expected = receiver.expected
+        if expected.subspace.folds == 1:
             self.outgoing.folded = {}
             return None
         compressor = cast("Arraywise", expected.spans[0].compressor)
-        older = [update.node_id for update in screened.accepted if compressor.subspace_of(update.payloads[0]).folds == 1]
-        self.outgoing.note_older(older)
-        if 2 * len(older) > len(screened.accepted):
-            self.receiver.use_two_bits("most nodes run an older release")
+        fresh = [update for update in screened.accepted if update.node_id not in screened.staleness]
+        folds = {update.node_id: compressor.subspace_of(update.payloads[0]).folds > 1 for update in fresh}
+        self.outgoing.note_folding(folds)
+        if 2 * list(folds.values()).count(False) > len(screened.accepted):
+            receiver.rate = receiver.rate.paused(receiver.round_, 1, "most nodes run an older release")
         if not any(map(can_fold, expected.layout.shapes)):
-            self.receiver.use_two_bits("the model has no array that is large enough for fewer")
-        return Folding(expected.layout.shapes, compressor.seed, align(screened, expected, compressor))
+            receiver.use_two_bits("the model has no array that is large enough for fewer")
+        folding = Folding(expected.layout.shapes, compressor.seed, align(screened, expected, compressor))
+        return Reading.take(receiver.round_, screened, expected, folding, attackers)
 
-    def admits_step(self, folding: Folding, model: ArrayRecord, agreement: Callable[[], float]) -> bool:
-        """Tell the downlink the subspace of the step to ``model``. If it overshoots, raise the bits and return False."""
+    def admits_step(self, reading: Reading) -> bool:
+        """Unfold the arrays whose noise seems to do harm; return False if the round's updates would add to that harm."""
+        self.receiver.rate, is_safe = self.receiver.rate.after_replies(reading)
+        return is_safe
+
+    def note_step(self, reading: Reading, step: Step) -> None:
+        """Choose the next round's bits, and tell the downlink the subspace of this round's step."""
         receiver = self.receiver
-        start = {slot.name: receiver.model[slot.name] for slot in receiver.expected.layout.compressed}
-        before = receiver.rate
-        receiver.rate = before.after_step(self.packing, folding, start, wire.shared_tensors(model), agreement)
+        receiver.rate = receiver.rate.after_step(self.packing, reading, step)
         self.outgoing.folded = receiver.rate.downlink(self.packing)
-        return receiver.rate.most_folds == before.most_folds
+        self.history.savings = Savings.of(reading)
 
     def receive_evaluations(self, replies: Iterable[Message]) -> list[Evaluation]:
         """Return the evaluation replies that pass validation."""

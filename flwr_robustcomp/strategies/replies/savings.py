@@ -1,0 +1,77 @@
+"""`Savings`: the log's account of the bytes that a run below one bit really takes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Self
+
+import numpy as np
+
+from flwr_robustcomp.errors import printable
+from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.strategies.replies.reading import Reading
+from flwr_robustcomp.strategies.report import RoundReport
+
+__all__ = ["EARLY", "Savings"]
+
+EARLY = 3
+"""The savings are logged after so many rounds, when both directions can be folded, and again at the end."""
+
+_NAMED = 3
+
+
+@dataclass(frozen=True)
+class Savings:
+    """The largest parts of a typical update, in words."""
+
+    parts: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, reading: Reading) -> Self:
+        """Count the bytes of each array. Arrays with equal folds are listed together, under the name of the largest."""
+        update = reading.typical
+        if update is None:
+            return cls()
+        layout = reading.layout
+        blocks = update.blocks
+        quantised = np.bincount(blocks.arrays, blocks.sizes * update.sent, len(layout.shapes))
+        exact = blocks.tails.lengths * blocks.touched_by(update.rows)[0]
+        for array, entries in update.exact.items():
+            exact[array] += entries.size
+        planes = len(update.planes)
+        sizes = quantised * planes / 8 + exact * layout.dtype.itemsize
+
+        groups = {"sent exactly": {slot.name: float(math.prod(slot.sides) * slot.dtype.itemsize) for slot in layout.uncompressed}}
+        for array in np.flatnonzero(sizes):
+            name = layout.compressed[array].name
+            folds = reading.arrays[name].folds if name in reading.arrays else 1
+            rate = f"at {planes / folds:.3g} bits" if quantised[array] else "sent exactly"
+            groups.setdefault(rate, {})[name] = sizes[array]
+        totals = {rate: sum(group.values()) for rate, group in groups.items()}
+        largest = sorted(filter(totals.__getitem__, totals), key=totals.__getitem__, reverse=True)[:_NAMED]
+        return cls(tuple(f"{totals[rate] / sum(totals.values()):.0%} for {_names(groups[rate])} {rate}" for rate in largest))
+
+    def log(self, reports: Sequence[RoundReport]) -> None:
+        """Log how many times fewer bytes the last round that trained took, and all rounds together, and which arrays take them."""
+        trained = [report for report in reports if report.kept and report.bytes_dense]
+        if not trained:
+            return
+        last = trained[-1]
+        LOG.info(
+            "Round %d took %.1f times fewer bytes than dense arrays, and rounds %d to %d together %.1f times fewer",
+            *(last.round_, _saving([last]), trained[0].round_, last.round_, _saving(trained)),
+        )
+        if self.parts:
+            LOG.info("\t> the bytes of an update: %s", "; ".join(self.parts))
+
+
+def _names(sizes: dict[str, float]) -> str:
+    largest = repr(printable(max(sizes, key=sizes.__getitem__), 80))
+    return largest if len(sizes) == 1 else f"{largest} and {len(sizes) - 1} more"
+
+
+def _saving(reports: Sequence[RoundReport]) -> float:
+    dense = sum(2 * report.bytes_dense for report in reports)
+    return dense / sum(report.bytes_sent + report.bytes_sent_ahead + report.bytes_received for report in reports)
