@@ -34,7 +34,7 @@ def train(message: Message, context: Context) -> Message:
 def main() -> None:
     """Print the result, and fail unless the error has fallen and the replies took under half a bit per weight."""
     logging.getLogger("flwr").setLevel(logging.ERROR)
-    config = {"robustcomp.bits": 0.25}
+    config = {"robustcomp.bits": "auto"}
     strategy = configured_strategy(FedAvg(fraction_evaluate=0.0), config)
     with InProcessGrid(app, _NODES, run_config=config) as grid:
         (weights,) = strategy.start(grid, ArrayRecord([_START]), num_rounds=10).arrays.to_numpy_ndarrays()

@@ -66,6 +66,7 @@ UPGRADES: dict[str, dict[str, _Upgrade]] = {
     "strategies.old_api.protected_fit": {"ProtectedFit": _later("protected")},
     "strategies.server.packed_strategy": {"PackedStrategy": _later("packed_strategy")},
     "strategies.protected": {"Protected": _later("protected")},
+    "strategies.replies.bit_rate": {"BitRate": _later("default_fields")},
     "strategies.replies.common": {"Update": _later("default_fields")},
     "strategies.replies.evaluation": {"EvaluationReceiver": _later("evaluation_receiver")},
     "strategies.replies.receiver": {"UpdateReceiver": _adding(_checked=None, _statistics_checked=False)},

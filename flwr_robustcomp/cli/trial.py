@@ -94,7 +94,7 @@ def trial_command(
                 run_cells(left[:1], out, advance=bar.advance)
             run_seconds = time.monotonic() - began
             parallel = _announce(left[1:], run_seconds, jobs, "run")
-            if trial.may_fold:
+            if trial.may_use_fewer_bits:
                 say(f"Then come up to {len(FEWER_BITS) * (1 + len(trial.suite.attacks))} runs with fewer bits.")
         try:
             with Bar("all recipes", trial.suite.size * facts.rounds) as bar:
@@ -145,7 +145,7 @@ def _with_fewer_bits(trial: Trial, out: Path) -> Trial | None:
     from flwr_robustcomp.simulations.trial.plan import FEWER_BITS
 
     results = results_of(read_study(out))
-    if results is None or results.unfinished or not results.learns or not trial.may_fold:
+    if results is None or results.unfinished or not results.learns or not trial.may_use_fewer_bits:
         return None
     recipe = results.best_defence(hoping=True)
     if recipe.bits is None:  # further seeds may still favour the default

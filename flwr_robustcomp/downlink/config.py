@@ -199,7 +199,7 @@ def _check(name: str, compressor: Compressor) -> None:
         require(compressor.folds == 1, f"bits of {name}", compressor.bits, "at least 1: it goes below that with the uplink")
 
 
-def negotiated_replica(exact: bool = False, initial_arrays: bool | str = False) -> Downlink:
+def negotiated_replica(exact: bool = False, initial_arrays: bool | str = False, bits: int = 2) -> Downlink:
     """Return the default downlink: the rounded model once, then two bits per coordinate of each model difference.
 
     Parameters
@@ -209,11 +209,15 @@ def negotiated_replica(exact: bool = False, initial_arrays: bool | str = False) 
     initial_arrays : bool or str
         Whether nodes start from arrays that they already have. True uses the files in their node configs, and
         ``"package.module:function"`` also uses the arrays that this function returns for a node's Context.
+    bits : int
+        Bits per coordinate of a change: 1, 2, 3 or 4. A whole number in ``robustcomp.bits`` sets this too.
     """
     if isinstance(initial_arrays, str):
         allowed = "true, false or package.module:function (a path belongs in a SuperNode's --node-config)"
         require(bool(re.fullmatch(r"[\w.]+:[\w.]+", initial_arrays)), "initial_arrays", initial_arrays, allowed)
-    return Downlink(Arraywise(), model=None, exact=exact, initial_arrays=bool(initial_arrays))
+    require(_is_count(bits, 1) and bits <= 4, "bits", bits, "1, 2, 3 or 4: it goes below that with the uplink")
+    rungs = sorted({bits, max(bits, 2)})  # one bit can leave the replica too far behind
+    return Downlink([*map(Arraywise, rungs)], model=None, exact=exact, initial_arrays=bool(initial_arrays))
 
 
 def shared_replica(bits: int = 0, model_bits: int = 4, lag: float = 0.6, keep: int = 0, resends: int = 1) -> Downlink:

@@ -12,9 +12,19 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
+from flwr_robustcomp.compressors.arraywise.folding import can_fold
 from flwr_robustcomp.compressors.ops.norms import array_norm
 
-__all__ = ["is_fragile", "is_non_negative", "is_replaced", "is_small_model", "replaced_arrays", "size_beyond", "spared_arrays"]
+__all__ = [
+    "can_fold_model",
+    "is_fragile",
+    "is_non_negative",
+    "is_replaced",
+    "is_small_model",
+    "replaced_arrays",
+    "size_beyond",
+    "spared_arrays",
+]
 
 _SMALL_MODEL = 16_384
 """A model of at most this many entries is sent unquantised: in float32, the transfer takes only 52 ms at 10 Mbit/s."""
@@ -29,6 +39,11 @@ The stride is prime, so that the sample does not align with the array's rows.
 def is_small_model(shapes: Iterable[Sequence[int]]) -> bool:
     """Whether a model with these array shapes is so small that compression would save no time."""
     return sum(map(math.prod, shapes)) <= _SMALL_MODEL
+
+
+def can_fold_model(shapes: Sequence[Sequence[int]]) -> bool:
+    """Whether a model with these array shapes has an array that could go below one bit."""
+    return not is_small_model(shapes) and any(map(can_fold, shapes))
 
 
 def is_non_negative(values: npt.NDArray[Any]) -> bool:

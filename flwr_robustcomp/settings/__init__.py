@@ -20,8 +20,8 @@ from pydantic import model_validator
 
 from flwr_robustcomp.clients.mods.configured import TABLE, ClientSettings, configured_mod
 from flwr_robustcomp.component import Component, build, parameters_of
-from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.downlink import DOWNLINKS, Downlink
+from flwr_robustcomp.downlink.config import negotiated_replica
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.flower import LOG
@@ -47,9 +47,9 @@ class Settings(ClientSettings):
 
     Attributes
     ----------
-    bits : int or float, optional
-        Bits per weight in both directions: 1, 2, 3, 4, or a fraction down to 1/32 (docs/compression.md#below-one-bit).
-        Without it, ``arraywise`` sends two.
+    bits : int, float or "auto", optional
+        Bits per weight in both directions: 1, 2, 3 or 4; two by default. With "auto", the server chooses them for each array,
+        and a fraction down to 1/32 is the fewest that it may choose (docs/compression.md#below-one-bit).
     compressor : Component
         The uplink compressor; "sign" by default with ``majority-vote``.
     strategy : Component
@@ -161,12 +161,11 @@ class Settings(ClientSettings):
         """Build the `Downlink` that compresses the model for the nodes; None if the model is sent dense."""
         with self._isolated(self.downlink):
             downlink = build(f"{TABLE}.downlink", DOWNLINKS, self.downlink)
-        if downlink is None or not downlink.negotiates or self.bits is None:
+        if downlink is None or not downlink.negotiates or self.bits is None or "bits" in self.downlink.params:
             return downlink
         if self.bits == "auto" or self.bits < 1:  # it folds with the uplink
             return downlink
-        rungs = sorted({self.bits, max(self.bits, 2)})  # one bit can leave the replica too far behind
-        return replace(downlink, replica=[Arraywise(bits) for bits in rungs])
+        return replace(downlink, replica=negotiated_replica(bits=int(self.bits)).rungs)
 
     def make_policy(self) -> Policy:
         """Build the `Policy`: the quorum, and the quarantine of nodes whose replies are rejected."""

@@ -42,7 +42,7 @@ from flwr_robustcomp.strategies.defence.stage import Notice, Stage
 from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.root.trusted_root import RootFunction, TrustedRoot, checked_root
 from flwr_robustcomp.strategies.server import AggregationPlan
-from flwr_robustcomp.strategies.server_step import Plain, ServerStep
+from flwr_robustcomp.strategies.server_step import Adam, Plain, ServerStep
 
 __all__ = ["DEFENCE", "FORMER", "FORMER_ROOTED", "RECIPE", "RobustCompressed", "default_filters"]
 
@@ -328,6 +328,8 @@ class RobustCompressed(CompressedStrategy):
         chain = self._chain
         if chain.is_strict:
             self.receiver.use_two_bits("a strict run reads each layer's inputs, which fewer bits hide")
+        if isinstance(self.step, Adam):
+            self.receiver.expect_adaptive_optimiser()
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.roster = self.history.roster = resolved_on(self.roster, grid)
         self.history.believed = self.weighting == "examples"

@@ -146,7 +146,9 @@ def test_replies_that_are_padded_with_zeros_stay_small_and_train():
             mean, metrics = super().aggregate_train(server_round, replies)
             return record({"w": values(mean)["w"] / held.mean(axis=0, dtype="f")}), metrics
 
-    federation = Federation(lambda model, node, round_: {"w": regression()(model, node, round_)["w"] * held[node]}, compressor=QUARTER)
+    federation = Federation(
+        lambda model, node, round_: {"w": regression()(model, node, round_)["w"] * held[node]}, compressor=QUARTER
+    )
     final = federation.run(START, 6, strategy=configured_strategy(ByRank(fraction_evaluate=0.0), federation.config))
     assert error(final) < 0.25 and max(bits(federation, 6)) < 0.3
 

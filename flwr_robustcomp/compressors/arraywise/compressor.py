@@ -14,7 +14,15 @@ import numpy.typing as npt
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.arraywise import queries
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
-from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, LIFETIME, MOST_FOLDS, PACE, Folding, Subspace, most_folds_of
+from flwr_robustcomp.compressors.arraywise.folding import (
+    FEWEST_FOLDS,
+    LIFETIME,
+    MOST_FOLDS,
+    PACE,
+    Folding,
+    Subspace,
+    most_folds_of,
+)
 from flwr_robustcomp.compressors.arraywise.form import QUIET, Coded, Form, exact_numbers, read_subspace, subspace_size
 from flwr_robustcomp.compressors.arraywise.planes import STEPS, Doubles, worst_error
 from flwr_robustcomp.compressors.base import Compressor, Scalars, ShapeAware

@@ -241,7 +241,7 @@ def _traffic(results: Results, best: Recipe) -> Card:
     factor = (stock.up + stock.down) / max(1, best.up + best.down)
     down = "as before" if best.down == stock.down else f"instead of {_size(stock.down)}"
     words = f"Up {_size(best.up)} instead of {_size(stock.up)}, down {_size(best.down)} {down}."
-    for fewer in results.with_fewer_bits(best)[:1]:
+    for fewer in results.with_fewer_bits(best):
         words += f' "{fewer.name}" {_drawback(results, fewer, best)}.'
     if factor <= 1:
         return Card("Bytes", "no saving", words, "beaten")
@@ -253,7 +253,7 @@ def _drawback(results: Results, fewer: Recipe, best: Recipe) -> str:
     if fewer.skipped_rounds > best.skipped_rounds:
         return "overshoots, so that the server raises the bits"
     if not fewer.saves_over(best):
-        return "saves little more"
+        return "saves little or nothing more"
     for gap in results.gaps(fewer):
         if gap.finding != "level":
             return f"ends {difference(gap)} in {gap.metric.name}"

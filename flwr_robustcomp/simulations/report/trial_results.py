@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Literal
 
+from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.records.findings import findings_in
 from flwr_robustcomp.records.traffic import volume
 from flwr_robustcomp.simulations.apps.metric import better_of
@@ -53,9 +54,11 @@ class Recipe:
 
     @property
     def bits(self) -> float | None:
-        """The configured bits of the default compressor; None with another one."""
+        """The fewest bits that the default compressor may use; None with another one."""
         compressor = self.cells[0].scenario.compressor
-        return compressor.params.get("bits", 2) if compressor.name == "arraywise" else None
+        if compressor.name != Arraywise.name:
+            return None
+        return float(Arraywise(compressor.params.get("bits", 2)).bits)
 
     @property
     def skipped_rounds(self) -> int:
@@ -226,10 +229,9 @@ class Results:
         return [attack for attack in self.attacks if attack in lost or self.compared(recipe, other, attack) == "worse"]
 
     def invites_fewer_bits(self, recipe: Recipe) -> bool:
-        """Whether the last bits that a recipe was tried with still saved bytes, and came near the quality on the first seed."""
-        *earlier, last = [recipe, *self.with_fewer_bits(recipe)]
-        main = self.gaps(last)[0]
-        return main.gains[0] >= -2 * main.metric.margin and all(map(last.saves_over, earlier))
+        """Whether a recipe came near enough to the app's quality on the first seed to be tried with fewer bits."""
+        main = self.gaps(recipe)[0]
+        return main.gains[0] >= -2 * main.metric.margin
 
     def _keeps_quality(self, recipe: Recipe, *, hoping: bool) -> bool:
         if recipe.seeds == self.stock.seeds:
@@ -237,7 +239,7 @@ class Results:
         return hoping and self.gaps(recipe)[0].finding == "level"
 
     def best_defence(self, *, hoping: bool = False) -> Recipe:
-        """Return the default, unless another configuration is clearly better. Those below one bit do not compete.
+        """Return the default, unless another configuration is clearly better. Those below two bits do not compete.
 
         Another configuration qualifies if, without attack, it does as well as the unchanged app. It replaces the default if its
         worst result under attack is clearly better, or if the default trains worse than the unchanged app. With ``hoping``,
@@ -245,7 +247,7 @@ class Results:
         """
         default, *others = self.recipes
         worst = {recipe.name: self.damage(recipe, self.worst_attack(recipe)) for recipe in self.recipes}
-        others = [recipe for recipe in others if recipe.bits is None or recipe.bits >= 1]
+        others = [recipe for recipe in others if recipe.bits is None or recipe.bits >= 2]
         rivals = [recipe for recipe in others if self._keeps_quality(recipe, hoping=hoping)]
         if "worse" not in self.findings(default):
             rivals = [recipe for recipe in rivals if _is_clearly_less(worst[recipe.name], worst[default.name])]

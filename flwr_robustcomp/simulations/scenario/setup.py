@@ -38,12 +38,12 @@ from flwr_robustcomp.clients import (
 )
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.component import Component, build, flatten, resolve
-from flwr_robustcomp.compressors.arraywise.folding import can_fold
 from flwr_robustcomp.downlink import DOWNLINKS
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.packing import Packing, build_compressor
 from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.packing.spared import can_fold_model
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.settings import TABLE, Settings
 from flwr_robustcomp.simulations.attacks import ATTACKS, BoxedBackdoor, Collusion, PersistentSearch, Search
@@ -195,9 +195,13 @@ def app_settings(scenario: Scenario) -> RunConfig:
         if value != default:
             table[field] = value
     bits = scenario.compressor.params.get("bits", 2)
-    if table.get("compressor") == {"name": "arraywise", "bits": bits} and bits < 1:
-        del table["compressor"]
-        table["bits"] = bits
+    if table.get("compressor") == {"name": "arraywise", "bits": bits}:
+        in_both_directions = table.get("downlink") == {"name": "auto", "bits": bits}
+        if in_both_directions:
+            del table["downlink"]
+        if in_both_directions or bits == "auto":
+            del table["compressor"]
+            table["bits"] = bits
     if strategy["name"] == "robust-compressed":
         del strategy["name"]
     return flatten({TABLE: {**table, "strategy": strategy}})
@@ -580,7 +584,7 @@ def outside_theory(scenario: Scenario) -> str | None:
 
 def too_small_to_fold(scenario: Scenario) -> str | None:
     """Return a warning if the scenario is below one bit, but has no array that can go there; otherwise None."""
-    if make_packing(scenario).folds == 1 or any(map(can_fold, Layout.of(make_problem(scenario).initial()).shapes)):
+    if make_packing(scenario).folds == 1 or can_fold_model(Layout.of(make_problem(scenario).initial()).shapes):
         return None
     return "compressor.bits has no effect below one, because no array is large enough (docs/compression.md#folding)"
 

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp.component import Component
-from flwr_robustcomp.compressors.arraywise.folding import can_fold
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower.supernode import COMMAND_MODULE
+from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.simulations.apps.folder import read_manifest
 from flwr_robustcomp.simulations.apps.survey import Survey, resolve, survey
 from flwr_robustcomp.simulations.report.trial import Notes
@@ -36,8 +36,8 @@ The first sends -4 times the update, just within the server's default limit of 5
 ascent, scaled to the norm of an honest update. The third also mimics the inner products of honest updates.
 """
 
-FEWER_BITS = (1 / 2, 1 / 4, 1 / 8, 1 / 16, 1 / 32)
-"""The bits that `robustcomp trial` tries, one after the other, while the app keeps its quality."""
+FEWER_BITS: tuple[float | str, ...] = (1, "auto")
+"""The values of ``robustcomp.bits`` that `robustcomp trial` tries."""
 
 _EVEN = 1.25
 """Nodes count as equal in size if the largest has at most this many times the examples of the smallest.
@@ -72,17 +72,18 @@ class Trial:
     seeds: int
 
     @property
-    def may_fold(self) -> bool:
-        """Whether the app could go below one bit."""
-        return not self.facts.private and can_fold((self.facts.dimension,))
+    def may_use_fewer_bits(self) -> bool:
+        """Whether the app could go below two bits."""
+        return not self.facts.private and not is_small_model([(self.facts.dimension,)])
 
-    def with_bits(self, recipe: str, bits: float) -> Trial:
+    def with_bits(self, recipe: str, bits: float | str) -> Trial:
         """Return the plan with one more recipe: the named one at other bits."""
-        label = f"{recipe}-{bits:g}-bits".removeprefix("default-")
+        label = f"{recipe}-{bits}-bits".removeprefix("default-")
         (original,) = (strategy for strategy in self.suite.strategies if strategy.label == recipe)
-        added = original.model_copy(
-            update={"label": label, "compressor": Component.model_validate({"name": "arraywise", "bits": bits})}
-        )
+        changes = {"label": label, "compressor": Component.model_validate({"name": "arraywise", "bits": bits})}
+        if isinstance(bits, int):  # otherwise the downlink folds with the uplink
+            changes["downlink"] = Component.model_validate({"name": "auto", "bits": bits})
+        added = original.model_copy(update=changes)
         return replace(self, suite=self.suite.model_copy(update={"strategies": [*self.suite.strategies, added]}))
 
     def repeats(self, recipes: Collection[str], attack: str) -> Suite:

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Annotated, NamedTuple, Self
 
-import numpy as np
 from flwr.app import ArrayRecord, RecordDict
 from pydantic import ConfigDict, Field, FiniteFloat, TypeAdapter, ValidationError, with_config
 
@@ -198,7 +197,9 @@ class BitRate:
         try:
             rate = TypeAdapter(cls).validate_json(stored.rate)
         except ValidationError as error:
-            raise ConfigurationError(f"{_RECORD!r} must be what a checkpoint leaves: {printable(one_line(error), 300)}") from error
+            raise ConfigurationError(
+                f"{_RECORD!r} must be what a checkpoint leaves: {printable(one_line(error), 300)}"
+            ) from error
         return replace(rate, most_folds=stored.most_folds)
 
 

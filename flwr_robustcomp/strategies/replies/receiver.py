@@ -130,6 +130,11 @@ class UpdateReceiver:
         """Stop a training that is below one bit from folding the updates of its further requests, and log why."""
         self.rate = self.rate.at_two_bits(self.packing, why)
 
+    def expect_adaptive_optimiser(self) -> None:
+        """Choose two bits for a server optimiser such as Adam, whose steps k folds would make sqrt(k) times too short."""
+        if self.packing.adaptive:
+            self.use_two_bits("an adaptive server optimiser would divide its steps by the noise of fewer bits")
+
     @property
     def _pads(self) -> bool:
         whole = isinstance(self.packing.compressor, Arraywise) and self.packing.granularity == "model"

@@ -43,7 +43,9 @@ class Savings:
         planes = len(update.planes)
         sizes = quantised * planes / 8 + exact * layout.dtype.itemsize
 
-        groups = {"sent exactly": {slot.name: float(math.prod(slot.sides) * slot.dtype.itemsize) for slot in layout.uncompressed}}
+        groups = {
+            "sent exactly": {slot.name: float(math.prod(slot.sides) * slot.dtype.itemsize) for slot in layout.uncompressed}
+        }
         for array in np.flatnonzero(sizes):
             name = layout.compressed[array].name
             folds = reading.arrays[name].folds if name in reading.arrays else 1
@@ -54,7 +56,7 @@ class Savings:
         return cls(tuple(f"{totals[rate] / sum(totals.values()):.0%} for {_names(groups[rate])} {rate}" for rate in largest))
 
     def log(self, reports: Sequence[RoundReport]) -> None:
-        """Log how many times fewer bytes the last round that trained took, and all rounds together, and which arrays take them."""
+        """Log the saving of the last round that trained and of all rounds together, and which arrays take the bytes."""
         trained = [report for report in reports if report.kept and report.bytes_dense]
         if not trained:
             return

@@ -16,8 +16,8 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._compat.strategies import request_aliases
-from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors import Arraywise, Payload
+from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import is_finite
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.flower import Metadata

@@ -20,7 +20,7 @@ from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.moves import measure_moves
 from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
-from flwr_robustcomp.strategies.flower.builtin import has_rule, is_optimiser
+from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, has_rule, is_optimiser
 from flwr_robustcomp.strategies.hosting import Combined, Host
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates, sizes_of
 from flwr_robustcomp.strategies.replies.bit_rate import Step
@@ -102,6 +102,8 @@ class Server:
     def aggregate_train(self, server_round: int, replies: Iterable[Message], defence: AggregationPlan) -> RoundResult:
         """Compute the next model from a round's replies. No client reply can cause an exception."""
         self.transport.trims = (defence.trim, *defence.trims, *_trims_of(self.host))
+        if self.host is not None and "FedOpt" in flower_ancestors(self.host.core):
+            self.transport.receiver.expect_adaptive_optimiser()
         screened = self.transport.receive(replies)
         result = self._aggregate(server_round, screened, defence)
         evidence = self.transport.history.evidence

@@ -12,13 +12,14 @@ from flwr.serverapp.strategy import FedAvg, Strategy
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.compressors.arraywise.folding import Folding, can_fold
+from flwr_robustcomp.compressors.arraywise.folding import Folding
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, check_internals
 from flwr_robustcomp.flower.callers import callers
 from flwr_robustcomp.flower.grids import grids_in, is_simulated
 from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.packing.spared import can_fold_model
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
@@ -26,11 +27,11 @@ from flwr_robustcomp.strategies.nodes.sampling import Need, mark_rare_sampling
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.bit_rate import BitRate, Step
-from flwr_robustcomp.strategies.replies.reading import Reading
-from flwr_robustcomp.strategies.replies.savings import Savings
 from flwr_robustcomp.strategies.replies.common import Timing
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver
+from flwr_robustcomp.strategies.replies.reading import Reading
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
+from flwr_robustcomp.strategies.replies.savings import Savings
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.replies.subspaces import align
 from flwr_robustcomp.strategies.report import RoundReport
@@ -254,7 +255,7 @@ class Transport:
         self.outgoing.note_folding(folds)
         if 2 * list(folds.values()).count(False) > len(screened.accepted):
             receiver.rate = receiver.rate.paused(receiver.round_, 1, "most nodes run an older release")
-        if not any(map(can_fold, expected.layout.shapes)):
+        if not can_fold_model(expected.layout.shapes):
             receiver.use_two_bits("the model has no array that is large enough for fewer")
         folding = Folding(expected.layout.shapes, compressor.seed, align(screened, expected, compressor))
         return Reading.take(receiver.round_, screened, expected, folding, attackers)
