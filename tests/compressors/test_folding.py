@@ -1,6 +1,7 @@
 """`Arraywise` below one bit: its variance, its delta, its bytes, and the queries on folded payloads."""
 
 import hashlib
+import itertools
 import math
 from dataclasses import replace
 
@@ -20,6 +21,7 @@ from tests.support.effort import effort
 SHAPES = ((150, 1001), (7,), (1100, 66), (70_001,), (64, 64, 3, 3))
 D = sum(map(math.prod, SHAPES))
 Q = Arraywise(0.25, seed=3).for_round(5).for_shapes(SHAPES)
+OFFER = Subspace(8, 5, by_array=(8, 1, 4, 2, 2))
 SQUARE = (512, 512)
 
 
@@ -60,34 +62,51 @@ def test_under_error_feedback_it_contracts_by_delta(seed):
 
 @pytest.mark.parametrize("bits", [0.5, 0.25, 0.1, 1 / 32])
 def test_a_large_array_takes_the_bits_and_a_small_one_keeps_two(bits):
-    q, large, small = Arraywise(bits), gaussian(0, (1024, 1280)), gaussian(0, (128, 128))
+    q, large, small = Arraywise(bits), gaussian(0, (1024, 1280)), gaussian(0, (48, 64))
     assert 8 * len(q.compress(large).body) / large.numel() == pytest.approx(bits, rel=0.01)
     assert len(q.compress(large).body) == q.quantised_size(large.shape, large.dtype)
     assert q.decompress(q.compress(small)).equal(Arraywise().decompress(Arraywise().compress(small)))
 
 
 @pytest.mark.parametrize("age", [0, 1, 4, LIFETIME])
-def test_one_sign_in_eight_is_drawn_anew_in_each_round(age):
-    then, now = (Folding((SQUARE,), 0, Subspace(8, phase)) for phase in (3, 3 + age))
+def test_one_sign_in_eight_is_drawn_anew_in_each_phase(age):
+    then, now = (Folding((SQUARE,), 0, Subspace(8, phase, by_array=(8,))) for phase in (3, 3 + age))
     x = then.sketch(gaussian(0, math.prod(SQUARE)).numpy())
     assert np.square(now.fold(x)).sum() / np.square(x).sum() == pytest.approx(1 - age / LIFETIME * 7 / 8, abs=0.01)
 
 
-def test_what_the_rows_of_a_vocabulary_share_stays_common_to_them():
-    shift = gaussian(0, 128).expand(4000, -1).numpy()
-    sketched = Folding((shift.shape,), 0, Subspace(8, 3)).sketch(shift.ravel()).reshape(shift.shape)
-    assert (sketched == sketched[0]).all()
+@pytest.mark.parametrize("target", kernels.available())
+@pytest.mark.parametrize("shape", [(12_000, 32), (32, 12_000)])
+def test_the_rows_have_signs_of_their_own_in_either_layout(shape, target):
+    with kernels.using(target):
+        sketched = Folding((shape,), 0, Subspace(8, 3, by_array=(8,))).sketch(np.ones(math.prod(shape))).reshape(shape)
+    assert len(np.unique(sketched, axis=0)) > 0.9 * len(sketched)
+
+
+@pytest.mark.parametrize("seed", range(effort(10, 200)))
+def test_folding_takes_no_more_bytes_than_two_bits_but_for_its_header(seed):
+    rng = np.random.default_rng(seed)
+    x = gaussian(seed, tuple(rng.permutation([rng.integers(1, 20), rng.integers(100, 1000)])))
+    assert len(Arraywise(float(rng.uniform(1 / 32, 1))).compress(x).body) <= len(Arraywise().compress(x).body) + 10
 
 
 @pytest.mark.parametrize("target", kernels.available())
-@pytest.mark.parametrize(("dtype", "digest"), [(torch.float32, "e2b4c4d67260f1c8"), (torch.float64, "fa4707ec1866f07a")])
-def test_the_bytes_and_the_decoded_values_are_the_same_everywhere(target, dtype, digest):
+@pytest.mark.parametrize(
+    ("offer", "dtype", "digest"),
+    [
+        (Subspace(8), torch.float32, "e2b4c4d67260f1c8"),
+        (Subspace(8), torch.float64, "fa4707ec1866f07a"),
+        (OFFER, torch.float32, "AAA"),
+        (OFFER, torch.float64, "BBB"),
+    ],
+)
+def test_the_bytes_and_the_decoded_values_are_the_same_everywhere(target, offer, dtype, digest):
     x = torch.from_numpy(integer_gaussians(0, D)).to(dtype) / 2**16
     x[1001:9009] = 0
     with kernels.using(target):
-        array = wire.pack(Q.sparing([4]).compress(x), Q)
+        array = wire.pack(Q.for_offer(offer).sparing([4]).compress(x), Q)
         decoded = Q.decompress(wire.read_packed(array, Q, (D,), dtype))
-    assert array.stype == "robustcomp/arraywise/2"
+    assert array.stype == f"robustcomp/arraywise/{offer.version}"
     assert hashlib.sha256(array.data + decoded.numpy().tobytes()).hexdigest()[:16] == digest
     assert not decoded[1001:9009].view(torch.uint8).any()
     assert decoded[-36_864:].equal(x[-36_864:])
@@ -146,15 +165,25 @@ def test_a_vector_gets_its_gain_once():
 
 
 @pytest.mark.parametrize(
-    "subspace", [Subspace(4, 5), Subspace(8, 6), Subspace(8, 5, (1,)), Subspace(8, 5, (3, 0)), Subspace(8, 5, (9,))]
+    "change",
+    [
+        {"folds": 16},
+        {"phase": 6},
+        *({"unfolded": arrays} for arrays in [(1,), (3, 0), (9,)]),
+        *({"by_array": folds} for folds in [(), (8, 1, 4, 2, 1), (8, 1, 8, 2, 2)]),
+    ],
+    ids=str,
 )
-def test_a_node_cannot_choose_its_subspace(subspace):
+def test_a_node_cannot_choose_its_subspace(change):
+    Q.for_offer(OFFER).check(Q.within(OFFER).compress(gaussian(0)))
     with pytest.raises(WireError, match="fold"):
-        Q.check(Q.within(subspace).compress(gaussian(0)))
+        Q.for_offer(OFFER).check(Q.within(OFFER._replace(**change)).compress(gaussian(0)))
 
 
 def test_each_version_holds_only_its_own_form():
-    for writer, version in ((Q, 1), (Q.folded(1), 2)):
+    writers = {1: Q.folded(1), 2: Q.for_offer(Subspace(8)), 3: Q}
+    for written, version in itertools.permutations(writers, 2):
+        writer = writers[written]
         data = wire.pack(writer.compress(gaussian(0)), writer).data
         for reader in (Q, Q.folded(1)):
             with pytest.raises(WireError):

@@ -3,6 +3,9 @@
 With random signs s_j, the strips x_j of a row fold to B x = (s_1 x_1 + ... + s_k x_k) / sqrt(k). This is a count sketch, and
 the rows of B are orthonormal. So B^T B projects onto a random *subspace* with 1/k of the dimensions, and k B^T B x is unbiased.
 
+The signs are renewed by multiplying them with one Walsh function after the other. If k is a power of two, k successive
+subspaces are then orthogonal, and fill the whole space. So the noise of whatever the nodes repeat cancels, and does not add up.
+
 All nodes of a round share B. Their folded updates are then those of a smaller model, with the same rows, and with the norms and
 inner products of the decoded updates. Signs do not change an order of magnitudes, so coordinates can be clipped there too.
 """
@@ -27,12 +30,12 @@ from flwr_robustcomp.randomness import random_signs, signs_seed
 __all__ = ["FEWEST_FOLDS", "LIFETIME", "MOST_FOLDS", "PACE", "Folding", "Subspace", "can_fold", "most_folds_of"]
 
 LIFETIME = 8
-"""A sign lasts so many phases, and the signs take turns to be drawn anew. The kernel needs a power of two."""
+"""A sign lasts so many phases, and the signs take turns to be renewed. The kernel needs a power of two."""
 
 PACE = LIFETIME // 2
-"""The phases of a round, which thus draws half of the signs anew.
+"""The phases of a round, which thus renews half of the signs.
 
-A sign that stays repeats its noise, where a fresh one averages it out. But only the signs that stay let the server compare two
+A sign that stays repeats its noise, where a new one cancels it. But only the signs that stay let the server compare two
 rounds, for hindsight and to notice a step that overshoots.
 """
 
@@ -43,6 +46,9 @@ MOST_FOLDS = 64
 
 _FEWEST_ENTRIES = 2 * SMALL_ARRAY
 """A folded array keeps at least so many entries. Much of a smaller one would travel exactly, and take more bytes."""
+
+_LEAST_CARRIED = 1 / 3
+"""Of its squared norm, a vector keeps about half or more in the next round's subspace, unless the folds have changed."""
 
 _SIGNS_AT_ONCE = 1 << 22
 
@@ -56,7 +62,7 @@ class Subspace(NamedTuple):
     """The parameters that choose a subspace. The default is the whole space."""
 
     folds: int = 1  # the most strips of any row
-    phase: int = 0  # each step of it draws one sign in `LIFETIME` anew
+    phase: int = 0  # each step of it renews one sign in `LIFETIME`
     unfolded: tuple[int, ...] = ()  # the ascending indices of the arrays that could fold, but travel exactly
     by_array: tuple[int, ...] = ()  # k, the strips of each array's rows; format version 2 has none
 
@@ -162,7 +168,9 @@ class Folding:
 
     def overlaps(self, earlier: Folding) -> npt.NDArray[np.float64]:
         """Return, for each array, the share of its folded coordinates that mean the same as in an earlier folding."""
-        kept_signs = max(0.0, 1 - abs(self.subspace.phase - earlier.subspace.phase) / LIFETIME)
+        kept_signs = 0.0
+        if self.subspace.version == earlier.subspace.version:
+            kept_signs = max(0.0, 1 - abs(self.subspace.phase - earlier.subspace.phase) / LIFETIME)
         shares = np.ones(len(self.shapes))
         for array in {*self.arrays, *earlier.arrays}:
             shares[array] = kept_signs if self._rows.get(array) == earlier._rows.get(array) else 0.0
@@ -213,18 +221,25 @@ class Folding:
         """Return k B^T B x, which is what a node would send for the update x, but for the quantisation."""
         return self.unfold(self.fold(x, unbiased=self.arrays))
 
-    def carry(self, x: Floats) -> Floats:
+    def carry(self, x: Floats, mean: Floats) -> Floats:
         """Project a vector of the last round's subspace onto this one, and stretch each array by the share that it loses.
 
-        An array whose folds have changed keeps little. Stretching that in full would sketch its noise a second time.
+        An array whose folds have changed keeps little, and stretching that would sketch its noise a second time. It is
+        replaced by its part along this round's ``mean``.
         """
         if not self.arrays:
             return x
         y = self.fold(x)
-        for array, entries, folded in self._side_by_side(x, y):
-            if array in self.arrays and folded.any():
-                kept = (array_norm(folded) / array_norm(entries)) ** 2
-                folded /= max(kept, 1 - PACE / LIFETIME)
+        means = np.split(self.fold(mean), blocks_of(self.folded_shapes).edges[1:-1])
+        for (array, entries, folded), gain in zip(self._side_by_side(x, y), self.gains, strict=True):
+            if array not in self.arrays or not (folded.any() and means[array].any()):
+                continue
+            kept = (array_norm(folded) / array_norm(entries)) ** 2
+            if kept > _LEAST_CARRIED:
+                folded /= kept
+            else:
+                direction = means[array] / array_norm(means[array])
+                folded[:] = gain * np.einsum("i,i", folded, direction, dtype=np.float64) * direction
         return self.unfold(y)
 
     def _side_by_side(self, x: Floats, y: Floats) -> Iterator[tuple[int, Floats, Floats]]:
@@ -234,9 +249,15 @@ class Folding:
         return zip(range(len(self.shapes)), whole, folded, strict=True)
 
     @functools.cached_property
-    def _draws(self) -> list[int]:
-        """The draw of the signs of each turn. A run of 64 folded columns has the turn (row + run) % `LIFETIME`."""
-        return [_FIRST_DRAW + (self.subspace.phase + turn) // LIFETIME for turn in range(LIFETIME)]
+    def _draws(self) -> list[tuple[int, int]]:
+        """For each turn, the number of its random signs, and a bit for each strip that flips them.
+
+        A run of 64 folded columns has the turn (row + run) % `LIFETIME`.
+        """
+        renewals = [(self.subspace.phase + turn) // LIFETIME for turn in range(LIFETIME)]
+        if self.subspace.version == 2:
+            return [(_FIRST_DRAW + renewal, 0) for renewal in renewals]
+        return [(_FIRST_DRAW, _walsh_function(renewal % MOST_FOLDS)) for renewal in renewals]
 
     def _add(self, x: Floats, y: Floats, rows: _Rows, *, unfolds: bool) -> None:
         """Add the signed strips of an array x to y, from the first strip on; or else add y to each strip, with its signs."""
@@ -244,9 +265,9 @@ class Folding:
         folded = y.reshape(rows.number, rows.folded_width)
         kernel = kernels.kernel(f"add_folded_f{8 * x.itemsize}")
         if kernel is not None:
-            seeds = np.array([signs_seed(self.seed, draw) for draw in self._draws], np.uint64)
+            draws = np.array([(signs_seed(self.seed, draw), flips) for draw, flips in self._draws], np.uint64)
             sides = (rows.number, rows.width, rows.folded_width)
-            kernel(*map(kernels.address, (matrix, folded, seeds)), LIFETIME, *sides, rows.patterns, unfolds)
+            kernel(*map(kernels.address, (matrix, folded, draws)), LIFETIME, *sides, rows.patterns, unfolds)
             return
         starts = range(0, rows.width, rows.folded_width)
         rows_at_once = math.ceil(_SIGNS_AT_ONCE / (rows.width + WORD * len(starts)))
@@ -267,9 +288,17 @@ class Folding:
         runs = math.ceil(rows.folded_width / WORD)
         shape = (len(patterns), strips, runs, WORD)
         offset = patterns.start * strips * runs * WORD
-        draws = (self._draws[0], self._draws[0] + 1)
-        older, newer = (random_signs(self.seed, draw, math.prod(shape), first=offset).reshape(shape) for draw in draws)
         turns = np.add.outer(np.array(patterns), np.arange(runs)) % LIFETIME
-        is_renewed = np.array(self._draws)[turns] > draws[0]
-        signs = np.where(is_renewed[:, None, :, None], newer, older)
+        signs = np.empty(shape, np.int8)
+        for draw, flips in set(self._draws):
+            drawn = random_signs(self.seed, draw, math.prod(shape), first=offset).reshape(shape)
+            factors = np.array([-1 if flips >> strip & 1 else 1 for strip in range(strips)], np.int8)
+            is_in_turn = np.array([each == (draw, flips) for each in self._draws])[turns]
+            np.copyto(signs, drawn * factors[:, None, None], where=is_in_turn[:, None, :, None])
         return signs.reshape(len(patterns), strips, -1).swapaxes(0, 1)
+
+
+@functools.cache
+def _walsh_function(index: int) -> int:
+    """Return a row of the Hadamard matrix of size `MOST_FOLDS`, with a set bit for each -1."""
+    return sum(1 << strip for strip in range(MOST_FOLDS) if (index & strip).bit_count() % 2)

@@ -116,7 +116,7 @@ class CatchUp(Stage):
             overshot = opposed > (2 if survivors.context.sampled else 1)
             if progress > 0 and not overshot and _was_taken(last, survivors):
                 stretch = math.sqrt(max(lag, shortfall))
-                momentum = (1 - 1 / gain) * round_.folding.carry(last.vector) + (stretch - 1) * mean
+                momentum = (1 - 1 / gain) * round_.folding.carry(last.vector, mean) + (stretch - 1) * mean
                 momentum[mean == 0] = 0  # frozen weights stay
                 radius = min(lag * _longest_update(survivors), survivors.limit)
                 momentum *= _share_within(radius, mean, momentum)

@@ -223,6 +223,8 @@ def _share_undone(last: _Folded, now: ArrayReading | None, kept_signs: float) ->
     Steps also undo each other where the nodes differ and are sampled. But only amplified noise is the same for all nodes. So
     this compares the medians, in units of a whole update.
     """
+    if now is not None and now.is_exact:  # the nodes find the array ruined, and replace it
+        return 1.0
     if now is None or now.folds != last.folds or now.centre.size != len(last.centre) or kept_signs <= 0:
         return 0.0
     opposition = -float(now.centre @ last.centre) / kept_signs

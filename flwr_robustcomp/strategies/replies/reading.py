@@ -38,6 +38,7 @@ class ArrayReading(NamedTuple):
     step: float  # the root mean square that the nodes' mean would have without folding, in the rows that a node trains
     centre: Doubles  # the median of each sampled folded coordinate
     norm: float  # of an update in these coordinates
+    is_exact: bool  # whether most nodes send the array exactly, although they were asked to fold it
 
 
 @dataclass(frozen=True)
@@ -82,7 +83,9 @@ class Reading:
             norm = float(np.median(np.linalg.norm(sample, axis=1)))
             shares[array] = _share_in_mean(sample, centre, norm)
             folds = folding.subspace.by_array[array] if array in folding.arrays else 1
-            arrays[layout.compressed[array].name] = ArrayReading(folds, float(shares[array] * steps[array]), centre, norm)
+            step = float(shares[array] * steps[array])
+            is_exact = array in folding.subspace.unfolded
+            arrays[layout.compressed[array].name] = ArrayReading(folds, step, centre, norm, is_exact)
         mean_norm = math.hypot(*(shares * np.median(array_norms, axis=0)))
         typical = compressor.coded(by_size[len(by_size) // 2])
         return cls(round_, layout, folding.subspace.phase, attackers, norms, arrays, mean_norm, typical)

@@ -41,9 +41,9 @@ def test_a_recipe_that_fails_costs_no_other_its_verdict(tmp_path, monkeypatch, c
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("columns", "tried", "setting"), [(4, 3, "robustcomp.bits = 0.25"), (1024, 1, None)])
-def test_a_trial_finds_the_fewest_bits_that_keep_the_quality(columns, tried, setting, tmp_path, monkeypatch, capsys):
-    wide = {  # the loss depends on some of the columns; an array of this size folds at most eight times
+@pytest.mark.parametrize(("columns", "setting"), [(1, '"auto"'), (1024, "1")])
+def test_a_trial_finds_the_fewest_bits_that_keep_the_quality(columns, setting, tmp_path, monkeypatch, capsys):
+    wide = {  # the loss depends on some of the columns
         'np.loadtxt("data/target.txt")': "np.random.default_rng(99).normal(size=(128, 1024)).astype('f')",
         "(optimum - weights[0]) /": f"(optimum - weights[0]).astype('f') * (np.arange(1024) < {columns}) /",
         "np.mean((weights[0] - TARGET) ** 2)": f"1 + np.mean((weights[0] - TARGET)[:, :{columns}] ** 2)",
@@ -54,8 +54,8 @@ def test_a_trial_finds_the_fewest_bits_that_keep_the_quality(columns, tried, set
     options = ("--nodes", "5", "--seeds", "2", "--jobs", "1", "--out", "out")
     result = caller(tmp_path, monkeypatch, capsys)("trial", str(write_app(tmp_path, wide)), *options)
     assert result.returncode == 0, result.stderr
-    assert len([*tmp_path.glob("out/*-bits.diff")]) == tried
-    assert [line[1:] for line in result.stdout.splitlines() if "robustcomp.bits" in line] == ([setting] if setting else [])
+    assert len([*tmp_path.glob("out/*-bits.diff")]) == 2
+    assert [line[1:] for line in result.stdout.splitlines() if "robustcomp.bits" in line] == [f"robustcomp.bits = {setting}"]
 
 
 def test_an_attacker_is_among_the_nodes_that_the_strategy_chooses(tmp_path):
