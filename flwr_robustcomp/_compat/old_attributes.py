@@ -13,6 +13,7 @@ from flwr_robustcomp._compat.pickles import Account
 __all__ = [
     "aggregator",
     "checkpointed",
+    "classification",
     "compression_mod",
     "decompressed",
     "decompressed_fit",
@@ -43,9 +44,9 @@ def _add(target: Any, **values: object) -> None:
 
 
 def default_fields(value: Any) -> None:
-    """Set the fields that an unpickled slotted dataclass lacks to their defaults.
+    """Set the fields that an unpickled dataclass lacks to their defaults.
 
-    Such a dataclass is pickled as a list of values, so new fields must be declared last.
+    A slotted dataclass is pickled as a list of values, so new fields must be declared last.
     """
     for field in dataclasses.fields(value):
         if not hasattr(value, field.name):
@@ -63,6 +64,10 @@ def default_settings(model: Any) -> None:
 def settings(settings: Any) -> None:
     _add(settings, downlink=_ours("component:Component")(name="dense"))
     default_settings(settings)
+
+
+def classification(problem: Any) -> None:
+    _add(problem, _unsaved={}, _frozen={}, batches_nodes=True)
 
 
 def random_k(compressor: Any) -> None:
