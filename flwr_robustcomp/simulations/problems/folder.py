@@ -19,7 +19,7 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.simulations.problems.arrays import images_from_arrays
 from flwr_robustcomp.simulations.problems.images import Images
 
-__all__ = ["EXPECTED", "read_folder"]
+__all__ = ["EXPECTED", "image_files", "read_folder"]
 
 EXPECTED = (
     "MNIST's four IDX files (train-images-idx3-ubyte, ...), one .npz with x_train, y_train, x_test, y_test, "
@@ -33,6 +33,7 @@ _KEYS = {"x_train": "train_images", "y_train": "train_labels", "x_test": "test_i
 _IDX_NAME = re.compile(r"(.*)(train|t10k|test)-(images|labels)[-.]idx\d-ubyte")
 _UNSIGNED_BYTE = 0x08
 
+_CIFAR_ARCHIVE = "cifar-10-binary.tar"
 _CIFAR_FOLDER = "cifar-10-batches-bin"
 _CIFAR_BATCHES = (*(f"data_batch_{i}.bin" for i in range(1, 6)), "test_batch.bin")
 _CIFAR_RECORD = np.dtype([("label", np.uint8), ("pixels", np.uint8, (3, 32, 32))])
@@ -71,6 +72,17 @@ def read_folder(folder: Path, *, prefer_cifar: bool = False) -> Images:
                 return images
     listed = sorted(path.name for path in folder.glob("*"))[:8]
     raise ConfigurationError(f"data_dir must hold {EXPECTED}, got {str(folder)!r} with {listed}")
+
+
+def image_files(folder: Path) -> list[Path]:
+    """Return the files among which `read_folder` chooses."""
+    files = []
+    for place in (folder, folder / "raw", folder / _CIFAR_FOLDER):
+        for path in sorted(place.glob("[!.]*")):
+            name = plain_name(path).name
+            if _IDX_NAME.fullmatch(name) or path.suffix.lower() == ".npz" or name in (_CIFAR_ARCHIVE, *_CIFAR_BATCHES):
+                files.append(path)
+    return files
 
 
 def _read_idx(files: Sequence[Path]) -> Images | None:
@@ -125,7 +137,7 @@ def _read_npz(files: Sequence[Path]) -> Images | None:
 
 def _read_cifar(files: Sequence[Path]) -> Images | None:
     by_name = {plain_name(path).name: path for path in files}
-    if source := by_name.get("cifar-10-binary.tar"):
+    if source := by_name.get(_CIFAR_ARCHIVE):
         batches = _untar(source)
     elif by_name.keys() & _CIFAR_BATCHES:
         source, batches = files[0].parent, {name: read_bytes(path) for name, path in by_name.items() if name in _CIFAR_BATCHES}

@@ -21,7 +21,7 @@ from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.images import Images, Split
 
-__all__ = ["Sites", "load_sites"]
+__all__ = ["Sites", "load_sites", "site_files"]
 
 _SUFFIXES = (".csv", ".tsv", ".data")
 _TEST_SHARE = 0.2
@@ -119,16 +119,19 @@ def load_sites(path: str, seed: int, *, label: str, site: str | None = None, fea
     return Sites(Images(train, test, white=1.0), names.tolist(), [np.flatnonzero(owners == i) for i in range(len(names))])
 
 
+def site_files(folder: Path) -> list[Path]:
+    """Return the tables in a folder, without the lock files of Excel and the resource forks of macOS."""
+    visible = [file for file in folder.iterdir() if not file.name.startswith((".", "~$"))]
+    # One file for each site: a.csv wins over the a.csv.gz that it was unpacked from.
+    by_name = {plain_name(file): file for file in sorted(visible, reverse=True)}
+    return sorted(file for name, file in by_name.items() if name.suffix.lower() in _SUFFIXES)
+
+
 def _files(path: Path) -> list[Path]:
-    files = [path]
-    if path.is_dir():  # without the lock files of Excel and the resource forks of macOS
-        visible = [file for file in path.iterdir() if not file.name.startswith((".", "~$"))]
-        # One file for each site: a.csv wins over the a.csv.gz that it was unpacked from.
-        by_name = {plain_name(file): file for file in sorted(visible, reverse=True)}
-        files = [file for name, file in by_name.items() if name.suffix.lower() in _SUFFIXES]
+    files = site_files(path) if path.is_dir() else [path]
     allowed = f"a CSV file, or a folder of {', '.join(_SUFFIXES)} files"
     require(bool(files) and all(file.is_file() for file in files), "problem.data_dir", str(path), allowed)
-    return sorted(files)
+    return files
 
 
 @functools.lru_cache(maxsize=1)

@@ -12,10 +12,12 @@ import torch
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.simulations.problems.folder import EXPECTED, read_folder
+from flwr_robustcomp.simulations.problems.folder import EXPECTED, image_files, read_folder
 from flwr_robustcomp.simulations.problems.images import Images, Split
+from flwr_robustcomp.simulations.problems.sites import site_files
+from flwr_robustcomp.simulations.problems.tables import libsvm_file
 
-__all__ = ["SOURCES", "load_images"]
+__all__ = ["SOURCES", "data_files", "load_images"]
 
 _TEST_SHARE = 0.2
 
@@ -29,6 +31,15 @@ def load_images(data: str, data_dir: str | None = None) -> Images:
     require_one_of(sorted(SOURCES), "problem.data", data)
     require(data_dir is None or data != "digits", "problem.data_dir", data_dir, "absent for digits, which need no files")
     return _load(data, None if data_dir is None else str(user_path(data_dir).resolve()))
+
+
+def data_files(folder: Path, data: str) -> list[Path]:
+    """Return the files in a ``data_dir`` from which the built-in problems read the data set named ``data``."""
+    if data == "csv":
+        return site_files(folder)
+    table = libsvm_file(folder / user_path(data))
+    tables = [table] if data and table.is_file() else []
+    return tables if tables and data not in SOURCES else tables + image_files(folder)
 
 
 @functools.lru_cache(maxsize=2)

@@ -14,7 +14,7 @@ from flwr_robustcomp._internal.user_files import COMPRESSED, decode_text, read_b
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.simulations.problems.limits import MAX_FEATURES, MAX_VALUES, check_size
 
-__all__ = ["PACKAGED", "load_table"]
+__all__ = ["PACKAGED", "libsvm_file", "load_table"]
 
 PACKAGED = ("breast-cancer", "digits")
 """The data sets bundled with scikit-learn: benign against malignant, 569 x 30; digits 0 to 4 against 5 to 9, 1797 x 64."""
@@ -64,11 +64,16 @@ def _packaged(data: str) -> tuple[np.ndarray, np.ndarray]:
     return features, labels
 
 
+def libsvm_file(path: Path) -> Path:
+    """Return the file of a LIBSVM data set, whose suffix may be left out."""
+    candidates = (Path(f"{path}{suffix}") for suffix in ("", ".txt", *COMPRESSED))
+    return next(filter(Path.is_file, candidates), path)
+
+
 def _libsvm(path: Path) -> tuple[np.ndarray, np.ndarray]:
     from sklearn.datasets import load_svmlight_file  # noqa: PLC0415 (as above)
 
-    candidates = (Path(f"{path}{suffix}") for suffix in ("", ".txt", *COMPRESSED))
-    path = next(filter(Path.is_file, candidates), path)
+    path = libsvm_file(path)
     allowed = "a readable LIBSVM file"
     require(path.is_file(), "problem.data", str(path), allowed)
     content = read_bytes(path)
