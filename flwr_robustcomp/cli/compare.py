@@ -115,14 +115,12 @@ def _setting(group: Group) -> tuple[int, str]:
 
 def _say_what_would_run(cells: Mapping[str, Sequence[SuiteCell]], out: Path) -> None:
     """Print how many runs of each suite remain, and how many are complete in ``out``; ``cells`` lists the runs by suite."""
-    from flwr_robustcomp.records.curves import read_curves
     from flwr_robustcomp.simulations.records.run_index import RunIndex
 
-    known = read_curves(out)
     for name, members in cells.items():
         runs = {cell.scenario.key: cell.scenario.rounds for cell in members}
         index = RunIndex(out, {cell.scenario.key: cell.scenario for cell in members})
-        done = sum(index.is_done(key, known) for key in runs)
+        done = sum(index.is_done(key) for key in runs)
         say(f"{name}: would run {len(runs) - done} of {len(runs)} runs of {max(runs.values()):,} rounds; {done} are in {out}")
 
 

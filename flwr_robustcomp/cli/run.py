@@ -65,6 +65,7 @@ def run(
     from flwr_robustcomp.simulations.records.caveats import caveats_of
     from flwr_robustcomp.simulations.records.cell_index import check_folder, in_words
     from flwr_robustcomp.simulations.records.cost import COSTS_FILE, Meter
+    from flwr_robustcomp.simulations.records.inputs import RunFiles
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.records.resolved import as_checkpointed
     from flwr_robustcomp.simulations.records.run_index import RunIndex
@@ -95,10 +96,16 @@ def run(
         say(*notes, f"would run {in_words(config.model_dump())}; record in {out / ROUNDS_FILE}")
         return
     index, runs = RunIndex(out, {config.key: config}), {config.key: as_checkpointed(config, checkpoint)}
-    if checkpoint is not None and (checkpoint / CHECKPOINT_FILE).exists() and config.key in index.lines:
-        index.reuse(runs)
-    else:
-        index.begin(runs)
+    resumes = checkpoint is not None and (checkpoint / CHECKPOINT_FILE).exists() and config.key in index.lines
+    enter = index.resume if resumes else index.begin
+    if not resumes:  # the index must go on describing the checkpoint
+        index.restore()
+    stays_current = index.is_current(config.key)  # so the folder stays as it is until this run has finished
+    if not stays_current:
+        enter(runs)
+    files = RunFiles(config)
+    observed = engine == "inprocess"
+    earlier_inputs = files.present(index.lines[config.key].inputs or ()) if resumes else {}
     with (
         interruptible(out),
         tensorboard(board, {config.key: scenario.stem}) as write,
@@ -115,7 +122,10 @@ def run(
             if record["round"] == 0:  # the configuration has now passed all checks
                 say(*notes)
             meter.tick()
-            recorder({"cell": config.key, **record})
+            if not stays_current and record["round"] < config.rounds:
+                recorder({"cell": config.key, **record})
+                if record["round"] == 1:  # for a run that resumes after an edit
+                    index.note_inputs(config.key, files.used(observed=observed))
             write(config.key, record)
             value = format_metric(metric, number(record.get(metric)))
             # A resumed run starts after its checkpoint's round.
@@ -131,14 +141,14 @@ def run(
             checkpoint=checkpoint,
             checkpoint_every=checkpoint_every,
         )
-        # After resuming with another --out, or after a crash, the early rounds exist only in the checkpoint.
-        known = {record["round"] for record in read_curves(out).get(config.key, ())}
-        for record in records:
-            if record["round"] not in known:
-                recorder({"cell": config.key, **record})
-        with Recorder(out / COSTS_FILE) as costs:
-            costs({"cell": config.key, **meter.cost()})
-    index.end(config.key, warnings)
+    if stays_current:
+        enter(runs)
+    # After resuming with another --out, or after a crash, the early rounds exist only in the checkpoint.
+    known = {record["round"] for record in read_curves(out).get(config.key, ())}
+    missing = [record for record in records if record["round"] not in known]
+    index.finish(config.key, warnings, earlier_inputs | files.used(observed=observed), missing)
+    with Recorder(out / COSTS_FILE) as costs:
+        costs({"cell": config.key, **meter.cost()})
     caveats = [f"warning: {caveat}" for caveat in caveats_of(config, index.lines[config.key], records)]
     last = records[-1]
     alarms = [record for record in records if record.get("alarm")]

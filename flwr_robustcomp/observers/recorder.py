@@ -13,7 +13,7 @@ from flwr_robustcomp.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells, 
 from flwr_robustcomp.records.record import Recorder as Lines
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.records.round_record import deployed_record
-from flwr_robustcomp.records.schema import BY_ROUND, FORMAT
+from flwr_robustcomp.records.schema import BY_ROUND, DEPLOYMENT_FORMAT
 from flwr_robustcomp.strategies.observer import Metrics, Observer
 from flwr_robustcomp.strategies.report import RoundReport
 
@@ -112,7 +112,7 @@ class Recorder(Observer):
         """Add a new run to the folder's index, and record the following rounds under it."""
         name = self._name if not self._runs else f"{self._name} {len(self._runs) + 1}"
         with Lines(self.folder / CELLS_FILE) as index:
-            index({"format": FORMAT, "cell": name, "scenario": {}, "problem": self._facts, "deployment": name})
+            index({"format": DEPLOYMENT_FORMAT, "cell": name, "scenario": {}, "problem": self._facts, "deployment": name})
         self._runs.append(name)
         self._last = {"round": 0}
 

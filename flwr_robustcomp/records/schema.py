@@ -8,15 +8,19 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_valida
 
 from flwr_robustcomp.errors import printable
 
-__all__ = ["BY_ROUND", "FORMAT", "CellLine", "CostLine", "ProblemFacts", "RoundLine", "StartLine"]
+__all__ = ["BY_ROUND", "DEPLOYMENT_FORMAT", "FORMAT", "CellLine", "CostLine", "ProblemFacts", "RoundLine", "StartLine"]
 
-FORMAT = 5
+FORMAT = 6
 """The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``; absent means 0.
 
 Format 2 adds ``node_findings`` and ``node_weights``, and format 3 findings about the root, under the node -1.
 Format 4 adds ``best_so_far`` and ``rolled_back``. Earlier readers would skip every round that has them.
 Format 5 adds a run's ``inputs``, ``warnings`` and ``failure``, without which earlier readers would show a plain figure.
+Format 6 gives each digest a second part, for which earlier releases would delete the run, and adds ``previous-runs``.
 """
+
+DEPLOYMENT_FORMAT = 5
+"""The format of a deployment's records and of a lone file. They have no digests, so readers of format 5 can go on with them."""
 
 _Count = Annotated[int, Field(ge=0, le=2**63 - 1)]
 _NodeId = Annotated[int, Field(ge=0, le=2**64 - 1)]

@@ -93,6 +93,8 @@ class Watched:
         The number of invalid lines.
     """
 
+    _inode: int | None = None
+
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         exists = (folder / ROUNDS_FILE).is_file()
@@ -119,8 +121,10 @@ class Watched:
 
     def update(self) -> None:
         """Read the records that were appended to the folder's files since the last call."""
-        if (self.folder / ROUNDS_FILE).stat().st_size < self._read:  # deleted, and begun anew
+        status = (self.folder / ROUNDS_FILE).stat()
+        if status.st_size < self._read or status.st_ino != self._inode:  # begun anew, or rewritten for a repeat
             self._forget()
+        self._inode = status.st_ino
         for line in self._appended():
             self.version += 1
             try:

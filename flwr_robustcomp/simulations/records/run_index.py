@@ -1,93 +1,201 @@
-"""Keeps a folder's results true to the user's files, and notes how each run went. A run's last line in the index counts."""
+"""Keeps a folder's results true to the user's files, and notes how each run went. A run's last line in the index counts.
+
+A kill at any moment loses no finished run. It is copied to `PREVIOUS_FOLDER` before its rounds are deleted, and that copy is
+removed only after the last round of its successor. A last round is written after the run's final line in the index.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
+import os
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
-from flwr_robustcomp._internal.files import open_regular, replacing
-from flwr_robustcomp.records.curves import CELLS_FILE, ROUNDS_FILE, Curves, read_cells
-from flwr_robustcomp.records.record import Recorder, decoded, writing
-from flwr_robustcomp.records.schema import FORMAT, CellLine
+from flwr_robustcomp._internal.files import open_regular, replacing, sync_folder
+from flwr_robustcomp.errors import require
+from flwr_robustcomp.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells, read_curves
+from flwr_robustcomp.records.record import Recorder, RoundRecord, decoded, read_records, writing
+from flwr_robustcomp.records.schema import FORMAT, CellLine, RoundLine
 from flwr_robustcomp.simulations.records.cell_index import cell_lines
-from flwr_robustcomp.simulations.records.inputs import inputs_of
+from flwr_robustcomp.simulations.records.digests import OUTDATED, differing, newest_digests, of_files
+from flwr_robustcomp.simulations.records.inputs import Inputs, checked_files
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import too_small_a_trim
 from flwr_robustcomp.strategies.report import listed
 
-__all__ = ["RunIndex"]
+__all__ = ["PREVIOUS_FOLDER", "RunIndex"]
+
+PREVIOUS_FOLDER = "previous-runs"
+"""Holds ``KEY.jsonl`` for each finished run whose repeat has not finished: its line of the index, and then its rounds."""
+
+_NO_FILES = of_files({}).partition(":")[0]  # what format 5 has for data in a folder of records
 
 _LOG = logging.getLogger(__name__)  # not Flower's, which the command line silences
 
 
 class RunIndex:
-    """The ``lines`` of the runs in the folder ``out``, and those ``scenarios`` whose inputs have ``changed``, by key."""
+    """The ``lines`` of the runs in the folder ``out``, by key, and the state of those that ``scenarios`` asks for."""
 
     def __init__(self, out: Path, scenarios: Mapping[str, Scenario]) -> None:
         self._out = out
         self._scenarios = scenarios
-        self._inputs = inputs_of(scenarios.values())
-        self.lines = {line.cell: line for line in read_cells(out)}
-        self.changed: dict[str, list[str]] = {}
-        for key, now in self._inputs.items():
-            before = self.lines[key].inputs if key in self.lines else None
-            if before is not None and before != now:
-                self.changed[key] = sorted({name for name, _ in before.items() ^ now.items()})
+        self._files = checked_files(scenarios)
+        lines = read_cells(out)
+        self.lines = {line.cell: line for line in lines}
+        self.curves = read_curves(out)  # without the rounds of runs that begin later
+        self._newest = newest_digests(lines)
+        previous = out / PREVIOUS_FOLDER
+        require(not previous.is_symlink(), str(previous), "a link", "a folder of its own")
 
-    def is_done(self, key: str, curves: Curves) -> bool:
+    def started(self) -> list[CellLine]:
+        """Return the lines of the runs that have rounds, or had them before a repeat."""
+        repeated = {path.stem for path in (self._out / PREVIOUS_FOLDER).glob("*.jsonl")}
+        return [line for key, line in self.lines.items() if key in self.curves or key in repeated]
+
+    def is_current(self, key: str) -> bool:
         """Whether a run has all its rounds, from the present code and data, and has not failed."""
-        has_failed = key in self.lines and self.lines[key].failure is not None
-        return len(curves.get(key, ())) == self._scenarios[key].rounds + 1 and key not in self.changed and not has_failed
+        return self._is_finished(key) and not self._changed(self.lines.get(key))
+
+    def is_done(self, key: str) -> bool:
+        """Whether a run is current, or will be after `restore`."""
+        return self.is_current(key) or self._restorable(key) is not None
+
+    def restore(self) -> None:
+        """Bring back the finished runs whose repeat has not finished, if their files are as they were."""
+        runs = {key: run for key in self._scenarios if (run := self._restorable(key)) and not self.is_current(key)}
+        self._delete_rounds(runs)
+        for key, (line, records) in runs.items():
+            self._write(line.model_dump(exclude_unset=True))
+            self._complete(key, records)
+            self.curves[key] = records
 
     def begin(self, runs: Mapping[str, Scenario]) -> None:
-        """Enter the runs that start now, as they will really run, and delete their rounds from other code or data."""
-        stale = self.changed.keys() & runs
-        if stale:
-            files = listed(sorted({name for key in stale for name in self.changed[key]}))
-            _LOG.warning("note: %s changed, so %d of %d runs start again", files, len(stale), len(self._scenarios))
-            self._delete_rounds(stale)  # first, so that no interruption leaves old rounds under the new digests
-        self._inputs = inputs_of(self._scenarios.values())  # their modules are imported by now
+        """Enter the runs that start now, as they will really run, and set aside the finished runs that they repeat."""
+        changed = {key: names for key in runs if (names := self._changed(self.lines.get(key)))}
+        if changed:
+            files = listed(sorted({name for names in changed.values() for name in names}))
+            _LOG.warning("note: %s changed, so %d of %d runs start again", files, len(changed), len(self._scenarios))
+        self._set_aside([key for key in runs if key in changed or self._has_last_round(key)])
         for line in cell_lines([self._scenarios[key] for key in runs], runs):
             key = line["cell"]
-            self._write(line | {"inputs": self._inputs[key], "warnings": _known_ahead(runs[key])})
+            self._write(line | {"inputs": self._present(key), "warnings": _known_ahead(runs[key])})
+
+    def resume(self, runs: Mapping[str, Scenario]) -> None:
+        """Enter the runs that go on from a checkpoint, and set aside the finished runs that they repeat."""
+        self._set_aside([key for key in runs if self._has_last_round(key)])
+        self.reuse(runs)
 
     def reuse(self, runs: Mapping[str, Scenario]) -> None:
-        """Warn of runs whose rounds are kept, although they may come from other code or data."""
+        """Enter the present digests for runs whose rounds are kept, with a warning if these may come from other files."""
         for key in filter(self.lines.__contains__, runs):
-            warnings = []
-            if self.lines[key].inputs is None:
-                warnings = _known_ahead(runs[key])
-                if self._inputs[key]:
-                    files = listed(sorted(self._inputs[key]))
-                    warnings.append(f"an older release did not record which version of {files} it ran; use another --out")
-            elif key in self.changed:
-                warnings = [f"its checkpoint is from before {listed(self.changed[key])} changed"]
-            if warnings:
-                self._amend(key, warnings, inputs=self._inputs[key])
+            line = self.lines[key]
+            inputs = self._present(key)
+            warnings = [warning for warning in line.warnings if not warning.startswith(OUTDATED)]
+            if line.inputs is None:
+                inputs = self._files[key].used(observed=False)
+                warnings += _known_ahead(runs[key])
+            unrecorded = [name for name in sorted(inputs) if line.inputs is None or line.inputs.get(name) == _NO_FILES]
+            if unrecorded:
+                files = listed(unrecorded)
+                warnings.append(f"an older release did not record which version of {files} it ran; use another --out")
+            if changed := self._changed(line):
+                warnings.append(f"its checkpoint is from before {listed(changed)} changed")
+            if inputs or warnings:
+                self._amend(key, warnings, inputs=inputs)
 
-    def end(self, key: str, warnings: Sequence[str], failure: str | None = None) -> None:
+    def note_inputs(self, key: str, inputs: Inputs) -> None:
+        """Note what an unfinished run has used so far."""
+        self._amend(key, self.lines[key].warnings, inputs=inputs)
+
+    def fail(self, key: str, warnings: Sequence[str], failure: str) -> None:
         """Note a run's warnings, and the error that ended it."""
-        if warnings or failure != self.lines[key].failure:
-            self._amend(key, warnings, failure=failure)
+        self._amend(key, [*self.lines[key].warnings, *warnings], failure=failure)
+
+    def finish(self, key: str, warnings: Sequence[str], used: Inputs, records: Sequence[RoundRecord]) -> None:
+        """Note a run's warnings and inputs, and write its remaining ``records``, among which must be the last round."""
+        present = self._files[key].present(used)
+        inputs = {name: digest for name, digest in used.items() if name in present}  # only a worker may have the others
+        warnings = [*self.lines[key].warnings, *warnings]
+        if outdated := differing(inputs, present):
+            warnings.append(OUTDATED + listed(outdated))
+        self._amend(key, warnings, inputs=inputs, failure=None)
+        self._complete(key, records)
+
+    def _has_last_round(self, key: str) -> bool:
+        return key in self.curves and self.curves[key][-1]["round"] >= self._scenarios[key].rounds
+
+    def _is_finished(self, key: str) -> bool:
+        has_failed = key in self.lines and self.lines[key].failure is not None
+        return len(self.curves.get(key, ())) == self._scenarios[key].rounds + 1 and not has_failed
+
+    def _present(self, key: str) -> Inputs:
+        recorded = self.lines[key].inputs if key in self.lines else None
+        return self._files[key].present(recorded or ())
+
+    def _changed(self, line: CellLine | None) -> list[str]:
+        if line is None or not line.inputs:
+            return []
+        return differing(line.inputs, self._files[line.cell].present(line.inputs))
+
+    def _previous(self, key: str) -> Path:
+        return self._out / PREVIOUS_FOLDER / f"{key}.jsonl"
+
+    def _restorable(self, key: str) -> tuple[CellLine, list[RoundRecord]] | None:
+        """Return the run that was set aside, if it is whole and from the present code and data."""
+        try:
+            fields, *records = read_records(self._previous(key))
+            line = CellLine.model_validate(fields)
+            for record in records:
+                RoundLine.check({"cell": key, **record})
+        except ValueError:  # there is none, or it is damaged
+            return None
+        is_whole = line.cell == key and len(records) == self._scenarios[key].rounds + 1
+        return (line, records) if is_whole and not self._changed(line) else None
+
+    def _set_aside(self, keys: Collection[str]) -> None:
+        """Delete the rounds of runs, after copying those that are finished."""
+        for key in keys:
+            if key not in self.lines or not self._is_finished(key):
+                continue
+            path = self._previous(key)
+            with writing(path):
+                path.parent.mkdir(exist_ok=True)
+                with replacing(path) as file:
+                    for record in (self.lines[key].model_dump(exclude_unset=True), *self.curves[key]):
+                        file.write(json.dumps(record).encode() + b"\n")
+                    _sync(file)
+                sync_folder(path.parent)
+        self._delete_rounds(keys)
+
+    def _complete(self, key: str, records: Sequence[RoundRecord]) -> None:
+        with Recorder(self._out / ROUNDS_FILE) as recorder:
+            for record in records:
+                recorder({"cell": key, **record})
+        with contextlib.suppress(OSError):  # there is no copy, or the folder holds others
+            self._previous(key).unlink()
+            self._previous(key).parent.rmdir()
 
     def _amend(self, key: str, warnings: Sequence[str], **fields: Any) -> None:
-        line = self.lines[key]
-        fields["warnings"] = list(dict.fromkeys([*line.warnings, *warnings]))
-        self._write(line.model_dump(exclude_unset=True) | fields | {"format": FORMAT})
+        fields["warnings"] = list(dict.fromkeys(warnings))
+        self._write(self.lines[key].model_dump(exclude_unset=True) | fields | {"format": FORMAT})
 
     def _write(self, fields: dict[str, Any]) -> None:
         line = CellLine.model_validate(fields)
-        if line != self.lines.get(line.cell):
+        inputs = line.inputs or {}
+        before = self.lines.get(line.cell)
+        # A report takes the last digest of a file in the index for the present one.
+        if before is None or line.model_dump() != before.model_dump() or differing(inputs, self._newest):
             with Recorder(self._out / CELLS_FILE) as index:
                 index(fields)
         self.lines[line.cell] = line
+        self._newest |= inputs
 
     def _delete_rounds(self, keys: Collection[str]) -> None:
         path = self._out / ROUNDS_FILE
-        if not path.exists():
+        if self.curves.keys().isdisjoint(keys):
             return
         with writing(path), replacing(path) as new, open_regular(path) as old:
             for text in old:
@@ -95,6 +203,13 @@ class RunIndex:
                     if str(decoded(text).get("cell")) in keys:
                         continue
                 new.write(text)
+            _sync(new)
+        self.curves = {key: records for key, records in self.curves.items() if key not in keys}
+
+
+def _sync(file: BinaryIO) -> None:
+    file.flush()
+    os.fsync(file.fileno())
 
 
 def _known_ahead(scenario: Scenario) -> list[str]:

@@ -23,6 +23,7 @@ from flwr_robustcomp.simulations.records.caveats import caveats_of
 from flwr_robustcomp.simulations.records.cell_index import described, read_cells
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED, as_scenarios, known_settings
+from flwr_robustcomp.simulations.records.digests import differing, newest_digests
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting, Study
 from flwr_robustcomp.simulations.scenario import Scenario
@@ -102,10 +103,10 @@ def _clean_cells(suite: Suite, point: Suite) -> list[SuiteCell]:
 
 def _with_stale_marked(index: Sequence[CellLine]) -> dict[str, CellLine]:
     """Return each run's last line, with a warning if a later run has used another version of one of its files."""
-    newest = {name: digest for line in index for name, digest in (line.inputs or {}).items()}
+    newest = newest_digests(index)
     lines = {line.cell: line for line in index}
     for key, line in lines.items():
-        stale = [name for name, digest in (line.inputs or {}).items() if digest != newest[name]]
+        stale = differing(line.inputs or {}, newest)
         if stale:
             lines[key] = line.model_copy(update={"warnings": [*line.warnings, f"it ran before {listed(stale)} changed"]})
     return lines

@@ -25,6 +25,7 @@ from flwr_robustcomp.simulations.engines.ray_workers import (
     on_every_machine,
     within,
 )
+from flwr_robustcomp.simulations.records.inputs import Inputs, RunFiles
 from flwr_robustcomp.simulations.runs.attempt import Attempt, attempt
 from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
@@ -176,11 +177,13 @@ def _run(sweep: _Sweep, key: str, config: dict[str, Any]) -> _Result:
             sweep.progress.put_nowait.remote((key, rounds.attempt, rounds.records[told:]))
             told, told_at = len(rounds.records), time.monotonic()
 
-    def run(observe: Callable[[RoundRecord], None]) -> None:
+    def run(observe: Callable[[RoundRecord], None]) -> Inputs:
         with within(sweep.folder):
             scenario = Scenario.parse(config)
             if scenario.app:
                 workspace(scenario.app, sweep.apps.get(scenario.app.path), sweep.name)
+            files = RunFiles(scenario)
             run_scenario(scenario, observe=observe)
+            return files.used()
 
     return _Result(rounds, attempt(run, observe))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
@@ -11,6 +10,7 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.records.curves import ROUNDS_FILE, Curves, Observe, read_curves
 from flwr_robustcomp.records.record import Recorder, RoundRecord, SkippedLine
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
+from flwr_robustcomp.simulations.records.inputs import Inputs, RunFiles
 from flwr_robustcomp.simulations.records.resolved import as_recorded
 from flwr_robustcomp.simulations.records.run_index import RunIndex
 from flwr_robustcomp.simulations.runs.attempt import Attempt, attempt
@@ -47,7 +47,8 @@ def run_cells(
 ) -> Curves:
     """Run many scenarios and return the round records of each, reusing complete runs that are recorded in ``out``.
 
-    A recorded run is repeated if the user's modules or data files that it used have changed.
+    A recorded run is repeated if the user's modules or data files that it used have changed. It stays in the folder
+    until the repeat has finished.
 
     Parameters
     ----------
@@ -82,11 +83,13 @@ def run_cells(
     """
     require(jobs >= 1, "jobs", jobs, "at least 1")
     cells = {scenario.key: scenario for scenario in scenarios}
-    index, known = RunIndex(out, cells), read_curves(out)
-    resumed = as_recorded(cells, [line for line in index.lines.values() if line.cell in known], out)
-    todo = {key: cell for key, cell in resumed.items() if not index.is_done(key, known)}
+    index = RunIndex(out, cells)
+    resumed = as_recorded(cells, index.started(), out)
+    todo = {key: cell for key, cell in resumed.items() if not index.is_done(key)}
     with quiet_flower():  # validation builds every strategy, and Flower's strategies log when built
         check_all(todo.values())
+    index.restore()
+    known = index.curves
     index.reuse({key: cell for key, cell in resumed.items() if key not in todo})
     if reused := sum(cell.rounds for key, cell in cells.items() if key not in todo):
         advance(reused)
@@ -95,23 +98,33 @@ def run_cells(
         failures: dict[str, Attempt] = {}
         with Recorder(out / ROUNDS_FILE) as recorder, Recorder(out / COSTS_FILE) as costs:
             seen = dict.fromkeys(todo, -1)
+            last_rounds: dict[str, list[RoundRecord]] = {}
 
-            def keep(key: str, records: list[RoundRecord]) -> None:
+            def announce(key: str, records: list[RoundRecord]) -> None:
                 new = [record for record in records if record["round"] > seen[key]]  # Ray may repeat a run
-                for record in records:
-                    recorder({"cell": key, **record})
                 for record in new:
                     seen[key] = record["round"]
                     observe(key, record)
                     if record["round"] == cells[key].rounds:
                         finished(cells[key], record)
-                advance(sum(record["round"] > 0 for record in new))
+                if new:
+                    advance(sum(record["round"] > 0 for record in new))
+
+            def keep(key: str, records: list[RoundRecord]) -> None:
+                earlier = [record for record in records if record["round"] < cells[key].rounds]
+                last_rounds[key] = [record for record in records if record["round"] == cells[key].rounds]
+                for record in earlier:
+                    recorder({"cell": key, **record})
+                announce(key, earlier)
 
             def end(key: str, result: Attempt) -> None:
-                index.end(key, result.warnings, result.failure)
+                last = last_rounds.pop(key, [])
                 if result.failure is None:
+                    index.finish(key, result.warnings, result.inputs, last)
                     costs({"cell": key, **result.cost})
+                    announce(key, last)
                 else:
+                    index.fail(key, result.warnings, result.failure)
                     failures[key] = result
 
             if jobs == 1 and ray_address is None:
@@ -143,4 +156,9 @@ def _in_one_line(failures: dict[str, str]) -> str:
 
 
 def _run_here(key: str, scenario: Scenario, keep: Keep) -> Attempt:
-    return attempt(functools.partial(run_scenario, scenario), lambda record: keep(key, [record]))
+    def run(observe: Callable[[RoundRecord], None]) -> Inputs:
+        files = RunFiles(scenario)
+        run_scenario(scenario, observe=observe)
+        return files.used()
+
+    return attempt(run, lambda record: keep(key, [record]))

@@ -1,9 +1,14 @@
 """A comparison with the user's own code: its figures are of the present files, and never hide what went wrong."""
 
+import contextlib
 import csv
+import hashlib
 import importlib
 import json
+import os
 import shutil
+import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -11,16 +16,20 @@ import pytest
 
 from flwr_robustcomp import ConfigurationError
 from flwr_robustcomp.errors import NodeError
+from flwr_robustcomp.records.curves import read_cells, read_curves
+from flwr_robustcomp.records.record import Recorder
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.comparison.compare import compare
 from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
 from flwr_robustcomp.simulations.engines.ray_session import ray_session
 from flwr_robustcomp.simulations.records.caveats import MARK
+from flwr_robustcomp.simulations.records.provenance import note_start
 from flwr_robustcomp.simulations.report.run_table import run_table
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
 from flwr_robustcomp.simulations.scenario.setup import make_strategy, too_small_a_trim
 from flwr_robustcomp.simulations.scenario.suite import Suite
+from tests.simulations.kit import ROOT, descendants, nothing_left_running, until
 from tests.support.command_line import caller
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
@@ -81,6 +90,7 @@ def project(tmp_path, monkeypatch):
     for name, text in FILES.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)  # Python misses an edit of equal size within a second
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     yield
@@ -94,7 +104,7 @@ def repeated(out=OUT):
 
 
 def edit(name, old, new):
-    Path(name).write_text(FILES[name].replace(old, new))
+    Path(name).write_text(FILES[name].replace(old, new), newline="")
     restart()
 
 
@@ -107,6 +117,8 @@ def edit(name, old, new):
         (("own_attack.py", "-x", "-2 * x"), ["attack"]),
         (("own_net.py", "nn.Linear", "nn.Tanh(), nn.Linear"), ["model"]),
         (("data/rows.csv", "5,", "500,"), list(RUNS)),
+        (("own_rule.py", "\n", "  # a note\r\n\r\n"), []),
+        (("data/rows.csv", "\n", "\r\n"), []),
         (("notes.py", "", "pass"), []),
     ],
 )
@@ -139,12 +151,163 @@ def test_an_interrupted_repeat_keeps_no_round_of_the_old_code():
     assert repeated() == (["rule"], repeated(Path("fresh"))[1])
 
 
-def test_a_process_that_still_has_the_old_code_is_refused():
-    repeated()
-    Path("own_rule.py").write_text(FILES["own_rule.py"] + "\n")
+def test_a_finished_run_outlasts_failed_repeats_unseen():
+    _, before = repeated()
+    for typo in ("maen", "men"):
+        edit("own_rule.py", "mean", typo)
+        with pytest.raises(SweepError):
+            repeated()
+        assert sum(len(section.runs) for section in read_study(OUT).sections) == len(RUNS) - 1
+    edit("own_rule.py", "", "")
+    assert repeated() == ([], before)
+    assert not any("own_rule.py" in row[-1] for row in run_table(read_study(OUT)).rows)
+    assert not (OUT / "previous-runs").exists()
+
+
+@pytest.mark.slow
+def test_an_interrupt_before_any_write_leaves_a_finished_run(monkeypatch):
+    def interrupting(write):
+        def counted(*arguments):
+            if next(countdown, None) == 0:
+                raise KeyboardInterrupt
+            write(*arguments)
+
+        return counted
+
+    rule = RUNS["rule"]
+    before = run_cells([rule], OUT)
+    monkeypatch.setattr(Recorder, "__call__", interrupting(Recorder.__call__))
+    monkeypatch.setattr(os, "replace", interrupting(os.replace))
+    for writes in range(6):  # the copy, the deletion, the index, and three rounds
+        for scale in ("7", "5"):  # the repeat, and then the way back
+            edit("scale.txt", "5", scale)
+            countdown = iter(range(writes, -1, -1))
+            with contextlib.suppress(KeyboardInterrupt):
+                run_cells([rule], OUT)
+        countdown = iter(())
+        assert run_cells([rule], OUT) == before
+    assert len((OUT / "costs.jsonl").read_text().splitlines()) == 1
+
+
+@pytest.mark.parametrize("options", [(), ("--checkpoint", "saved")])
+def test_the_command_run_keeps_a_finished_run_too(tmp_path, monkeypatch, capsys, options):
+    main = caller(tmp_path, monkeypatch, capsys)
+    Path("s.toml").write_text('nodes = 3\nrounds = 2\nstrategy = "own_rule:Rule"\nproblem = "digits"')
+    assert main("run", "s.toml", "--out", "out").returncode == 0
+    before = read_curves(OUT)
+    edit("scale.txt", "0.5", "half")
+    with contextlib.suppress(ValueError):
+        main("run", "s.toml", "--out", "out", *options)
+    assert not read_study(OUT).sections[0].runs
+    edit("scale.txt", "", "")
+    assert run_cells([Scenario.from_toml("s.toml")], OUT, observe=must_not_run) == before
+    assert main("run", "s.toml", "--out", "out").returncode == 0
+    assert read_curves(OUT) == before
+
+
+def must_not_run(key, record):
+    pytest.fail("a finished run was repeated")
+
+
+@pytest.mark.processes
+@pytest.mark.posix("finds Ray's processes in /proc")
+@pytest.mark.usefixtures("ray_dir")
+def test_a_comparison_on_ray_that_is_killed_in_a_repeat_loses_no_run():
+    base = 'base = { nodes = 3, rounds = 3, problem = { name = "least-squares", samples = 30, dimension = 4 } }'
+    Path("s.toml").write_text(f'title = "T"\nstrategies = ["own_rule:Rule"]\nbyzantine = [0]\nseeds = [0, 1, 2]\n{base}')
+    runs = [cell.scenario for cell in Suite.from_toml("s.toml").cells()]
+    before = run_cells(runs, OUT)
+    # The first round is slow enough to be reported, and the second outlasts the test.
+    stalling = "import time\npauses = [600, 1]\ndef scale(): return time.sleep(pauses.pop()) or 9.0"
+    Path("own_tools/steps.py").write_text(stalling)
+    command = [sys.executable, "-B", "-m", "flwr_robustcomp.cli", "compare", "s.toml", "--jobs", "2", "--out", "out"]
+    with nothing_left_running(), subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(ROOT)}) as driver:
+        try:
+            assert until(lambda: 2 in map(len, read_curves(OUT).values()), patience=240)
+        finally:
+            for process in (driver.pid, *descendants(driver.pid)):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(process, signal.SIGKILL)
+    assert not read_study(OUT).sections[0].runs
+    edit("own_tools/steps.py", "", "")
+    assert run_cells(runs, OUT, observe=must_not_run) == before
+
+
+OBSERVED = """
+import functools, importlib, pathlib, torch
+@functools.cache
+def total(): return sum(float(file.read_text()) for file in pathlib.Path("parts").glob("*.txt"))
+def scale():
+    count, saved = pathlib.Path("count.txt"), "state.pt"
+    count.write_text(count.read_text() + "1" if count.exists() else "")
+    torch.save(count.read_text(), saved)
+    return total() + importlib.import_module("own_" + "late".lower()).SCALE
+"""
+
+
+def test_the_inputs_are_what_a_run_reads_and_not_what_it_writes():
+    Path("parts").mkdir()
+    files = {"own_tools/steps.py": OBSERVED, "parts/a.txt": "0.1", "own_late.py": "SCALE = 0.1"}
+    runs = [RUNS["rule"], RUNS["rule"].varied(seed=1)]
+    before = {}
+    for edits in (files, {"parts/a.txt": "0.2"}, {"parts/b.txt": "0.3"}, {"own_late.py": "SCALE = 0.4"}):
+        for name, text in edits.items():
+            Path(name).write_text(text)
+        restart()
+        after = run_cells(runs, OUT)
+        assert all(after[key] != before.get(key) for key in after)
+        before = run_cells(runs, OUT, observe=must_not_run)
+
+
+def test_data_beside_the_records_count_and_a_report_does_not():
+    out = Path("data")
+    note_start(out, [])
+    repeated(out)
+    (out / "tables").mkdir()
+    for name in ("report.html", "tables/runs.csv"):
+        (out / name).touch()
+    assert repeated(out)[0] == []
+    edit("data/rows.csv", "5,", "500,")
+    assert repeated(out)[0] == list(RUNS)
+
+
+@pytest.mark.parametrize("change", [("own_rule.py", "mean", "sum"), ("scale.txt", "5", "7")])
+def test_a_run_during_which_a_file_is_edited_is_marked_and_repeated(change):
+    name, old, new = change
+    run_cells(
+        [RUNS["rule"]],
+        OUT,
+        observe=lambda _, record: record["round"] == 1 and Path(name).write_text(FILES[name].replace(old, new)),
+    )
+    assert name in run_table(read_study(OUT)).rows[0][-1]
+    restart()
+    assert "rule" in repeated()[0]
+
+
+@pytest.mark.parametrize("before_the_hook", [False, True])
+def test_a_process_that_still_has_the_old_code_is_refused(before_the_hook):
+    module = importlib.import_module("own_rule")
+    if before_the_hook:
+        sys.modules["flwr_robustcomp.simulations.records.audit"].MODULES.pop(Path(module.__file__))
+    Path("own_rule.py").write_text(FILES["own_rule.py"].replace("mean", "sum"))
     with pytest.raises(ConfigurationError, match="reload own_rule"):
         repeated()
-    importlib.reload(sys.modules["own_rule"])
+    importlib.reload(module)
+    assert repeated()[0] == list(RUNS)
+
+
+def test_the_digests_of_format_5_still_count():
+    def short(data):
+        return hashlib.sha256(data).hexdigest()[:16]
+
+    run_cells([RUNS["rule"]], OUT)
+    inputs = {name: short(Path(name).read_bytes()) for name in ("own_rule.py", "scale.txt")}
+    inputs["data"] = short(b"rows.csv" + short(Path("data/rows.csv").read_bytes()).encode())
+    (OUT / "cells.jsonl").write_text(json.dumps(read_cells(OUT)[-1].model_dump() | {"format": 5, "inputs": inputs}))
+    assert "rule" not in repeated()[0]
+    edit("own_rule.py", "\n", "  # a note\n")
+    assert repeated()[0] == []
+    edit("scale.txt", "5", "7")
     assert repeated()[0] == ["rule"]
 
 
@@ -190,6 +353,8 @@ def test_an_exception_fails_its_run_alone_and_a_warning_marks_its_figure():
 def test_exceptions_and_warnings_come_back_from_ray():
     with ray_session(None, num_cpus=2):
         check_failures_and_warnings(jobs=2)
+        run_cells([RUNS["rule"]], OUT, jobs=2)
+        assert {"scale.txt", "rule.txt"} & read_cells(OUT)[-1].inputs.keys() == {"scale.txt"}
         with pytest.raises(NodeError, match="slip") as caught:
             run_scenario(RUNS["attack"].varied(attack="own_attack:Labels"), engine="ray", num_workers=1)
         with collecting_warnings() as warnings:
