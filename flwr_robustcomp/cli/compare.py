@@ -55,6 +55,7 @@ def compare_command(
     """Compare all combinations of strategies, compressors, attacks, Byzantine counts and seeds."""
     from flwr_robustcomp.records.curves import ROUNDS_FILE
     from flwr_robustcomp.records.tensorboard import tensorboard
+    from flwr_robustcomp.simulations.apps.versions import with_recorded_app
     from flwr_robustcomp.simulations.comparison.compare import compare, load_suite
     from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
     from flwr_robustcomp.simulations.records.provenance import note_start
@@ -66,6 +67,7 @@ def compare_command(
     values = assignments("set", changes or [])
     with quiet_flower(), collecting_warnings() as warnings:  # validation reads the data, and builds every run's strategy
         loaded = {path.stem: load_suite(or_example(path), values) for path in suites}
+        loaded = {name: with_recorded_app(suite, out, record=False) for name, suite in loaded.items()}
         cells = {name: suite.cells() for name, suite in loaded.items()}
     require(len(loaded) == len(suites), "suites", [p.stem for p in suites], "files of different names")
     total = sum({cell.scenario.key: cell.scenario.rounds for members in cells.values() for cell in members}.values())

@@ -7,6 +7,7 @@ import math
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -61,6 +62,7 @@ def trial_command(
     """Measure what your own Flower app gains and loses with the plugin, and print the diff that adds it."""
     from flwr_robustcomp.flower.apps import parse_run_config
     from flwr_robustcomp.records.curves import read_curves
+    from flwr_robustcomp.simulations.apps.versions import with_recorded_app
     from flwr_robustcomp.simulations.comparison.compare import compare
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.report import report
@@ -76,6 +78,7 @@ def trial_command(
     app["node_config"] = [parse_run_config([text], "node-config") for text in node_config or ()]
     say(f"Running the first round of {folder.name} as it is ...")
     trial = plan(app, nodes, seeds, search=search, root_partition=root_partition)
+    trial = replace(trial, suite=with_recorded_app(trial.suite, out))
     failure = None
     with interruptible(out, resumes=True):
         note_start(out, sys.argv[1:], {SUITE: trial.suite})

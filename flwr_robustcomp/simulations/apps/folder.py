@@ -26,10 +26,12 @@ from pathlib import Path
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
 from flwr_robustcomp.simulations.apps.copies import close_logs, copy_writable, make_folder, remove_copy, restore, try_link
+from flwr_robustcomp.simulations.records import digests
 from flwr_robustcomp.simulations.scenario import RunConfig, load_toml
 from flwr_robustcomp.simulations.scenario.flower_app import DESCRIBING, FlowerApp
 
 __all__ = [
+    "CONTENTS",
     "Manifest",
     "Workspace",
     "archive",
@@ -39,6 +41,9 @@ __all__ = [
     "remove_workspaces_of",
     "workspace",
 ]
+
+CONTENTS: dict[str, str] = {}
+"""For each `digest` that this process has taken, that of the same files without comments and line ends."""
 
 _COLLECT_SECONDS = 3.0
 _TOOLING = (".git", ".flwr", ".idea", ".vscode", ".*_cache", ".*.swp", ".DS_Store", "__pycache__", "node_modules")
@@ -90,11 +95,15 @@ def _entries(folder: Path) -> Iterator[Path]:
 def digest(folder: Path, ignore: Path | None = None) -> str:
     """Hash the names and contents of the app's files, except Markdown, logs, diffs and the file ``ignore``."""
     total = hashlib.sha256()
+    files = {}
     for path in _entries(folder):
         if path.is_file() and path != ignore and path.suffix not in (".md", ".log", ".out", ".diff"):
             with path.open("rb") as file:
                 total.update(os.fsencode(path.relative_to(folder)) + hashlib.file_digest(file, "sha256").digest())
-    return total.hexdigest()[:16]
+            files[path.relative_to(folder).as_posix()] = digests.of_file(path)
+    exact = total.hexdigest()[:16]
+    CONTENTS[exact] = digests.of_files(files).partition(":")[2]
+    return exact
 
 
 def archive(folder: Path) -> bytes:

@@ -14,6 +14,7 @@ from flwr_robustcomp.records.curves import Curves, Observe, read_cells, read_cur
 from flwr_robustcomp.records.record import writing
 from flwr_robustcomp.records.schema import CellLine
 from flwr_robustcomp.simulations.apps.survey import resolve
+from flwr_robustcomp.simulations.apps.versions import with_recorded_app
 from flwr_robustcomp.simulations.comparison.plots import Line, Panel, draw
 from flwr_robustcomp.simulations.comparison.summary import Row, curves_of, headline, summarize, worst_cases
 from flwr_robustcomp.simulations.records.caveats import MARK, caveats_of
@@ -93,7 +94,7 @@ def compare(
     SweepError
         If some runs failed. Its ``findings`` are those of the others.
     """
-    suites = {name: _resolved(suite) for name, suite in suites.items()}
+    suites = {name: with_recorded_app(_resolved(suite), out) for name, suite in suites.items()}
     scenarios = [cell.scenario for suite in suites.values() for cell in suite.cells()]
     try:
         curves = run_cells(
