@@ -41,12 +41,10 @@ SETUPS = {
     "trained-recommender": Setup(),
     "lstm": Setup(steps=10),
     "small-transformer": Setup(steps=10),
-    "mlp": Setup(
-        (*SERVERS, "longer-4", "longer-10", "fed-trimmed-avg", "bits-1/32", "undefended-1/4", "nncodec-3-0", "nncodec-12-0")
-    ),
+    "mlp": Setup((*SERVERS, "longer-4", "fed-trimmed-avg", "undefended-auto", "nncodec-3-0", "nncodec-12-0")),
     "cnn": Setup(),
-    "resnet18": Setup((*SERVERS, "bits-1/8", "nncodec-5-0"), seeds=1),
-    "minilm": Setup((*SERVERS, "longer-4", "longer-8"), seeds=1),
+    "resnet18": Setup((*SERVERS, "nncodec-5-0"), seeds=1),
+    "minilm": Setup((*SERVERS, "longer-4"), seeds=1),
     "distilgpt2": Setup(seeds=1),
     "keras-cnn": Setup(steps=10),
     "peft-lora": Setup(steps=3),
@@ -54,8 +52,8 @@ SETUPS = {
     "vae": Setup(),
     "vit": Setup(steps=4, seeds=1),
     "long-run": Setup(steps=10),
-    "from-scratch": Setup(("default", "auto", "bits-1/8")),
-    "devices": Setup((*BASELINES, "auto", "fed-trimmed-avg", "bits-1/8", "held-1/8")),
+    "from-scratch": Setup(("default", "auto"), seeds=1),
+    "devices": Setup((*BASELINES, "auto", "fed-trimmed-avg", "held-auto")),
 }
 
 NNCODEC_SETTINGS = ("3-0", "4-0", "12-0", "3-2", "2-2.5", "1-3")

@@ -72,8 +72,8 @@ PLUGIN: dict[str, dict[str, Any]] = {
     **{name: {} for name in LONGER},
     "strict": {"robustcomp.strategy.strict": True},
     **{f"bits-1/{n}": {"robustcomp.bits": 1 / n} for n in (2, 4, 8, 16, 32)},
-    "held-1/8": {"robustcomp.bits": 1 / 8, "robustcomp.downlink.initial_arrays": "benchmarks.pretrained.tasks:initial_mlp"},
-    "undefended-1/4": {"robustcomp.bits": 1 / 4, "robustcomp.strategy.trim": 0},
+    "held-auto": {"robustcomp.bits": "auto", "robustcomp.downlink.initial_arrays": "benchmarks.pretrained.tasks:initial_mlp"},
+    "undefended-auto": {"robustcomp.bits": "auto", "robustcomp.strategy.trim": 0},
     **COMPRESSORS,
     **{
         name: {f"robustcomp.strategy.{key}": value for key, value in variant.items()}

@@ -153,7 +153,9 @@ def test_the_apps_strategy_never_sees_a_skipped_round():
 def test_an_adaptive_server_optimiser_gets_two_bits(flowers, caplog):
     step = {} if flowers else {"step": {"name": "adam", "step_size": 0.001}}
     federation = Federation(drift(0.001), bits="auto", **step)
-    federation.run({"w": WEIGHTS}, 2, strategy=configured_strategy(FedAdam(eta=0.001) if flowers else FedAvg(), federation.config))
+    federation.run(
+        {"w": WEIGHTS}, 2, strategy=configured_strategy(FedAdam(eta=0.001) if flowers else FedAvg(), federation.config)
+    )
     assert bits(federation, 2)[0] == pytest.approx(2, rel=0.02)
     assert caplog.text.count("bits rise") == 1
 
@@ -225,7 +227,9 @@ def test_the_log_has_the_real_saving_and_the_costly_array_early_and_at_the_end(c
 
 
 @pytest.mark.parametrize(
-    "table", [{"bits": "auto", "error_feedback": True}, {"compressor.adaptive": True}, {"bits": "Auto"}, {"downlink.bits": 5}], ids=str
+    "table",
+    [{"bits": "auto", "error_feedback": True}, {"compressor.adaptive": True}, {"bits": "Auto"}, {"downlink.bits": 5}],
+    ids=str,
 )
 def test_a_bad_setting_gets_one_line(table):
     with pytest.raises(ConfigurationError, match=r"^[^\n]* must be [^\n]*, got [^\n]*$"):

@@ -283,11 +283,15 @@ def test_they_stay_where_sampled_nodes_only_undo_each_others_differences():
 def test_what_needs_two_bits_gets_them_with_one_line(feature, caplog):
     strategy = {"strict": feature == "strict"}
     small = feature == "large enough"
-    federation = Federation((lambda model, *_: {"w": 0.9 * model["w"]}) if small else regression(), compressor=QUARTER, strategy=strategy)
+    federation = Federation(
+        (lambda model, *_: {"w": 0.9 * model["w"]}) if small else regression(), compressor=QUARTER, strategy=strategy
+    )
     stock = FedAvg(fraction_evaluate=0.0)
     if feature == "privacy":
         stock = DifferentialPrivacyServerSideFixedClipping(stock, 1e-4, 10.0, 5)
-    federation.run({"w": noise(0).reshape(-1, 1)} if small else START, 3, strategy=configured_strategy(stock, federation.config))
+    federation.run(
+        {"w": noise(0).reshape(-1, 1)} if small else START, 3, strategy=configured_strategy(stock, federation.config)
+    )
     assert [feature in line for line in caplog.messages if "bits rise" in line] == [True]
     assert not federation.faults
     assert bits(federation, 1)[0] == pytest.approx(2, rel=0.03)

@@ -15,12 +15,20 @@ from flwr_robustcomp.compressors.coding.masks import Floats, Integers
 
 __all__ = ["affordable_folds", "next_folds", "sampled_places", "spread"]
 
-_NOISE = 0.2
-_HEAD_START = 8
-"""Round t may add noise of variance (`_NOISE` spread)^2 / (t + `_HEAD_START`).
+_NOISE = 0.4
+"""The noise of a run of any length stays below this share of the weights' spread."""
 
-The total grows with the logarithm of the rounds. So the server need not know their number, and a run that is extended has the
-curve of one that was planned longer.
+_HEAD_START = 4
+"""After round t, the share sqrt((1 + h) / (t + h)) of that variance is left, where h is this number.
+
+So the server need not know how many rounds will come, and a run that is extended has the curve of one that was planned longer.
+"""
+
+_REPEATED_NOISE = 0.05
+"""The same limit for k times the part of a step that repeats the last one.
+
+Its noise builds up to about that size before later signs cancel it. The limit is far lower, because the arrays that move
+steadily, such as heads and vocabularies, have no later layer that would average their noise out.
 """
 
 _SLACK = 1.5
@@ -46,27 +54,35 @@ def spread(weights: Floats) -> float:
     return float(high - low) / _DECILE_RANGE
 
 
-def affordable_folds(weight_spread: float, step: float, round_: int) -> float:
-    """Return the folds whose noise uses up a round's budget. ``step`` is the root mean square by which the weights move.
+def affordable_folds(weight_spread: float, step: float, repeated: float, round_: int) -> float:
+    """Return the most folds within the budget of a round from the second on.
 
-    Nothing is known of an array that has not moved, so it does not fold.
+    ``step`` is the root mean square by which the weights move, and ``repeated`` that of the part that repeats. Nothing is
+    known of an array that has not moved, so it does not fold.
     """
     if not step > 0:
         return 1.0
     room = _NOISE * weight_spread / step
-    return 1 + room * room / (round_ + _HEAD_START)
+    folds = 1 + room * room * (_share_left(round_ - 1) - _share_left(round_))
+    if repeated > 0:
+        folds = min(folds, _REPEATED_NOISE * weight_spread / repeated)
+    return max(1.0, folds)
 
 
-def next_folds(folds: int, affordable: float, most: int, round_: int) -> int:
-    """Return an array's folds in a round, given its last ones. They are a power of two, or ``most``.
+def _share_left(round_: int) -> float:
+    return math.sqrt((1 + _HEAD_START) / (round_ + _HEAD_START))
 
-    Rounds with other folds cannot be compared. So folds rise only in even rounds, and the next round tests them.
+
+def next_folds(folds: int, affordable: float, most: int, *, tested: bool) -> int:
+    """Return an array's next folds, given its last ones. They are a power of two, or ``most``.
+
+    Rounds with other folds cannot be compared. So folds rise further only after a second round has ``tested`` them.
     """
     if affordable >= most:
         level = most
     else:
         level = 1 << int(math.log2(affordable))
-    if level > folds and round_ % 2 == 0:
+    if level > folds and (tested or folds == 1):
         return level
     if folds > _SLACK * affordable:
         return level

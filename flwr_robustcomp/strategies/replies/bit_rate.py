@@ -14,14 +14,14 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise import budget
-from flwr_robustcomp.compressors.arraywise.folding import LIFETIME, MOST_FOLDS, PACE, Subspace, most_folds_of
+from flwr_robustcomp.compressors.arraywise.folding import MOST_FOLDS, PACE, Subspace, most_folds_of
 from flwr_robustcomp.compressors.coding.values import as_tensor
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.strategies.replies.reading import ArrayReading, Reading
+from flwr_robustcomp.strategies.replies.reading import Reading, Trace
 from flwr_robustcomp.strategies.report import listed
 
 __all__ = ["BitRate", "Step"]
@@ -36,9 +36,6 @@ _MOST_UNDONE = 0.3
 At a lasting share of about 1/2, each round adds as much noise as it corrects, and training stalls. Beyond that it diverges.
 """
 
-_LEAST_OPPOSITION = 0.25
-"""The two updates' cosine must also be below minus this, because a long update can undo a very short one by chance."""
-
 _GROWTH = 2.0
 """An update has grown if it is so many times as long as its node's last."""
 
@@ -46,10 +43,9 @@ _SHORTEST_PAUSE = 8
 """If several updates grow or fail, nothing folds for as many rounds as the run has had, and at least for so many."""
 
 _SLOW_PACE = 1
-"""The phases of a round if momentum or late replies carry over. They lose the coordinates whose signs are drawn anew."""
+"""The phases of a round if momentum or late replies carry over. They lose the coordinates whose signs are renewed."""
 
 _Folds = Annotated[int, Field(ge=1, le=MOST_FOLDS)]
-_Phase = Annotated[int, Field(ge=0, lt=2**32)]
 
 
 class Step(NamedTuple):
@@ -59,14 +55,6 @@ class Step(NamedTuple):
     norm: float
     learning_rate: float
     carries_over: bool  # into later rounds
-
-
-class _Folded(NamedTuple):
-    """An array in the last step, as in its `ArrayReading`."""
-
-    folds: _Folds
-    centre: list[FiniteFloat]
-    norm: FiniteFloat
 
 
 class _Stored(TypedRecord):
@@ -91,9 +79,9 @@ class BitRate:
 
     most_folds: _Folds = MOST_FOLDS  # 1 if the run needs two bits
     folds: Mapping[str, _Folds] = field(default_factory=dict)  # that the budget allows in the next round
-    phase: _Phase = 0  # of the next round
-    last_step: Mapping[str, _Folded] = field(default_factory=dict)
-    last_phase: _Phase = 0
+    phase: Annotated[int, Field(ge=0, lt=2**32)] = 0  # of the next round
+    traces: Mapping[str, Trace] = field(default_factory=dict)  # of the last step
+    repetitions: Mapping[str, FiniteFloat] = field(default_factory=dict)  # averages, in which the latest counts half
     undone_shares: Mapping[str, float] = field(default_factory=dict)  # the averages that `_MOST_UNDONE` limits
     overshot: tuple[str, ...] = ()
     norms: Mapping[int, float] = field(default_factory=dict)  # of the last `Reading`
@@ -131,11 +119,11 @@ class BitRate:
         """Apply the guards to the replies to a folded step. Also return whether the round may take its own step."""
         rate = replace(self, norms=reading.norms)
         uses_feedback = reading.phase != self.phase  # such updates have no gain, and grow with their residuals
-        if not self.last_step or uses_feedback or reading.round_ <= self.paused_until:
+        folded = [name for name, trace in self.traces.items() if trace.folds > 1]
+        if not folded or uses_feedback or reading.round_ <= self.paused_until:
             return rate, True
 
-        kept_signs = 1 - (self.phase - self.last_phase) / LIFETIME
-        shares = {name: _share_undone(last, reading.arrays.get(name), kept_signs) for name, last in self.last_step.items()}
+        shares = {name: reading.arrays[name].undone for name in folded if name in reading.arrays}
         averages = {name: (self.undone_shares.get(name, 0.0) + share) / 2 for name, share in shares.items()}
         rate = replace(rate, undone_shares=averages)
         overshot = [name for name, average in averages.items() if average > _MOST_UNDONE and name not in self.overshot]
@@ -157,16 +145,34 @@ class BitRate:
         """Note a round's step, and choose the signs and the folds of the next round."""
         if self.most_folds == 1:
             return self
-        last_step = {
-            name: _Folded(array.folds, array.centre.tolist(), array.norm)
-            for name, array in reading.arrays.items()
-            if array.folds > 1 and reading.round_ >= self.paused_until
-        }
+        traces = {name: array.trace for name, array in reading.arrays.items()}
+        if reading.round_ < self.paused_until:
+            traces = {}
         pace = _SLOW_PACE if step.carries_over else PACE
-        rate = replace(self, phase=(self.phase + pace) % 2**32, last_step=last_step, last_phase=reading.phase)
+        rate = replace(self, phase=(self.phase + pace) % 2**32, traces=traces)
         if not packing.adaptive or not reading.mean_norm > 0:
             return rate
-        return replace(rate, folds=_within_budget(reading, step, min(packing.folds, self.most_folds)))
+        return rate._within_budget(reading, step, min(packing.folds, self.most_folds))
+
+    def _within_budget(self, reading: Reading, step: Step, most: int) -> Self:
+        """Choose each array's next folds. Whatever has lengthened the step, such as momentum, also adds to its noise."""
+        amplification = max(step.learning_rate, step.norm / reading.mean_norm)
+        model = wire.shared_tensors(step.model)
+        next_round = reading.round_ + 1
+        repetitions = dict(self.repetitions)
+        folds = {}
+        for name, array in reading.arrays.items():
+            if array.repetition is not None:
+                latest = min(max(array.repetition, -1.0), 1.0)
+                repetitions[name] = (repetitions.get(name, latest) + latest) / 2
+            repetition = repetitions.get(name, 1.0)  # the worst, until two rounds have been compared
+            repeated = repetition * step.learning_rate * array.step
+            weights = model[name]
+            sample = weights.take(as_tensor(budget.sampled_places(weights.numel()))).double().numpy()
+            affordable = budget.affordable_folds(budget.spread(sample), amplification * array.step, repeated, next_round)
+            most_here = min(most, most_folds_of(weights.shape))
+            folds[name] = budget.next_folds(array.trace.folds, affordable, most_here, tested=array.repetition is not None)
+        return replace(self, folds=folds, repetitions=repetitions)
 
     def downlink(self, packing: Packing) -> dict[str, Arraywise]:
         """Return, by array name, the compressors that send a change of the model within the last step's subspace.
@@ -177,8 +183,9 @@ class BitRate:
             return {}
         two_bits = Arraywise(seed=packing.compressor.seed)
         compressors = {name: two_bits for name, folds in self.folds.items() if folds > 1}
-        for name, last in self.last_step.items():
-            compressors[name] = two_bits.within(Subspace(last.folds, self.last_phase, by_array=(last.folds,)))
+        for name, trace in self.traces.items():
+            if trace.folds > 1:
+                compressors[name] = two_bits.within(Subspace(trace.folds, trace.phase, by_array=(trace.folds,)))
         return compressors
 
     def state(self) -> RecordDict:
@@ -201,33 +208,3 @@ class BitRate:
                 f"{_RECORD!r} must be what a checkpoint leaves: {printable(one_line(error), 300)}"
             ) from error
         return replace(rate, most_folds=stored.most_folds)
-
-
-def _within_budget(reading: Reading, step: Step, most: int) -> dict[str, int]:
-    """Return each array's folds in the next round. Whatever has lengthened the step, such as momentum, adds to its noise."""
-    amplification = max(step.learning_rate, step.norm / reading.mean_norm)
-    model = wire.shared_tensors(step.model)
-    next_round = reading.round_ + 1
-    folds = {}
-    for name, array in reading.arrays.items():
-        weights = model[name]
-        sample = weights.take(as_tensor(budget.sampled_places(weights.numel()))).double().numpy()
-        affordable = budget.affordable_folds(budget.spread(sample), amplification * array.step, next_round)
-        folds[name] = budget.next_folds(array.folds, affordable, min(most, most_folds_of(weights.shape)), next_round)
-    return folds
-
-
-def _share_undone(last: _Folded, now: ArrayReading | None, kept_signs: float) -> float:
-    """Return how much of an array's last update the nodes agree on undoing; 0 unless they clearly oppose it.
-
-    Steps also undo each other where the nodes differ and are sampled. But only amplified noise is the same for all nodes. So
-    this compares the medians, in units of a whole update.
-    """
-    if now is not None and now.is_exact:  # the nodes find the array ruined, and replace it
-        return 1.0
-    if now is None or now.folds != last.folds or now.centre.size != len(last.centre) or kept_signs <= 0:
-        return 0.0
-    opposition = -float(now.centre @ last.centre) / kept_signs
-    if opposition > _LEAST_OPPOSITION * last.norm * now.norm > 0:
-        return opposition / last.norm / last.norm
-    return 0.0

@@ -8,13 +8,14 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Self, cast
+from typing import Annotated, NamedTuple, Self, cast
 
 import numpy as np
+from pydantic import Field, FiniteFloat
 
 from flwr_robustcomp.compressors import Arraywise, Payload
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
-from flwr_robustcomp.compressors.arraywise.folding import Folding, can_fold
+from flwr_robustcomp.compressors.arraywise.folding import LIFETIME, MOST_FOLDS, Folding, can_fold
 from flwr_robustcomp.compressors.arraywise.form import Coded
 from flwr_robustcomp.compressors.arraywise.planes import Doubles
 from flwr_robustcomp.compressors.by_array import PackedArrays
@@ -23,22 +24,33 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason
 
-__all__ = ["ArrayReading", "Reading"]
+__all__ = ["ArrayReading", "Reading", "Trace"]
 
 _MOST_BLOCKS = 4
 _BLOCK_STRIDE = 16
 _SAMPLE = 1024
 """About so many folded coordinates stand for an array. They come from a few blocks, which lie at least that stride apart."""
 
+_LEAST_OPPOSITION = 0.25
+"""An update undoes another only at a cosine below minus this, because a long one can undo a very short one by chance."""
+
+
+class Trace(NamedTuple):
+    """An array's updates in a sample of its folded coordinates."""
+
+    folds: Annotated[int, Field(ge=1, le=MOST_FOLDS)]
+    phase: Annotated[int, Field(ge=0, lt=2**32)]
+    centre: list[FiniteFloat]  # the median of each coordinate
+    norm: FiniteFloat  # the median norm
+
 
 class ArrayReading(NamedTuple):
     """The typical update of an array that can fold."""
 
-    folds: int
+    trace: Trace
     step: float  # the root mean square that the nodes' mean would have without folding, in the rows that a node trains
-    centre: Doubles  # the median of each sampled folded coordinate
-    norm: float  # of an update in these coordinates
-    is_exact: bool  # whether most nodes send the array exactly, although they were asked to fold it
+    repetition: float | None  # the cosine between their mean and the last; None if the folds have changed
+    undone: float  # the share of the last update that the nodes agree on undoing
 
 
 @dataclass(frozen=True)
@@ -56,8 +68,16 @@ class Reading:
 
     @classmethod
     @np.errstate(all="ignore")  # an update that overflows counts as the longest
-    def take(cls, round_: int, screened: Screened, expected: RoundRequest, folding: Folding, attackers: int) -> Self:
-        """Measure updates that all lie in the subspace of ``folding``."""
+    def take(
+        cls,
+        round_: int,
+        screened: Screened,
+        expected: RoundRequest,
+        folding: Folding,
+        attackers: int,
+        last: Mapping[str, Trace],
+    ) -> Self:
+        """Measure updates that all lie in the subspace of ``folding``, and compare them with those of the ``last`` step."""
         layout = expected.layout
         compressor = cast("Arraywise", expected.spans[0].compressor)
         payloads = {
@@ -76,19 +96,18 @@ class Reading:
         by_size = sorted(payloads.values(), key=lambda payload: len(payload.body))
         trained = np.array([_trained_entries(compressor.coded(payload)) for payload in payloads.values()])  # (m, arrays)
         steps = np.median(array_norms / np.sqrt(trained.clip(min=1)), axis=0) / gains
-        shares = np.ones(len(gains))
+        mean_norms = np.median(array_norms, axis=0)
         arrays = {}
         for array, sample in _samples(compressor, by_size, folding):
-            centre = np.median(sample, axis=0)
-            norm = float(np.median(np.linalg.norm(sample, axis=1)))
-            shares[array] = _share_in_mean(sample, centre, norm)
+            name = layout.compressed[array].name
             folds = folding.subspace.by_array[array] if array in folding.arrays else 1
-            step = float(shares[array] * steps[array])
-            is_exact = array in folding.subspace.unfolded
-            arrays[layout.compressed[array].name] = ArrayReading(folds, step, centre, norm, is_exact)
-        mean_norm = math.hypot(*(shares * np.median(array_norms, axis=0)))
+            arrays[name] = _read_array(sample, folds, folding.subspace.phase, float(steps[array]), last.get(name))
+            if array in folding.subspace.unfolded:  # after a folded step, the nodes have found it ruined
+                arrays[name] = arrays[name]._replace(undone=1.0)
+            if steps[array] > 0:
+                mean_norms[array] *= arrays[name].step / steps[array]
         typical = compressor.coded(by_size[len(by_size) // 2])
-        return cls(round_, layout, folding.subspace.phase, attackers, norms, arrays, mean_norm, typical)
+        return cls(round_, layout, folding.subspace.phase, attackers, norms, arrays, math.hypot(*mean_norms), typical)
 
 
 def _trained_entries(update: Coded) -> Doubles:
@@ -113,10 +132,27 @@ def _samples(compressor: Arraywise, payloads: Sequence[Payload], folding: Foldin
         yield array, np.nan_to_num(sample).astype(np.float64)
 
 
-def _share_in_mean(sample: Doubles, centre: Doubles, norm: float) -> float:
-    """Estimate the norm of the mean over that of one update: 1 if all agree, and 1 / sqrt(m) if they are unrelated.
+def _read_array(sample: Doubles, folds: int, phase: int, node_step: float, last: Trace | None) -> ArrayReading:
+    """Measure an array in a sample of m updates, whose typical root mean square is ``node_step``.
 
-    The mean itself would shrink if attackers cancelled it. They can only tilt the direction along which this measures.
+    The mean itself would shrink if attackers cancelled it. They can only tilt the directions along which this measures.
     """
-    common = np.median(sample @ centre) / np.linalg.norm(centre)
-    return float(np.clip(np.nan_to_num(common / norm), len(sample) ** -0.5, 1))
+    m, size = sample.shape
+    centre = np.median(sample, axis=0)
+    norm = float(np.median(np.linalg.norm(sample, axis=1)))
+    along_centre = np.nan_to_num(np.median(sample @ centre) / np.linalg.norm(centre) / norm)
+    share_in_mean = float(np.clip(along_centre, m**-0.5, 1))  # from unrelated updates to equal ones
+    reading = ArrayReading(Trace(folds, phase, centre.tolist(), norm), share_in_mean * node_step, None, 0.0)
+    if last is None or last.folds != folds or len(last.centre) != size:
+        return reading
+    kept_signs = 1.0 if folds == 1 else 1 - (phase - last.phase) / LIFETIME
+    if kept_signs <= 0 or not (norm * last.norm > 0 and any(last.centre)):
+        return reading
+
+    product = float(np.median(sample @ last.centre)) / kept_signs
+    reading = reading._replace(repetition=product / math.hypot(*last.centre) / (share_in_mean * norm))
+    # Means also undo each other where the nodes differ and are sampled. But only amplified noise is the same for all nodes,
+    # so the share is one of a whole update.
+    if -product > _LEAST_OPPOSITION * last.norm * norm:
+        return reading._replace(undone=-product / last.norm / last.norm)
+    return reading

@@ -48,7 +48,7 @@ class Savings:
         }
         for array in np.flatnonzero(sizes):
             name = layout.compressed[array].name
-            folds = reading.arrays[name].folds if name in reading.arrays else 1
+            folds = reading.arrays[name].trace.folds if name in reading.arrays else 1
             rate = f"at {planes / folds:.3g} bits" if quantised[array] else "sent exactly"
             groups.setdefault(rate, {})[name] = sizes[array]
         totals = {rate: sum(group.values()) for rate, group in groups.items()}

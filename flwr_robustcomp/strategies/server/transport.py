@@ -258,7 +258,7 @@ class Transport:
         if not can_fold_model(expected.layout.shapes):
             receiver.use_two_bits("the model has no array that is large enough for fewer")
         folding = Folding(expected.layout.shapes, compressor.seed, align(screened, expected, compressor))
-        return Reading.take(receiver.round_, screened, expected, folding, attackers)
+        return Reading.take(receiver.round_, screened, expected, folding, attackers, receiver.rate.traces)
 
     def admits_step(self, reading: Reading) -> bool:
         """Unfold the arrays whose noise seems to do harm; return False if the round's updates would add to that harm."""
