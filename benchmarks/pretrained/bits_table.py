@@ -11,6 +11,9 @@ from benchmarks.pretrained.training import LONGER
 
 Run = dict[str, Any]
 
+LATER = 3
+"""The first of the later rounds. The second still carries the first step to the nodes."""
+
 HEADER = (
     "| app | server | seeds | accuracy | loss | share of two bits' fall | minus two bits ± standard error "
     "| fewer bytes, later | fewer bytes, whole run | notes |\n"
@@ -85,6 +88,6 @@ def row(app: str, runs: list[Run], baselines: list[Run]) -> str:
     server = runs[0]["server"]
     if runs[0]["attack"] != "none":
         server += f" under {runs[0]['attack']}"
-    savings = [_fewer_bytes(runs, first_round=2), _fewer_bytes(runs, first_round=1)]
+    savings = [_fewer_bytes(runs, first_round=LATER), _fewer_bytes(runs, first_round=1)]
     cells = [app, server, str(len(runs)), *_quality(runs, baselines), *savings, _notes(runs)]
     return f"| {' | '.join(cells)} |"

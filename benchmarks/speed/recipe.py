@@ -57,9 +57,9 @@ class _Subclass(FedAvg):
 
 
 _UPLINK = {"robustcomp.downlink": "dense"}  # so that nodes without a state can answer two rounds
-_QUARTER = {"robustcomp.bits": 0.25}
+_AUTO = {"robustcomp.bits": "auto"}
 _STRATEGIES = {
-    "0.25 bits": lambda: configured_strategy(FedAvg(), _UPLINK | _QUARTER),
+    "auto": lambda: configured_strategy(FedAvg(), _UPLINK | _AUTO),
     "default": lambda: configured_strategy(FedAvg(), _UPLINK),
     "strict": lambda: configured_strategy(FedAvg(), _UPLINK | {"robustcomp.strategy.strict": True}),
     "drive": lambda: Settings.from_run_config({"robustcomp.compressor": "drive"}).make_strategy(),
@@ -94,7 +94,7 @@ RUN_METHOD = (
 def server(quick: bool) -> Section:
     """Measure `aggregate_train` of the default and of Flower's strategies."""
     tables = []
-    cases = {name: {"strategy": name} for name in ("FedAvg", "default", "0.25 bits", "strict")}
+    cases = {name: {"strategy": name} for name in ("FedAvg", "default", "auto", "strict")}
     for model, nodes in _QUICK.items() if quick else _SERVER_FEDERATIONS:
         tables.append(_runs(f"{model}, {nodes} replies", cases, model=model, nodes=nodes))
     model, nodes = next(iter(_QUICK.items() if quick else _SERVER_FEDERATIONS))
@@ -135,7 +135,7 @@ def _rounds(quick: bool, timed: str) -> list[Table]:
     drive = {"robustcomp.compressor": "drive", "robustcomp.downlink": "replica"}
     cases = {
         "default": {"table": {}},
-        "0.25 bits": {"table": _QUARTER},
+        "auto": {"table": _AUTO},
         "drive with replica": {"table": drive},
         "FedAvg": {"table": None},
     }
@@ -277,7 +277,7 @@ def server_step(
         def aggregate() -> tuple[int, float, int]:
             with quiet_flower():
                 result, _ = server_.aggregate_train(server_round, replies)
-            if result is None or (strategy in ("default", "0.25 bits") and server_.reports[-1].rejected):
+            if result is None or (strategy in ("default", "auto") and server_.reports[-1].rejected):
                 raise RuntimeError(f"{strategy} did not take all replies")
             return layout.dim, sent, len(clipped_sums)
 

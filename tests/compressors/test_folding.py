@@ -11,7 +11,7 @@ import torch
 from flwr.app import Array
 
 from flwr_robustcomp import Arraywise, ByShape, ConfigurationError, Downlink, NonZeros, Packing, kernels, wire
-from flwr_robustcomp.compressors.arraywise.folding import LIFETIME, Folding, Subspace
+from flwr_robustcomp.compressors.arraywise.folding import LIFETIME, PACE, Folding, Subspace
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays
 from flwr_robustcomp.compressors.implicit_gram import ImplicitGram, rough_dots
 from flwr_robustcomp.errors import WireError
@@ -36,7 +36,7 @@ def hard_matrix(seed):
 
 
 def round_trips(q, x, count):
-    independent = [q.for_round(LIFETIME * draw) for draw in range(count)]
+    independent = [q._with("seed", 1000 * q.seed + draw) for draw in range(count)]
     return torch.stack([q.decompress(q.compress(x)) for q in independent])
 
 
@@ -69,10 +69,10 @@ def test_a_large_array_takes_the_bits_and_a_small_one_keeps_two(bits):
 
 
 @pytest.mark.parametrize("age", [0, 1, 4, LIFETIME])
-def test_one_sign_in_eight_is_drawn_anew_in_each_phase(age):
+def test_one_sign_in_eight_is_renewed_in_each_phase(age):
     then, now = (Folding((SQUARE,), 0, Subspace(8, phase, by_array=(8,))) for phase in (3, 3 + age))
     x = then.sketch(gaussian(0, math.prod(SQUARE)).numpy())
-    assert np.square(now.fold(x)).sum() / np.square(x).sum() == pytest.approx(1 - age / LIFETIME * 7 / 8, abs=0.01)
+    assert np.square(now.fold(x)).sum() / np.square(x).sum() == pytest.approx(1 - age / LIFETIME, abs=0.01)
 
 
 @pytest.mark.parametrize("target", kernels.available())
@@ -81,6 +81,27 @@ def test_the_rows_have_signs_of_their_own_in_either_layout(shape, target):
     with kernels.using(target):
         sketched = Folding((shape,), 0, Subspace(8, 3, by_array=(8,))).sketch(np.ones(math.prod(shape))).reshape(shape)
     assert len(np.unique(sketched, axis=0)) > 0.9 * len(sketched)
+
+
+@pytest.mark.parametrize("seed", range(effort(4, 60)))
+def test_the_noise_of_a_repeated_update_cancels_after_k_renewals(seed):
+    rng = np.random.default_rng(seed)
+    shape, k, first = tuple(rng.integers(50, 300, 2).tolist()), 2 ** (1 + seed % 5), int(rng.integers(1000))
+    x = gaussian(seed, math.prod(shape)).numpy()
+    foldings = [Folding((shape,), seed, Subspace(k, first + PACE * round_, by_array=(k,))) for round_ in range(2 * k)]
+    np.testing.assert_allclose(np.mean([folding.sketch(x) for folding in foldings], axis=0), x, atol=1e-4)
+
+
+@pytest.mark.parametrize("earlier", [1, 4, 8, 16])
+def test_momentum_carries_over_whatever_its_folds_were(earlier):
+    x = gaussian(0, math.prod(SQUARE)).numpy()
+    then, now = (
+        Folding((SQUARE,), 0, Subspace(16, 3, by_array=(earlier,))),
+        Folding((SQUARE,), 0, Subspace(16, 4, by_array=(8,))),
+    )
+    carried = now.carry(then.sketch(2 * x), now.sketch(x))
+    assert carried @ x / (x @ x) == pytest.approx(2, rel=0.1)
+    assert np.linalg.norm(carried) < 1.2 * np.linalg.norm(now.sketch(2 * x))
 
 
 @pytest.mark.parametrize("seed", range(effort(10, 200)))
@@ -96,8 +117,8 @@ def test_folding_takes_no_more_bytes_than_two_bits_but_for_its_header(seed):
     [
         (Subspace(8), torch.float32, "e2b4c4d67260f1c8"),
         (Subspace(8), torch.float64, "fa4707ec1866f07a"),
-        (OFFER, torch.float32, "AAA"),
-        (OFFER, torch.float64, "BBB"),
+        (OFFER, torch.float32, "2e38d2aeb85276b3"),
+        (OFFER, torch.float64, "f98b48d0f0f92859"),
     ],
 )
 def test_the_bytes_and_the_decoded_values_are_the_same_everywhere(target, offer, dtype, digest):

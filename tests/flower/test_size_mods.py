@@ -13,7 +13,7 @@ from tests.support.federation import Federation, descend, noise
 MODEL = {"w": noise(0), "temperature": np.array(1.5, np.float32), "steps": np.array(3), "empty": np.zeros(0, np.float32)}
 TABLES = {
     "default": {},
-    "below one bit": {"bits": 0.25},
+    "below one bit": {"compressor": {"bits": 0.25}},
     "initial arrays": {"downlink": {"initial_arrays": True}},
     "signs": {"compressor": "l1-sign", "downlink": "auto"},
     "each array": {"compressor": "l1-sign", "granularity": "array", "downlink": "replica"},

@@ -10,6 +10,9 @@ from flwr_robustcomp import Checkpointed, wire
 from tests.releases import folded, stored
 from tests.releases.conftest import V8, since, unpack
 
+ALL_STEPS = pytest.approx([folded.ROUNDS] * len(folded.SHAPES), abs=0.5)
+"""Other signs give other noise, so a run need not repeat the release's model."""
+
 
 @pytest.fixture(params=since(V8))
 def expected(request, tmp_path):
@@ -40,12 +43,12 @@ def test_a_checkpoint_trains_on_even_if_it_stops_again(expected, tmp_path):
         result = folded.run(Checkpointed(strategy, tmp_path / "checkpoint"), rounds)
         assert [report.round_ for report in strategy.reports] == [rounds]
         check_folded_rounds(strategy)
-    assert result["steps"] == pytest.approx(expected["new"]["steps"], rel=0.1)
+    assert result["steps"] == ALL_STEPS
 
 
 @pytest.mark.slow
 def test_pickled_strategies_train(expected, tmp_path):
     for name in ("new", "used"):
         strategy = pickle.loads((tmp_path / f"{name}.pickle").read_bytes())
-        assert folded.run(strategy, folded.ROUNDS)["steps"] == pytest.approx(expected[name]["steps"], rel=0.1), name
+        assert folded.run(strategy, folded.ROUNDS)["steps"] == ALL_STEPS, name
         check_folded_rounds(strategy)

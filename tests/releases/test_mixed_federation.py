@@ -6,7 +6,7 @@ import pytest
 
 from flwr_robustcomp import __version__
 from tests.releases import peer
-from tests.releases.conftest import BESIDE, V2_TRIAL, V4, sample_since, since
+from tests.releases.conftest import BESIDE, V2_TRIAL, V4, V8, sample_since, since
 
 pytestmark = BESIDE
 
@@ -44,12 +44,20 @@ def test_the_federation_trains_and_every_node_gets_the_model(running, other, nam
         assert [[node for node in run["ids"] if str(node) in line] for line in lines] == older
 
 
+@pytest.mark.parametrize("other", sample_since(V8))
+def test_new_nodes_fold_for_an_older_server(running, other):
+    run = running(other).call("serve", "bits = 0.25", 3, 4)
+    assert run["faults"] == [] and not any(run["resent"])
+    assert run["server"] < 0.7
+    assert "robustcomp/arraywise/2" in run["forms"]
+
+
 @pytest.mark.parametrize("remote", [peer.NODES, 2], ids=["other clients", "mixed clients"])
 @pytest.mark.parametrize("other", sample_since(V2_TRIAL))
 def test_older_nodes_train_with_a_server_below_one_bit(running, other, remote):
-    run = running(other).serve("", remote, 4, only_on_server="bits = 0.25")
+    run = running(other).serve("", remote, 12, only_on_server='bits = "auto"')
     assert run["faults"] == []
-    assert run["server"] < 0.7  # these nodes train in all directions, and four rounds reach two thirds of them
+    assert run["server"] < 0.25
     assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
     assert not any(run["resent"][1:])
 

@@ -284,13 +284,17 @@ def test_what_needs_two_bits_gets_them_with_one_line(feature, caplog):
     strategy = {"strict": feature == "strict"}
     small = feature == "large enough"
     federation = Federation(
-        (lambda model, *_: {"w": 0.9 * model["w"]}) if small else regression(), compressor=QUARTER, strategy=strategy
+        (lambda model, *_: {name: 0.9 * w for name, w in model.items()}) if small else regression(),
+        compressor=QUARTER,
+        strategy=strategy,
     )
     stock = FedAvg(fraction_evaluate=0.0)
     if feature == "privacy":
         stock = DifferentialPrivacyServerSideFixedClipping(stock, 1e-4, 10.0, 5)
     federation.run(
-        {"w": noise(0).reshape(-1, 1)} if small else START, 3, strategy=configured_strategy(stock, federation.config)
+        {str(i): noise(i, shape=(48, 64)) for i in range(8)} if small else START,
+        3,
+        strategy=configured_strategy(stock, federation.config),
     )
     assert [feature in line for line in caplog.messages if "bits rise" in line] == [True]
     assert not federation.faults

@@ -144,7 +144,7 @@ _UPDATE, _QSGD = {"reply": "update"}, {"compressor.name": "qsgd"}
 PATHS: dict[str, Path] = {
     "FedAvg": Path(new.FedAvg),
     "FedAvg, large model": Path(new.FedAvg, shape=(128, 130)),
-    "FedAvg, half a bit": Path(new.FedAvg, settings={"bits": 0.5}, shape=(128, 512)),
+    "FedAvg, half a bit": Path(new.FedAvg, settings={"compressor.bits": 0.5}, shape=(128, 512)),
     "FedAvg, control variates": Path(new.FedAvg, control=True),
     "FedAvg, qsgd": Path(new.FedAvg, settings=_QSGD),
     "FedAvg, updates": Path(new.FedAvg, settings=_UPDATE),

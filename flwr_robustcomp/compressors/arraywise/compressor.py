@@ -93,7 +93,7 @@ class Arraywise(ShapeAware):
     With error feedback, the scale minimises the error instead, and ``bits`` should be at least 2. A node whose local training
     converges within a round corrects each error a second time, and at one bit the error can then grow.
 
-    Below one bit, large arrays are first folded k = ceil(2 / bits) times, into a random subspace that the nodes share, and
+    Below one bit, arrays are first folded up to k = ceil(2 / bits) times, into a random subspace that the nodes share, and
     then get two bits. The update is multiplied by k, so it is unbiased, with the variance `omega`, and decodes about sqrt(k)
     times too long. With error feedback it is only projected, which is a contraction with 1/k of the `delta` of two bits.
 
@@ -236,7 +236,7 @@ class Arraywise(ShapeAware):
 
     @property
     def phase(self) -> int:
-        """The round's `Subspace.phase`. A residual lies outside the last subspace, so error feedback draws all signs anew."""
+        """The round's `Subspace.phase`. A residual lies outside the last subspace, so error feedback renews all signs."""
         if self.least_error:
             return self.round_ * LIFETIME % 2**32
         if self.offered is None:

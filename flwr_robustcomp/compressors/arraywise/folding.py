@@ -98,6 +98,11 @@ class _Rows(NamedTuple):
         return cls(number, width, folded_width, shares_signs=number >= 16 * width)
 
     @property
+    def strips(self) -> int:
+        """The number of strips of a row."""
+        return math.ceil(self.width / self.folded_width)
+
+    @property
     def patterns(self) -> int:
         """The number of rows that have signs of their own."""
         return 1 if self.shares_signs else self.number
@@ -248,16 +253,16 @@ class Folding:
         folded = np.split(y, blocks_of(self.folded_shapes).edges[1:-1])
         return zip(range(len(self.shapes)), whole, folded, strict=True)
 
-    @functools.cached_property
-    def _draws(self) -> list[tuple[int, int]]:
+    def _draws(self, rows: _Rows) -> list[tuple[int, int]]:
         """For each turn, the number of its random signs, and a bit for each strip that flips them.
 
-        A run of 64 folded columns has the turn (row + run) % `LIFETIME`.
+        A run of 64 folded columns has the turn (row + run) % `LIFETIME`. Each number of strips has random signs of its own,
+        because `carry` needs the subspaces of different folds to be independent.
         """
         renewals = [(self.subspace.phase + turn) // LIFETIME for turn in range(LIFETIME)]
         if self.subspace.version == 2:
             return [(_FIRST_DRAW + renewal, 0) for renewal in renewals]
-        return [(_FIRST_DRAW, _walsh_function(renewal % MOST_FOLDS)) for renewal in renewals]
+        return [(_FIRST_DRAW + rows.strips, _walsh_function(renewal % MOST_FOLDS)) for renewal in renewals]
 
     def _add(self, x: Floats, y: Floats, rows: _Rows, *, unfolds: bool) -> None:
         """Add the signed strips of an array x to y, from the first strip on; or else add y to each strip, with its signs."""
@@ -265,12 +270,12 @@ class Folding:
         folded = y.reshape(rows.number, rows.folded_width)
         kernel = kernels.kernel(f"add_folded_f{8 * x.itemsize}")
         if kernel is not None:
-            draws = np.array([(signs_seed(self.seed, draw), flips) for draw, flips in self._draws], np.uint64)
+            draws = np.array([(signs_seed(self.seed, draw), flips) for draw, flips in self._draws(rows)], np.uint64)
             sides = (rows.number, rows.width, rows.folded_width)
             kernel(*map(kernels.address, (matrix, folded, draws)), LIFETIME, *sides, rows.patterns, unfolds)
             return
         starts = range(0, rows.width, rows.folded_width)
-        rows_at_once = math.ceil(_SIGNS_AT_ONCE / (rows.width + WORD * len(starts)))
+        rows_at_once = math.ceil(_SIGNS_AT_ONCE / (rows.width + WORD * rows.strips))
         for first in range(0, rows.number, rows_at_once):
             batch = slice(first, first + rows_at_once)
             patterns = range(1) if rows.shares_signs else range(rows.number)[batch]
@@ -284,16 +289,17 @@ class Folding:
 
     def _signs(self, rows: _Rows, patterns: range) -> npt.NDArray[np.int8]:
         """Return the signs of some consecutive rows, shape (strips, patterns, folded columns padded to whole runs)."""
-        strips = math.ceil(rows.width / rows.folded_width)
+        strips = rows.strips
         runs = math.ceil(rows.folded_width / WORD)
         shape = (len(patterns), strips, runs, WORD)
         offset = patterns.start * strips * runs * WORD
         turns = np.add.outer(np.array(patterns), np.arange(runs)) % LIFETIME
         signs = np.empty(shape, np.int8)
-        for draw, flips in set(self._draws):
+        draws = self._draws(rows)
+        for draw, flips in set(draws):
             drawn = random_signs(self.seed, draw, math.prod(shape), first=offset).reshape(shape)
             factors = np.array([-1 if flips >> strip & 1 else 1 for strip in range(strips)], np.int8)
-            is_in_turn = np.array([each == (draw, flips) for each in self._draws])[turns]
+            is_in_turn = np.array([each == (draw, flips) for each in draws])[turns]
             np.copyto(signs, drawn * factors[:, None, None], where=is_in_turn[:, None, :, None])
         return signs.reshape(len(patterns), strips, -1).swapaxes(0, 1)
 

@@ -46,7 +46,7 @@ class Savings:
         groups = {
             "sent exactly": {slot.name: float(math.prod(slot.sides) * slot.dtype.itemsize) for slot in layout.uncompressed}
         }
-        for array in np.flatnonzero(sizes):
+        for array in np.flatnonzero(sizes).tolist():
             name = layout.compressed[array].name
             folds = reading.arrays[name].trace.folds if name in reading.arrays else 1
             rate = f"at {planes / folds:.3g} bits" if quantised[array] else "sent exactly"

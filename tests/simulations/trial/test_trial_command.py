@@ -41,7 +41,7 @@ def test_a_recipe_that_fails_costs_no_other_its_verdict(tmp_path, monkeypatch, c
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("columns", "setting"), [(1, '"auto"'), (1024, "1")])
+@pytest.mark.parametrize(("columns", "setting"), [(1, '"auto"'), (1024, None)])
 def test_a_trial_finds_the_fewest_bits_that_keep_the_quality(columns, setting, tmp_path, monkeypatch, capsys):
     wide = {  # the loss depends on some of the columns
         'np.loadtxt("data/target.txt")': "np.random.default_rng(99).normal(size=(128, 1024)).astype('f')",
@@ -55,7 +55,9 @@ def test_a_trial_finds_the_fewest_bits_that_keep_the_quality(columns, setting, t
     result = caller(tmp_path, monkeypatch, capsys)("trial", str(write_app(tmp_path, wide)), *options)
     assert result.returncode == 0, result.stderr
     assert len([*tmp_path.glob("out/*-bits.diff")]) == 2
-    assert [line[1:] for line in result.stdout.splitlines() if "robustcomp.bits" in line] == [f"robustcomp.bits = {setting}"]
+    assert [line[1:] for line in result.stdout.splitlines() if "robustcomp.bits" in line] == (
+        [f"robustcomp.bits = {setting}"] if setting else []
+    )
 
 
 def test_an_attacker_is_among_the_nodes_that_the_strategy_chooses(tmp_path):
