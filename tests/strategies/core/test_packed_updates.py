@@ -40,6 +40,23 @@ def test_all_blocks_give_the_exact_cosines_and_a_sample_about_those(compressor, 
             np.testing.assert_allclose(cosines, rows @ units[0][witnesses].T, atol=tolerance)
 
 
+@pytest.mark.parametrize("m", [3, 70])
+def test_the_signs_that_two_folded_rounds_share_stand_for_all(m):
+    rng = np.random.default_rng(0)
+    layout = Layout.of({"w": torch.zeros(128, 512)})
+    common = rng.standard_normal(layout.dim)
+    rounds = []
+    for round_ in (2, 1):
+        spans = Packing(Arraywise(0.5)).spans(layout, round_)
+        payloads = [
+            compress_spans(torch.tensor(common + row).float(), spans, rng) for row in rng.standard_normal((m, layout.dim))
+        ]
+        rounds.append(PackedUpdates(layout, spans, payloads, np.ones((m, 1))))
+    strata = draw_blocks(rounds[0].folding.folded_shapes, np.ones(1, bool), layout.dim, rng, m)
+    present, past = cosines_with_witnesses(rounds, np.array([0]), strata)
+    assert past.mean() == pytest.approx(present[1:].mean(), rel=0.1)
+
+
 def test_many_updates_are_decoded_a_few_at_a_time():
     rng = np.random.default_rng(0)
     layout = Layout.of({"w": torch.zeros(5, 4096)})
