@@ -105,7 +105,7 @@ def _show(options: argparse.Namespace, app: str, server: str, attack: str, seeds
 
 
 def _show_attacked(options: argparse.Namespace, app: str) -> None:
-    """Find the worst attack on `auto` on the first seed, and repeat it on the others."""
+    """Find the worst attack on `auto` on the first seed, and repeat it on the others, as well as the worst on two bits."""
     seeds = _seeds(options, app)
 
     def accuracy(attack: str) -> float:
@@ -115,7 +115,8 @@ def _show_attacked(options: argparse.Namespace, app: str) -> None:
         return 0.0 if is_ruined(runs[0]) else runs[0]["accuracy"]
 
     _show(options, app, "default", WORST_AT_TWO_BITS, seeds)
-    _show(options, app, "auto", worst_attack(accuracy), seeds)
+    for attack in dict.fromkeys([WORST_AT_TWO_BITS, worst_attack(accuracy)]):
+        _show(options, app, "auto", attack, seeds)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

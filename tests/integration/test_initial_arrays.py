@@ -143,9 +143,11 @@ def test_new_nodes_of_a_resumed_run_start_from_their_arrays(file, tmp_path):
     def saved(strategy):
         return Checkpointed(strategy, tmp_path / "run")
 
-    federation_with([file] * 3, bits=0.5).run(START, 3, wrap=saved)
-    resumed = federation_with([file] * 3, bits=0.5)
-    np.testing.assert_equal(resumed.run(START, 5, wrap=saved), federation_with([file] * 3, bits=0.5).run(START, 5))
+    federation_with([file] * 3, compressor={"bits": 0.5}).run(START, 3, wrap=saved)
+    resumed = federation_with([file] * 3, compressor={"bits": 0.5})
+    np.testing.assert_equal(
+        resumed.run(START, 5, wrap=saved), federation_with([file] * 3, compressor={"bits": 0.5}).run(START, 5)
+    )
     assert downloaded(resumed, 0) < DENSE / 16
 
 

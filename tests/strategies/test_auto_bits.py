@@ -97,6 +97,16 @@ def test_nor_are_the_rows_that_nobody_trains():
     assert folds(federation, 2) <= (2,)
 
 
+def test_an_embedding_is_measured_in_the_rows_that_train():
+    def fit(model, node, round_):
+        model["w"][300:364] += np.float32(0.02) * noise(node, round_, shape=(64, 256))
+        return model
+
+    federation = Federation(fit, bits="auto")
+    federation.run({"w": noise(0, shape=(512, 256))}, 4)
+    assert folds(federation, 4) >= (16,)
+
+
 @pytest.mark.parametrize("shape", [(2048, 32), (2704, 128)])
 def test_both_layouts_of_a_layer_get_the_same_folds(shape):
     federation = Federation(drift(0.004), bits="auto")

@@ -278,20 +278,22 @@ class Arraywise(ShapeAware):
             payload.notes["subspace"] = Subspace() if _is_drive(payload) else _subspace_in(payload.scalars, payload.body)
         return cast("Subspace", payload.notes["subspace"])
 
-    def moved(self, payload: Payload, subspace: Subspace, scale: float = 1.0) -> Payload:
-        """Repack ``scale`` times a payload of any round in a subspace of this one. An array's first folding gets the gain."""
-        writer = self.for_round(int(payload.scalars[1])) if self.is_own(payload) else self
-        source = writer.form(payload)
+    def moved(self, payload: Payload, subspace: Subspace) -> Payload:
+        """Repack a payload in another subspace. An array gets the gain if it is folded for the first time."""
+        source = self.form(payload)
         target = self._form(payload.shape, source.dtype, subspace)
+        if self.is_own(payload) and target.folding.overlaps(source.folding).min() == 1:  # only the header differs
+            return Payload(payload.shape, payload.dtype, *self._write(target, self.coded(payload)))
+        return self.repack(as_numpy(self.decode(payload)), payload, subspace)
+
+    def repack(self, x: Floats, source: Payload, subspace: Subspace) -> Payload:
+        """Like `moved`, for a multiple x of what a payload of any round has decoded to."""
+        target = self._form(source.shape, dtype_name(source.dtype), subspace)
         exact = set(subspace.unfolded)
-        if self.is_own(payload):
-            coded = writer.coded(payload)
-            if writer is self and scale == 1 and target.folding.overlaps(source.folding).min() == 1:
-                return Payload(payload.shape, payload.dtype, *self._write(target, coded))
-            exact.update(coded.exact.keys() - target.folding.arrays)
-        x = scale * np.nan_to_num(as_numpy(writer.decode(payload)))
-        unbiased = set(target.folding.arrays).difference(source.folding.arrays)
-        return Payload(payload.shape, payload.dtype, *self._serialise(target, x, exact, unbiased))
+        if self.is_own(source):
+            exact.update(self.coded(source).exact.keys() - target.folding.arrays)
+        unbiased = set(target.folding.arrays).difference(self.form(source).folding.arrays)
+        return Payload(source.shape, source.dtype, *self._serialise(target, np.nan_to_num(x), exact, unbiased))
 
     def _asked(self, shapes: Sequence[Sequence[int]]) -> Subspace:
         """Return the round's subspace for an update without exact arrays. An offer for another model folds nothing."""

@@ -6,12 +6,13 @@ Every figure of an array is a median over the nodes, so a minority cannot move i
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import compress
 from typing import Annotated, NamedTuple, Self, cast
 
 import numpy as np
-from pydantic import Field, FiniteFloat
+from pydantic import Field, FiniteFloat, NonNegativeInt
 
 from flwr_robustcomp.compressors import Arraywise, Payload
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
@@ -40,6 +41,7 @@ class Trace(NamedTuple):
 
     folds: Annotated[int, Field(ge=1, le=MOST_FOLDS)]
     phase: Annotated[int, Field(ge=0, lt=2**32)]
+    starts: list[NonNegativeInt]  # of the sampled blocks, within the array
     centre: list[FiniteFloat]  # the median of each coordinate
     norm: FiniteFloat  # the median norm
 
@@ -49,7 +51,7 @@ class ArrayReading(NamedTuple):
 
     trace: Trace
     step: float  # the root mean square that the nodes' mean would have without folding, in the rows that a node trains
-    repetition: float | None  # the cosine between their mean and the last; None if the folds have changed
+    repetition: float | None  # the cosine between their mean and the last, or 1 if unknown; None if the folds have changed
     undone: float  # the share of the last update that the nodes agree on undoing
 
 
@@ -93,19 +95,23 @@ class Reading:
         if len(payloads) <= 2 * attackers:
             return cls(round_, layout, folding.subspace.phase, attackers, norms, {})
 
-        by_size = sorted(payloads.values(), key=lambda payload: len(payload.body))
-        trained = np.array([_trained_entries(compressor.coded(payload)) for payload in payloads.values()])  # (m, arrays)
+        updates = [*map(compressor.coded, payloads.values())]
+        trained = np.array([*map(_trained_entries, updates)])  # (m, arrays)
         steps = np.median(array_norms / np.sqrt(trained.clip(min=1)), axis=0) / gains
         mean_norms = np.median(array_norms, axis=0)
+        sampler = _Sampler(compressor, [*payloads.values()], folding)
         arrays = {}
-        for array, sample in _samples(compressor, by_size, folding):
-            name = layout.compressed[array].name
-            folds = folding.subspace.by_array[array] if array in folding.arrays else 1
-            arrays[name] = _read_array(sample, folds, folding.subspace.phase, float(steps[array]), last.get(name))
+        for array, slot in enumerate(layout.compressed):
+            if not can_fold(slot.sides):
+                continue
+            name = slot.name
+            sample, trace = sampler.read(array, last.get(name))
+            arrays[name] = _read_array(sample, trace, float(steps[array]), last.get(name))
             if array in folding.subspace.unfolded:  # after a folded step, the nodes have found it ruined
                 arrays[name] = arrays[name]._replace(undone=1.0)
             if steps[array] > 0:
                 mean_norms[array] *= arrays[name].step / steps[array]
+        by_size = sorted(payloads.values(), key=lambda payload: len(payload.body))
         typical = compressor.coded(by_size[len(by_size) // 2])
         return cls(round_, layout, folding.subspace.phase, attackers, norms, arrays, math.hypot(*mean_norms), typical)
 
@@ -118,36 +124,52 @@ def _trained_entries(update: Coded) -> Doubles:
     return np.add.reduceat(rows.lengths * update.rows, rows.firsts, dtype=float)
 
 
-def _samples(compressor: Arraywise, payloads: Sequence[Payload], folding: Folding) -> Iterator[tuple[int, Doubles]]:
-    """Yield the index of each array that can fold, and the updates in a sample that its folded size chooses, shape (m, n)."""
-    factors = np.ones((len(payloads), len(folding.shapes)))
-    windows = PackedArrays(compressor, payloads, folding.shapes).windows(factors, np.dtype(np.float32))
-    for array, length in enumerate(blocks_of(folding.folded_shapes).bodies.lengths.tolist()):
-        if not can_fold(folding.shapes[array]):
-            continue
-        stride = MAX_BLOCK * max(_BLOCK_STRIDE, math.ceil(length / MAX_BLOCK / _MOST_BLOCKS))
-        ranges = [slice(start, min(start + MAX_BLOCK, length)) for start in range(0, length, stride)]
+class _Sampler:
+    """Decodes a few blocks of each array. It takes those that most nodes send, because most rows of an embedding are idle."""
+
+    def __init__(self, compressor: Arraywise, payloads: Sequence[Payload], folding: Folding) -> None:
+        self._folding = folding
+        self._blocks = blocks_of(folding.folded_shapes)
+        senders = np.count_nonzero([compressor.coded(payload).sent for payload in payloads], axis=0)
+        self._is_common = 2 * senders > len(payloads)
+        factors = np.ones((len(payloads), len(folding.shapes)))
+        self._windows = PackedArrays(compressor, payloads, folding.shapes).windows(factors, np.dtype(np.float32))
+
+    def read(self, array: int, last: Trace | None) -> tuple[Doubles, Trace]:
+        """Return the sampled updates, shape (m, n), and their trace. The blocks stay the same while they can be compared."""
+        subspace = self._folding.subspace
+        folds = subspace.by_array[array] if array in self._folding.arrays else 1
+        length = int(self._blocks.bodies.lengths[array])
+        all_starts = range(0, length, MAX_BLOCK)
+        starts = []
+        if last is not None and last.folds == folds and last.norm > 0:
+            starts = sorted({start for start in last.starts if start in all_starts})
+        if not starts:
+            common = [*compress(all_starts, self._is_common[self._blocks.arrays == array])] or [*all_starts]
+            starts = common[:: max(_BLOCK_STRIDE, math.ceil(len(common) / _MOST_BLOCKS))]
+        ranges = [slice(start, min(start + MAX_BLOCK, length)) for start in starts]
         thinning = sum(part.stop - part.start for part in ranges) // _SAMPLE | 1  # odd, so as to reach all columns
-        sample = np.hstack([values[:, ::thinning] for values in windows.at(array, ranges)])
-        yield array, np.nan_to_num(sample).astype(np.float64)
+        parts = [np.nan_to_num(values[:, ::thinning]) for values in self._windows.at(array, ranges)]
+        sample = np.hstack(parts, dtype=np.float64)
+        norm = float(np.median(np.linalg.norm(sample, axis=1)))
+        return sample, Trace(folds, subspace.phase, starts, np.median(sample, axis=0).tolist(), norm)
 
 
-def _read_array(sample: Doubles, folds: int, phase: int, node_step: float, last: Trace | None) -> ArrayReading:
+def _read_array(sample: Doubles, trace: Trace, node_step: float, last: Trace | None) -> ArrayReading:
     """Measure an array in a sample of m updates, whose typical root mean square is ``node_step``.
 
     The mean itself would shrink if attackers cancelled it. They can only tilt the directions along which this measures.
     """
-    m, size = sample.shape
-    centre = np.median(sample, axis=0)
-    norm = float(np.median(np.linalg.norm(sample, axis=1)))
+    folds, phase, _, centre, norm = trace
     along_centre = np.nan_to_num(np.median(sample @ centre) / np.linalg.norm(centre) / norm)
-    share_in_mean = float(np.clip(along_centre, m**-0.5, 1))  # from unrelated updates to equal ones
-    reading = ArrayReading(Trace(folds, phase, centre.tolist(), norm), share_in_mean * node_step, None, 0.0)
-    if last is None or last.folds != folds or len(last.centre) != size:
+    share_in_mean = float(np.clip(along_centre, len(sample) ** -0.5, 1))  # from unrelated updates to equal ones
+    reading = ArrayReading(trace, share_in_mean * node_step, None, 0.0)
+    if last is None or last.folds != folds:
         return reading
     kept_signs = 1.0 if folds == 1 else 1 - (phase - last.phase) / LIFETIME
-    if kept_signs <= 0 or not (norm * last.norm > 0 and any(last.centre)):
-        return reading
+    has_common_rows = len(last.centre) == len(centre) and norm * last.norm > 0 and any(last.centre)
+    if kept_signs <= 0 or not has_common_rows:
+        return reading._replace(repetition=1.0)
 
     product = float(np.median(sample @ last.centre)) / kept_signs
     reading = reading._replace(repetition=product / math.hypot(*last.centre) / (share_in_mean * norm))

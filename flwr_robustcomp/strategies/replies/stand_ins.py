@@ -175,9 +175,10 @@ class StandIns:
 
     def _repacked(self, update: Update, x: Tensor, left: float) -> Update:
         compressor = self._now.spans[0].compressor
-        if isinstance(compressor, Arraywise) and compressor.offered and compressor.is_own(update.payloads[0]):
-            unfolded = compressor.subspace_of(update.payloads[0]).unfolded
-            payloads = [compressor.moved(update.payloads[0], compressor.offered._replace(unfolded=unfolded), left)]
+        if isinstance(compressor, Arraywise) and compressor.offered:
+            (payload,) = update.payloads
+            subspace = compressor.offered._replace(unfolded=compressor.subspace_of(payload).unfolded)
+            payloads = [compressor.repack((x * left).numpy(), payload, subspace)]
         else:
             pairs = zip(self._now.spans, update.payloads, strict=True)
             spans = [replace(span, compressor=_repacking(span.compressor, payload)) for span, payload in pairs]
