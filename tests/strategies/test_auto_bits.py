@@ -159,6 +159,29 @@ def test_the_server_suspects_its_noise_if_several_nodes_change_at_once(factor, c
     assert not any(report.findings or report.trimmed for report in federation.strategy.reports)
 
 
+def test_an_array_that_becomes_small_beside_the_others_has_not_overshot():
+    def fit(model, node, round_):
+        frozen = {"body": model["body"]} if round_ < 3 else {}
+        return drift(0.001)(model, node, round_) | {"body": model["body"] * np.float32(1.00001)} | frozen
+
+    federation = Federation(fit, nodes=3, bits="auto")
+    federation.run({"body": noise(0, shape=(1100, 1024)), "head": WEIGHTS[:16]}, 3)
+    assert folds(federation, 2) == (1, 2)
+    assert not federation.faults
+
+
+def test_the_signs_change_even_if_the_apps_strategy_keeps_its_models_to_itself():
+    class Keeping(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            means.append(values(super().aggregate_train(server_round, replies)[0])["w"])
+            return None, None
+
+    means = []
+    federation = Federation(drift(0.01, own=0), compressor={"bits": 0.5}, downlink="dense")
+    federation.run({"w": WEIGHTS}, 8, strategy=configured_strategy(Keeping(fraction_evaluate=0.0), federation.config))
+    assert (np.mean(means, axis=0) - WEIGHTS - 0.01 * noise(1, shape=SHAPE)).std() < 0.005
+
+
 def test_longer_folded_updates_are_not_taken_for_a_change_of_the_nodes():
     federation = Federation(drift(0.001, own=0.3), nodes=3, bits="auto")
     federation.run({"w": WEIGHTS, "bias": WEIGHTS[0]}, 5)

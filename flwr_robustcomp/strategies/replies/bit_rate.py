@@ -141,12 +141,14 @@ class BitRate:
             return rate.paused(reading.round_, max(reading.round_, _SHORTEST_PAUSE), why), False
         return rate, True
 
-    def after_step(self, packing: Packing, reading: Reading, step: Step) -> Self:
-        """Note a round's step, and choose the signs and the folds of the next round."""
+    def after_step(self, packing: Packing, reading: Reading, step: Step | None) -> Self:
+        """Choose the signs and the folds of the next round. Without a ``step`` to measure, only the signs change."""
         if self.most_folds == 1:
             return self
+        if step is None:
+            return replace(self, phase=(self.phase + PACE) % 2**32, traces={})
         traces = {name: array.trace for name, array in reading.arrays.items()}
-        if reading.round_ < self.paused_until:
+        if reading.round_ < self.paused_until:  # then the downlink does not fold this step either
             traces = {}
         pace = _SLOW_PACE if step.carries_over else PACE
         rate = replace(self, phase=(self.phase + pace) % 2**32, traces=traces)
@@ -182,7 +184,7 @@ class BitRate:
         if not isinstance(packing.compressor, Arraywise) or min(packing.folds, self.most_folds) == 1:
             return {}
         two_bits = Arraywise(seed=packing.compressor.seed)
-        compressors = {name: two_bits for name, folds in self.folds.items() if folds > 1}
+        compressors = {name: two_bits for name, folds in self.folds.items() if folds > 1 and name not in self.overshot}
         for name, trace in self.traces.items():
             if trace.folds > 1:
                 compressors[name] = two_bits.within(Subspace(trace.folds, trace.phase, by_array=(trace.folds,)))
@@ -204,7 +206,6 @@ class BitRate:
         try:
             rate = TypeAdapter(cls).validate_json(stored.rate)
         except ValidationError as error:
-            raise ConfigurationError(
-                f"{_RECORD!r} must be what a checkpoint leaves: {printable(one_line(error), 300)}"
-            ) from error
+            why = printable(one_line(error), 300)
+            raise ConfigurationError(f"{_RECORD!r} must be what a checkpoint leaves: {why}") from error
         return replace(rate, most_folds=stored.most_folds)

@@ -107,13 +107,18 @@ class Reading:
             name = slot.name
             sample, trace = sampler.read(array, last.get(name))
             arrays[name] = _read_array(sample, trace, float(steps[array]), last.get(name))
-            if array in folding.subspace.unfolded:  # after a folded step, the nodes have found it ruined
-                arrays[name] = arrays[name]._replace(undone=1.0)
+            if array in folding.subspace.unfolded and _has_doubled(trace, last.get(name)):
+                arrays[name] = arrays[name]._replace(undone=1.0)  # the nodes find it ruined, and replace it exactly
             if steps[array] > 0:
                 mean_norms[array] *= arrays[name].step / steps[array]
         by_size = sorted(payloads.values(), key=lambda payload: len(payload.body))
         typical = compressor.coded(by_size[len(by_size) // 2])
         return cls(round_, layout, folding.subspace.phase, attackers, norms, arrays, math.hypot(*mean_norms), typical)
+
+
+def _has_doubled(trace: Trace, last: Trace | None) -> bool:
+    """Whether an array's updates have become twice as large. A folded coordinate is k times as large as the entries in it."""
+    return last is not None and trace.norm / trace.folds > 2 * last.norm / last.folds
 
 
 def _trained_entries(update: Coded) -> Doubles:

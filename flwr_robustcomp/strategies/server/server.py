@@ -19,7 +19,7 @@ from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.moves import measure_moves
 from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
-from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
+from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round, SkippedRound, check_outcome
 from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, has_rule, is_optimiser
 from flwr_robustcomp.strategies.hosting import Combined, Host
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates, sizes_of
@@ -146,21 +146,23 @@ class Server:
         if combined.counted:
             kept = tuple(node for node in report.kept if node in accepted)
         report = replace(report, kept=kept, skipped=combined.skipped, quorum=combined.quorum)
+        if reading is not None:
+            self.transport.note_step(reading, self._step_to(combined.model, plan.learning_rate * decoded.step_size, outcome))
         if combined.model is None:
             return RoundResult(report, screened, None, combined.metrics)
         model = combined.model
-        if reading is not None and model.step is not None:  # the app's strategy may also return a model of another form
-            learning_rate = plan.learning_rate * decoded.step_size
-            self.transport.note_step(reading, Step(model.arrays, model.step, learning_rate, self._carries_over(outcome)))
         if outcome is not None and outcome.after_step is not None:
             model = outcome.after_step(model)
         return RoundResult(replace(report, step=model.step), screened, model.arrays, combined.metrics, outcome)
 
-    def _carries_over(self, outcome: Outcome | None) -> bool:
-        """Whether a part of this round will enter later steps, as momentum or as late replies."""
+    def _step_to(self, model: NextModel | None, learning_rate: float, outcome: Outcome | None) -> Step | None:
+        """Describe a round's step; None if the app's strategy has returned no model, or one of another form."""
+        if model is None or model.step is None:
+            return None
         has_optimiser = self.host is not None and is_optimiser(self.host.core)
         has_momentum = outcome is not None and (outcome.has_momentum or bool(outcome.state))
-        return has_optimiser or has_momentum or self.transport.arrivals.staleness_limit > 0
+        has_late_replies = self.transport.arrivals.staleness_limit > 0
+        return Step(model.arrays, model.step, learning_rate, carries_over=has_optimiser or has_momentum or has_late_replies)
 
     def _prepare_replies(self, screened: Screened, plan: AggregationPlan, trim: int) -> None:
         """Fit the replies to the app's strategy, in place. Their zero padding moves the start of the step, past the stages."""

@@ -265,7 +265,7 @@ class Transport:
         self.receiver.rate, is_safe = self.receiver.rate.after_replies(reading)
         return is_safe
 
-    def note_step(self, reading: Reading, step: Step) -> None:
+    def note_step(self, reading: Reading, step: Step | None) -> None:
         """Choose the next round's bits, and tell the downlink the subspace of this round's step."""
         receiver = self.receiver
         receiver.rate = receiver.rate.after_step(self.packing, reading, step)
