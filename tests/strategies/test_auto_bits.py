@@ -182,6 +182,17 @@ def test_the_signs_change_even_if_the_apps_strategy_keeps_its_models_to_itself()
     assert (np.mean(means, axis=0) - WEIGHTS - 0.01 * noise(1, shape=SHAPE)).std() < 0.005
 
 
+def test_hindsight_does_not_judge_by_the_biases_alone_when_the_folds_change():
+    def fit(model, node, round_):
+        sign = -1 if (node, round_) == (0, 1) else 1
+        return drift(0.001, own=0.3)(model, node, round_) | {"bias": model["bias"] + np.float32(sign * 0.0001)}
+
+    federation = Federation(fit, bits="auto")
+    federation.run({"w": WEIGHTS, "bias": WEIGHTS[0]}, 2)
+    assert folds(federation, 2) == (32, 1)
+    assert min(federation.strategy.reports[1].weights.values()) == pytest.approx(1 / 5, rel=0.05)
+
+
 def test_longer_folded_updates_are_not_taken_for_a_change_of_the_nodes():
     federation = Federation(drift(0.001, own=0.3), nodes=3, bits="auto")
     federation.run({"w": WEIGHTS, "bias": WEIGHTS[0]}, 5)
@@ -277,7 +288,7 @@ def test_the_log_has_the_real_saving_and_the_costly_array_early_and_at_the_end(c
     whole_run = 64 / np.mean([sum(bits(federation, round_)) for round_ in range(1, 6)])
     assert early.args[0] == 3
     assert last.args == pytest.approx((5, 64 / sum(bits(federation, 5)), 1, 5, whole_run))
-    assert parts.message.index("97%") < parts.message.index("head") < parts.message.index("body")
+    assert parts.message.index("97.0%") < parts.message.index("head") < parts.message.index("body")
 
 
 @pytest.mark.parametrize(

@@ -66,17 +66,21 @@ class Witnesses:
     def cosines_beside(self, nodes: Sequence[int], updates: PackedUpdates) -> tuple[Cosines, Cosines | None]:
         """Return the `cosines`, and those of an earlier round's ``updates``. The witnesses are decoded once for both.
 
-        Below one bit, the two rounds are compared in the arrays whose folds have not changed, if there are any.
+        Below one bit, two rounds can be compared only in the arrays whose folds have not changed. These must hold most of
+        the weights, because honest nodes can oppose each other by chance in a head and some biases.
         """
         overlaps = self.updates.folding.overlaps(updates.folding)
         strata = [stratum for stratum in self.strata if overlaps[stratum.array] > 0]
-        if not strata:
+        if 2 * self._weights_in(strata) <= self._weights_in(self.strata):
             return self.cosines(), None
         present, past = cosines_with_witnesses([self.updates, updates], self.rows, strata)
         if len(strata) == len(self.strata):
             return self._labelled(self.nodes, present), self._labelled(nodes, past)
-        dimension = sum(part.stop - part.start for stratum in strata for part in stratum.ranges)
-        return self.cosines(), replace(self._labelled(nodes, past), dimension=dimension)
+        return self.cosines(), self._labelled(nodes, past)
+
+    def _weights_in(self, strata: Sequence[Stratum]) -> int:
+        arrays = {stratum.array for stratum in strata}
+        return sum(math.prod(self.updates.layout.shapes[array]) for array in arrays)
 
     def lone_among(self, group: npt.NDArray[np.bool_]) -> set[int]:
         """Return the nodes of a mask, shape (m,), whose cosines with the rest of it are at most 1/2. Up to w are tested."""

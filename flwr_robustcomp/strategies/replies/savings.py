@@ -19,12 +19,10 @@ __all__ = ["EARLY", "Savings"]
 EARLY = 3
 """The savings are logged after so many rounds, when both directions can be folded, and again at the end."""
 
-_NAMED = 3
-
 
 @dataclass(frozen=True)
 class Savings:
-    """The largest parts of a typical update, in words."""
+    """The parts of a typical update, in words."""
 
     parts: tuple[str, ...] = ()
 
@@ -52,8 +50,8 @@ class Savings:
             rate = f"at {planes / folds:.3g} bits" if quantised[array] else "sent exactly"
             groups.setdefault(rate, {})[name] = sizes[array]
         totals = {rate: sum(group.values()) for rate, group in groups.items()}
-        largest = sorted(filter(totals.__getitem__, totals), key=totals.__getitem__, reverse=True)[:_NAMED]
-        return cls(tuple(f"{totals[rate] / sum(totals.values()):.0%} for {_names(groups[rate])} {rate}" for rate in largest))
+        largest = sorted(filter(totals.__getitem__, totals), key=totals.__getitem__, reverse=True)
+        return cls(tuple(f"{totals[rate] / sum(totals.values()):.1%} for {_names(groups[rate])} {rate}" for rate in largest))
 
     def log(self, reports: Sequence[RoundReport]) -> None:
         """Log the saving of the last round that trained and of all rounds together, and which arrays take the bytes."""
@@ -62,7 +60,7 @@ class Savings:
             return
         last = trained[-1]
         LOG.info(
-            "Round %d took %.1f times fewer bytes than dense arrays, and rounds %d to %d together %.1f times fewer",
+            "Round %d took %.1f times fewer bytes than a dense model down and up, and rounds %d to %d together %.1f times fewer",
             *(last.round_, _saving([last]), trained[0].round_, last.round_, _saving(trained)),
         )
         if self.parts:
