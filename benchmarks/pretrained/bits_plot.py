@@ -1,4 +1,4 @@
-"""Plot the runs of `bits`: the accuracy against the bytes of a round after the first. Bars give the range over the seeds."""
+"""Plot the runs of `bits`: the accuracy against the bytes of a round from the third on. Bars give the range over the seeds."""
 
 from __future__ import annotations
 
@@ -32,15 +32,14 @@ _POINTS = {
     "resnet18": [
         _Point("fedavg", "FedAvg", _FEDAVG),
         _Point("default", "the two lines", _PLUGIN),
-        _Point("bits-1/8", "bits = 0.125", _PLUGIN),
+        _Point("auto", "auto", _PLUGIN),
         _Point("nncodec-5-0", "NNCodec, untuned", _NNCODEC, label_below=True),
     ],
     "mlp": [
         _Point("fedavg", "FedAvg", _FEDAVG),
         _Point("default", "the two lines", _PLUGIN),
-        _Point("bits-1/4", "bits = 0.25", _PLUGIN),
-        _Point("bits-1/32", "bits = 1/32", _PLUGIN, label_below=True),
-        _Point("undefended-1/4", "bits = 0.25, no defence", _UNDEFENDED),
+        _Point("auto", "auto", _PLUGIN),
+        _Point("undefended-auto", "auto, no defence", _UNDEFENDED),
         _Point("nncodec-3-0", "NNCodec", _NNCODEC, label_below=True),
         _Point("nncodec-12-0", "NNCodec", _NNCODEC, label_below=True),
     ],
@@ -50,7 +49,7 @@ _POINTS = {
 def _draw(axes: Axes, file: Path, app: str, point: _Point) -> None:
     runs = [run for run in read_runs(file, app=app, server=point.server, attack="none") if run["seed"] >= FIRST_SEED]
     accuracies = [run["accuracy"] for run in runs]
-    ratios = [ratio for run in runs for ratio in run["fewer_bytes"][1:]]
+    ratios = [ratio for run in runs for ratio in run["fewer_bytes"][2:]]
     share = 1 / harmonic_mean(ratios or [1])  # dense runs record no ratios
     colour = point.style["color"]
     axes.vlines(share, min(accuracies), max(accuracies), color=colour, linewidth=1)

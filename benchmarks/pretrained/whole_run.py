@@ -19,9 +19,9 @@ _HELD = {"robustcomp.downlink.initial_arrays": "resnet_app.client_app:initial_ar
 RECIPES: dict[str, dict[str, Any]] = {
     "fedavg": {},
     "two-bits": {},
-    "sent": {"robustcomp.bits": 0.125},
-    "held": {"robustcomp.bits": 0.125, **_HELD},
-    "held-sixteenth": {"robustcomp.bits": 0.0625, **_HELD},
+    "sent": {"robustcomp.compressor.bits": 0.125},
+    "held": {"robustcomp.compressor.bits": 0.125, **_HELD},
+    "held-sixteenth": {"robustcomp.compressor.bits": 0.0625, **_HELD},
 }
 """FedAvg runs on flower-supernode, and the others on robustcomp supernode."""
 

@@ -55,7 +55,7 @@ def test_nodes_of_all_platforms_agree(processes, bits, dtype):
         return reply
 
     start = {name: weights.astype(dtype) for name, weights in draw_model(0).items()}
-    federation = Federation(mod=relay, bits=bits, strategy={"seed": 1})
+    federation = Federation(mod=relay, compressor={"bits": bits}, strategy={"seed": 1})
     final = federation.run(start, ROUNDS)
 
     assert len(foreign) == ROUNDS * len(processes)
@@ -65,4 +65,4 @@ def test_nodes_of_all_platforms_agree(processes, bits, dtype):
     ((request, reply),) = federation.wire["train", ROUNDS, 0]
     for content in (request, reply):
         assert array_bytes(content) < array_bytes(record(start)) / 8
-        assert any(array.stype == "robustcomp/arraywise/2" for array in content["arrays"].values()) == (bits < 1)
+        assert any(array.stype == "robustcomp/arraywise/3" for array in content["arrays"].values()) == (bits < 1)

@@ -73,6 +73,8 @@ def unequal_loads():
 @pytest.mark.slow
 @pytest.mark.parametrize("problem", [new_site, unequal_loads])
 def test_the_advised_root_gives_fedavgs_error_and_so_does_trust(problem, caplog):
+    generator_states = {}
+
     def load(model):
         net.load_state_dict({name: torch.tensor(array) for name, array in model.items()})
 
@@ -83,10 +85,12 @@ def test_the_advised_root_gives_fedavgs_error_and_so_does_trust(problem, caplog)
         load(model)
         torch.manual_seed(100 * round_ + node)
         train(node)
+        generator_states[round_] = torch.get_rng_state()
         return weights()
 
     def root(round_, arrays):
         load(values(arrays))
+        torch.set_rng_state(generator_states[round_])  # a root that needs particular draws sets them itself
         train_on_all_kinds()
         return record(weights())
 
