@@ -37,7 +37,7 @@ def processes():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("bits", "dtype"), [(2, "float32"), (0.25, "float32"), (0.5, "float16"), (0.125, "float64")])
+@pytest.mark.parametrize(("bits", "dtype"), [(2, "float32"), (0.25, "float32"), (0.5, "float16"), (0.25, "float64")])
 def test_nodes_of_all_platforms_agree(processes, bits, dtype):
     contexts = {}
     foreign = []

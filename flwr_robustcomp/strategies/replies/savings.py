@@ -60,7 +60,7 @@ class Savings:
             return
         last = trained[-1]
         LOG.info(
-            "Round %d took %.1f times fewer bytes than a dense model down and up, and rounds %d to %d together %.1f times fewer",
+            "Round %d took %.1f times fewer bytes than dense models both ways, and rounds %d to %d together %.1f times fewer",
             *(last.round_, _saving([last]), trained[0].round_, last.round_, _saving(trained)),
         )
         if self.parts:
