@@ -16,7 +16,7 @@ from flwr_robustcomp.compressors.coding.masks import Floats, Integers
 __all__ = ["affordable_folds", "next_folds", "sampled_places", "spread"]
 
 _NOISE = 0.4
-"""The noise of a run of any length stays below this share of the weights' spread."""
+"""The budgets of all rounds add up to this share of the weights' spread. A step that grows can exceed its round's."""
 
 _HEAD_START = 4
 """After round t, the share sqrt((1 + h) / (t + h)) of that variance is left, where h is this number.
@@ -27,8 +27,8 @@ So the server need not know how many rounds will come, and a run that is extende
 _REPEATED_NOISE = 0.05
 """The same limit for k times the part of a step that repeats the last one.
 
-Its noise builds up to about that size before later signs cancel it. The limit is far lower, because the arrays that move
-steadily, such as heads and vocabularies, have no later layer that would average their noise out.
+Its noise builds up to about that size before later signs cancel it. The limit is far lower, because heads and vocabularies
+move steadily, and lose quality at far less noise than hidden layers.
 """
 
 _SLACK = 1.5
