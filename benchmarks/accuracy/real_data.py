@@ -13,7 +13,7 @@ from sklearn.datasets import load_digits, load_svmlight_file
 from torch import Tensor
 from torch.nn import functional
 
-from benchmarks.accuracy.sites import Site
+from benchmarks.accuracy.site_federation import Site
 from flwr_robustcomp.simulations.problems.sources import load_images
 
 _SIDE = 16

@@ -4,27 +4,24 @@ from __future__ import annotations
 
 import argparse
 import functools
-import logging
+import math
 import random
 import re
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
-from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg, FedAvgM, FedTrimmedAvg
 from torch import Tensor, nn
-from torch.nn import functional
 
 from benchmarks.accuracy import real_data
-from benchmarks.accuracy.sites import Site, accuracy
+from benchmarks.accuracy.faults import FAULTS
+from benchmarks.accuracy.site_federation import Site, SiteFederation, Training
 from benchmarks.pretrained.apps import RESULTS, run_once
-from flwr_robustcomp import configured_mod, configured_strategy
-from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp import configured_strategy
 
 ROUNDS = 20
 _LAST = 3
@@ -38,7 +35,7 @@ class DataSet:
 
     read: Callable[[Path], list[Site]]
     hidden: int
-    optimiser: Callable[..., torch.optim.Optimizer]
+    training: Training
     newcomer: int  # the site that joins the trained model
     batch_norm: bool = False
 
@@ -48,26 +45,21 @@ class DataSet:
         return self.read.__name__
 
 
+def _even_batches(order: Tensor) -> Sequence[Tensor]:
+    return order.tensor_split(math.ceil(len(order) / _BATCH))
+
+
 _SGD = functools.partial(torch.optim.SGD, momentum=0.9)
-_ADAM = functools.partial(torch.optim.Adam, lr=0.002)
+_ADAM = Training(torch.optim.Adam, 0.002, _even_batches)
 DATA_SETS = {
-    "digits": DataSet(real_data.digits, 64, functools.partial(_SGD, lr=0.05), newcomer=0),
+    "digits": DataSet(real_data.digits, 64, Training(_SGD, 0.05, _even_batches), newcomer=0),
     "digits-adam": DataSet(real_data.digits, 64, _ADAM, newcomer=0),
-    "gas": DataSet(real_data.gas, 128, functools.partial(_SGD, lr=0.02), newcomer=0),
+    "gas": DataSet(real_data.gas, 128, Training(_SGD, 0.02, _even_batches), newcomer=0),
     "speech": DataSet(real_data.speech, 64, _ADAM, newcomer=3, batch_norm=True),
     "air": DataSet(real_data.air, 64, _ADAM, newcomer=10),
 }
 
-WRONG_WEIGHTS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
-    "reversed": lambda old, new: old - 3 * (new - old),
-    "difference": lambda old, new: new - old,
-    # These attacks pass for a new site.
-    "erasing": lambda old, new: 0.8 * old,
-    "posing": lambda old, new: old - 3 * (new - old),  # its first update is doubled, so that the others seem to shrink
-}
-"""What a faulty site returns in place of its new weights. The other fault is "shuffled" labels."""
-
-FAULTS = ("shuffled", *WRONG_WEIGHTS)
+PUBLISHED_FAULTS = ("shuffled", "reversed-threefold", "difference", "erasing", "posing")
 
 SERVERS: dict[str, Callable[[int], Any]] = {
     "fedavg": lambda seed: FedAvg(fraction_evaluate=0.0),
@@ -89,93 +81,54 @@ def _sites(data: Path, name: str) -> list[Site]:
     return DATA_SETS[name].read(data)
 
 
-class _Federation:
-    """The sites of one run, by number. All train in one network, which holds the global model between the runs."""
-
-    def __init__(self, data: Path, name: str, seed: int) -> None:
-        self.data_set = DATA_SETS[name]
-        self.sites = _sites(data, name)
-        self.seed = seed
-        self.curve: list[list[float]] = []  # by round, then by site
-        torch.manual_seed(seed)
-        random.seed(seed)
-        hidden = self.data_set.hidden
-        classes = 1 + max(int(site.labels.max()) for site in self.sites)
-        self.network = nn.Sequential(nn.Linear(self.sites[0].inputs.shape[1], hidden), nn.ReLU(), nn.Linear(hidden, classes))
-        if self.data_set.batch_norm:
-            self.network.insert(1, nn.BatchNorm1d(hidden))
-
-    def fit(self, inputs: Tensor, labels: Tensor, epochs: int = 1) -> None:
-        optimiser = self.data_set.optimiser(self.network.train().parameters())
-        for _ in range(epochs):
-            for batch in torch.randperm(len(labels)).tensor_split(-(-len(labels) // _BATCH)):
-                optimiser.zero_grad()
-                functional.cross_entropy(self.network(inputs[batch]), labels[batch]).backward()
-                optimiser.step()
-
-    def fit_without(self, newcomer: int) -> None:
-        others = [site for number, site in enumerate(self.sites) if number != newcomer]
-        self.fit(torch.cat([site.inputs for site in others]), torch.cat([site.labels for site in others]), _CENTRAL_EPOCHS)
-
-    def reply(self, arrays: ArrayRecord, number: int, fault: str | None) -> RecordDict:
-        inputs, labels, *_ = self.sites[number]
-        if fault == "shuffled":
-            labels = labels[np.random.default_rng(self.seed).permutation(len(labels))]
-        torch.manual_seed(10_000 * self.seed + 100 * len(self.curve) + number)
-        old = arrays.to_torch_state_dict()
-        self.network.load_state_dict(old)
-        self.fit(inputs, labels)
-        if fault in WRONG_WEIGHTS:
-            for name, parameter in self.network.named_parameters():
-                parameter.data = WRONG_WEIGHTS[fault](old[name], parameter.data)
-                if fault == "posing" and not self.curve:
-                    parameter.data += parameter.data - old[name]
-        return RecordDict({"arrays": self.arrays(), "metrics": MetricRecord({"num-examples": len(labels)})})
-
-    def arrays(self) -> ArrayRecord:
-        """Return the network without BatchNorm's counter, on which some of Flower's strategies fail."""
-        return ArrayRecord({name: array for name, array in self.network.state_dict().items() if array.ndim})
-
-    def evaluate(self, server_round: int, arrays: ArrayRecord) -> None:
-        self.network.load_state_dict(arrays.to_torch_state_dict())
-        if server_round:
-            self.curve.append([accuracy(self.network, site) for site in self.sites])
-
-    def run(self, server: str, rounds: int, faults: Mapping[int, str]) -> None:
-        present = [number for number in range(len(self.sites)) if faults.get(number) != "absent"]
-        app = ClientApp(mods=[configured_mod] if server == "default" else [])
-
-        @app.train()
-        def train(message: Message, context: Context) -> Message:
-            number = present[int(context.node_config["partition-id"])]
-            return Message(self.reply(message.content["arrays"], number, faults.get(number)), reply_to=message)
-
-        with InProcessGrid(app, len(present)) as grid:
-            SERVERS[server](self.seed).start(grid, self.arrays(), rounds, evaluate_fn=self.evaluate)
+def _first_network(data_set: DataSet, sites: Sequence[Site], *, trained: bool) -> nn.Module:
+    """Return a new network, or one that is trained on the pooled examples of all sites but the newcomer."""
+    hidden = data_set.hidden
+    classes = 1 + max(int(site.labels.max()) for site in sites)
+    network = nn.Sequential(nn.Linear(sites[0].inputs.shape[1], hidden), nn.ReLU(), nn.Linear(hidden, classes))
+    if data_set.batch_norm:
+        network.insert(1, nn.BatchNorm1d(hidden))
+    if trained:
+        others = [site for number, site in enumerate(sites) if number != data_set.newcomer]
+        inputs = torch.cat([site.inputs for site in others])
+        labels = torch.cat([site.labels for site in others])
+        replace(data_set.training, epochs=_CENTRAL_EPOCHS).fit(network, inputs, labels)
+    return network
 
 
 def measure(data: Path, name: str, case: str, server: str, seed: int) -> Scores:
     """Train from "scratch", "cut" in two by a new server, or from a model that was "trained" without the newcomer.
 
-    Any other case is a trained start at which one of the old sites has that fault, or is "absent".
+    Any other case is a trained start at which one of the old sites has that one of the `FAULTS`, or is "absent".
     """
-    logging.getLogger("flwr").setLevel(logging.CRITICAL)
-    federation = _Federation(data, name, seed)
-    numbers = range(len(federation.sites))
-    newcomer = federation.data_set.newcomer
-    faults = {}
-    if case in (*FAULTS, "absent"):
-        old_sites = [number for number in numbers if number != newcomer]
-        faults[old_sites[seed % len(old_sites)]] = case
-    if case == "cut":
-        federation.run(server, ROUNDS // 2, faults)
-    elif case != "scratch":
-        federation.fit_without(newcomer)
-    federation.run(server, ROUNDS - len(federation.curve), faults)
+    data_set = DATA_SETS[name]
+    sites = _sites(data, name)
+    old_sites = [number for number in range(len(sites)) if number != data_set.newcomer]
+    odd = old_sites[seed % len(old_sites)] if case in (*FAULTS, "absent") else None
+    torch.manual_seed(seed)
+    random.seed(seed)
+    curve: list[list[float]] = []  # by round, then by site
+    federation = SiteFederation(
+        sites,
+        _first_network(data_set, sites, trained=case not in ("scratch", "cut")),
+        [data_set.training] * len(sites),
+        seed,
+        round_seed=lambda round_: 10_000 * seed + 100 * len(curve),
+        faults={odd: FAULTS[case]} if case in FAULTS else {},
+        joins={odd: ROUNDS + 1} if case == "absent" else {},
+        has_counters=False,
+    )
 
-    sound = [number for number in numbers if number not in faults]
-    scores = np.mean(federation.curve[-_LAST:], axis=0)[sound]
-    pooled = np.average(scores, weights=[len(federation.sites[number].test_labels) for number in sound])
+    def evaluate(round_: int) -> None:
+        if round_:
+            curve.append(federation.accuracies())
+
+    for rounds in [ROUNDS // 2] * 2 if case == "cut" else [ROUNDS]:
+        federation.run(SERVERS[server](seed), rounds, evaluate, {} if server == "default" else None, federation.arrays())
+
+    sound = [number for number in range(len(sites)) if number != odd]
+    scores = np.mean(curve[-_LAST:], axis=0)[sound]
+    pooled = np.average(scores, weights=[len(sites[number].test_labels) for number in sound])
     return Scores(scores.round(2).tolist(), round(float(pooled), 2))
 
 
@@ -231,9 +184,10 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=RESULTS / "real-sites.jsonl")
     parser.add_argument("--seeds", type=int, nargs="+", default=[14, 15, 16], help="tune on 0 to 13 only")
     parser.add_argument("--only", default="", help="a regular expression for DATA/CASE, such as gas/trained")
+    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=PUBLISHED_FAULTS)
     options = parser.parse_args()
     for name in DATA_SETS:
-        for case in ("scratch", "cut", "trained", *FAULTS):
+        for case in ("scratch", "cut", "trained", *options.faults):
             if re.search(options.only, f"{name}/{case}"):
                 folder = DATA_SETS[name].folder
                 if not (options.data / folder).is_dir():

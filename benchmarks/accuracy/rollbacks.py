@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import logging
 import random
 import re
 import shlex
@@ -20,18 +19,17 @@ from typing import Any
 
 import numpy as np
 import torch
-from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
-from flwr.clientapp import ClientApp
+from flwr.app import MetricRecord
 from flwr.serverapp.strategy import FedAvg
 from torch import Tensor
-from torch.nn import functional
 from typer.testing import CliRunner
 
+from benchmarks.accuracy.faults import FAULTS
+from benchmarks.accuracy.site_federation import Site, SiteFederation, Training, measured
 from benchmarks.accuracy.sites import DEVICES, fashion, network_of
 from benchmarks.pretrained.apps import RESULTS, append_run, read_runs
-from flwr_robustcomp import Checkpointed, cli, configured_mod, configured_strategy
+from flwr_robustcomp import Checkpointed, cli, configured_strategy
 from flwr_robustcomp.errors import QuorumError
-from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import RoundReport
 
 BUGS = ("reversed", "shifted-labels", "shuffled-labels", "inverted-images", "input-scale", "learning-rate", "stale-model")
@@ -99,10 +97,18 @@ class Federation:
         images, labels = fashion(data)
         test, train = torch.randperm(len(labels)).tensor_split([_TEST_EXAMPLES])
         self.test = images[test], labels[test]
-        self.sites = [(images[rows], labels[rows]) for rows in self._split(train, labels[train])]
-        self.sites[-1] = DEVICES[case.device](self.sites[-1][0]), self.sites[-1][1]
-        self.network = network_of(case.model)
-        self.initial = ArrayRecord(self.network.state_dict())
+        sites = [Site(images[rows], labels[rows], *self.test) for rows in self._split(train, labels[train])]
+        sites[-1] = sites[-1]._replace(inputs=DEVICES[case.device](sites[-1].inputs))
+        optimiser, rate = (torch.optim.Adam, 0.003) if case.adam else (torch.optim.SGD, 0.2)
+        self.sites = SiteFederation(
+            sites,
+            network_of(case.model),
+            [Training(optimiser, rate, lambda order: order.split(50))] * case.sites,
+            case.seed,
+            round_seed=lambda round_: 10_000 * case.seed + 10 * round_,
+            faults={0: FAULTS[case.bug]},
+            onset=case.onset,
+        )
         self.accuracies: dict[int, float] = {}
 
     def _split(self, rows: Tensor, labels: Tensor) -> Iterable[Tensor]:
@@ -111,61 +117,8 @@ class Federation:
             shares = torch.from_numpy(rng.dirichlet([0.5] * 10)) if self.case.skewed else torch.ones(10)
             yield rows[torch.multinomial(shares[labels] + 1e-6, size)]
 
-    def _examples(self, site: int, bug: str | None) -> tuple[Tensor, Tensor]:
-        images, labels = self.sites[site]
-        if bug == "shifted-labels":
-            labels = (labels + 1) % 10
-        elif bug == "shuffled-labels":
-            labels = labels[torch.randperm(len(labels))]
-        elif bug == "inverted-images":
-            images = 1 - images
-        elif bug == "input-scale":
-            images = 255 * images
-        return images, labels
-
-    def _receive(self, message: Message, context: Context) -> tuple[int, str | None]:
-        """Load a message's model; return the site, and its bug in that round."""
-        site = int(context.node_config["partition-id"])
-        round_ = int(str(message.content["config"]["server-round"]))
-        torch.manual_seed(10_000 * self.case.seed + 10 * round_ + site)
-        self.network.load_state_dict(message.content.array_records["arrays"].to_torch_state_dict())
-        return site, self.case.bug if site == 0 and round_ >= self.case.onset else None
-
-    def _train(self, message: Message, context: Context) -> Message:
-        site, bug = self._receive(message, context)
-        if bug == "stale-model":
-            self.network.load_state_dict(self.initial.to_torch_state_dict())
-        parameters = list(self.network.train().parameters())
-        before = [parameter.detach().clone() for parameter in parameters]
-        factor = 100 if bug == "learning-rate" else 1
-        optimiser = (
-            torch.optim.Adam(parameters, 0.003 * factor) if self.case.adam else torch.optim.SGD(parameters, 0.2 * factor)
-        )
-        images, labels = self._examples(site, bug)
-        for batch in torch.randperm(len(labels)).split(50):
-            optimiser.zero_grad()
-            functional.cross_entropy(self.network(images[batch]), labels[batch]).backward()
-            optimiser.step()
-        if bug == "reversed":
-            for parameter, old in zip(parameters, before, strict=True):
-                parameter.data = 2 * old - parameter.data
-        metrics = MetricRecord({"num-examples": len(labels)})
-        return Message(RecordDict({"arrays": ArrayRecord(self.network.state_dict()), "metrics": metrics}), reply_to=message)
-
-    def _evaluate(self, message: Message, context: Context) -> Message:
-        images, labels = self._examples(*self._receive(message, context))
-        metrics = self._metrics(images[:_EXAMPLES], labels[:_EXAMPLES]) | {"num-examples": len(labels)}
-        return Message(RecordDict({"metrics": MetricRecord(dict(metrics))}), reply_to=message)
-
-    @torch.no_grad()
-    def _metrics(self, images: Tensor, labels: Tensor) -> dict[str, float]:
-        logits = self.network.eval()(images)
-        accuracy = (logits.argmax(dim=1) == labels).float().mean()
-        return {"accuracy": float(accuracy), "loss": float(functional.cross_entropy(logits, labels))}
-
-    def _test(self, round_: int, arrays: ArrayRecord) -> MetricRecord | None:
-        self.network.load_state_dict(arrays.to_torch_state_dict())
-        metrics = self._metrics(*self.test)
+    def _test(self, round_: int) -> MetricRecord | None:
+        metrics = measured(self.sites.network, *self.test)
         self.accuracies[round_] = 100 * metrics["accuracy"]
         return MetricRecord(dict(metrics)) if self.case.evaluator == "server" else None
 
@@ -178,20 +131,16 @@ class Federation:
         case = self.case
         random.seed(case.seed)
         config = _GATEWAYS[case.gateway] | {"robustcomp.strategy.seed": case.seed}
-        app = ClientApp(mods=[configured_mod])
-        app.train()(self._train)
-        app.evaluate()(self._evaluate)
         fedavg = FedAvg(fraction_train=0.75 if case.sampled else 1.0, fraction_evaluate=float(case.evaluator == "nodes"))
         strategy = configured_strategy(fedavg, config)
         # A run may end early, because no site can train the ruined model.
-        with InProcessGrid(app, case.sites, run_config=config) as grid, contextlib.suppress(QuorumError):
-            Checkpointed(strategy, folder, keep=8).start(grid, self.initial, rounds, evaluate_fn=self._test)
+        with contextlib.suppress(QuorumError):
+            self.sites.run(Checkpointed(strategy, folder, keep=8), rounds, self._test, config)
         return list(strategy.reports)
 
 
 def measure(case: Case, data: Path) -> dict[str, Any]:
     """Run a case, then its last command, and the rounds again. Return the accuracies, and what the commands said."""
-    logging.getLogger("flwr").setLevel(logging.CRITICAL)
     federation = Federation(case, data)
     rounds = case.onset + _ROUNDS_WITH_BUG
     with tempfile.TemporaryDirectory() as folder:

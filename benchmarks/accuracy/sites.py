@@ -4,27 +4,25 @@ from __future__ import annotations
 
 import argparse
 import functools
-import logging
 import random
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
-from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
-from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg, FedTrimmedAvg
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.accuracy.faults import FAULTS
+from benchmarks.accuracy.site_federation import Site, SiteFederation, Training
 from benchmarks.pretrained.apps import RESULTS, run_once
-from flwr_robustcomp import configured_mod, configured_strategy
+from flwr_robustcomp import configured_strategy
 from flwr_robustcomp._internal.tables import read_table
-from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.problems.sources import load_images
 
 LAST = 5
@@ -86,15 +84,6 @@ PLUGIN: dict[str, dict[str, Any]] = {
 }
 
 
-class Site(NamedTuple):
-    """A site's examples."""
-
-    inputs: Tensor
-    labels: Tensor
-    test_inputs: Tensor
-    test_labels: Tensor
-
-
 @functools.cache
 def fashion(data: Path) -> tuple[Tensor, Tensor]:
     """Return the test images of Fashion-MNIST at 14 x 14 pixels, and their labels."""
@@ -127,10 +116,6 @@ def _sites(data: Path, federation: Federation) -> list[Site]:
     *others, last = _hospitals(data) if federation.model == "table" else _image_sites(data, federation.sites)
     device = DEVICES[federation.device]
     last = last._replace(inputs=device(last.inputs), test_inputs=device(last.test_inputs))
-    if federation.bug == "shifted-labels":
-        last = last._replace(labels=(last.labels + 1) % 10)
-    if federation.bug == "input-scale":
-        last = last._replace(inputs=255 * last.inputs)
     return [*others, last]
 
 
@@ -144,70 +129,50 @@ def network_of(model: str) -> nn.Module:
     return nn.Sequential(*blocks, nn.Flatten(), nn.Linear(512, 48), nn.ReLU(), nn.Linear(48, 10))
 
 
-def _fit(network: nn.Module, site: Site, federation: Federation) -> None:
-    """Train as the last site of ``federation`` does."""
-    before = [parameter.detach().clone() for parameter in network.parameters()]
-    factor = {"learning-rate": 100, "no-training": 0}.get(federation.bug, 1)
+def _training(federation: Federation) -> Training:
+    """Return the training of all sites, apart from the last one's epochs."""
+
+    def batches(order: Tensor) -> Sequence[Tensor]:
+        return order.split(_BATCH) if federation.steps is None else order.split(16)[: federation.steps]
+
     if federation.adam:
-        optimiser = torch.optim.Adam(network.parameters(), 0.002 * factor)
-    else:
-        optimiser = torch.optim.SGD(network.parameters(), 0.1 * factor, momentum=0.9)
-    network.train()
-    for _ in range(federation.epochs):
-        order = torch.randperm(len(site.labels))
-        batches = order.split(_BATCH) if federation.steps is None else order.split(16)[: federation.steps]
-        for batch in batches:
-            optimiser.zero_grad()
-            functional.cross_entropy(network(site.inputs[batch]), site.labels[batch]).backward()
-            optimiser.step()
-    if federation.bug == "reversed":
-        for parameter, old in zip(network.parameters(), before, strict=True):
-            parameter.data = 2 * old - parameter.data
-
-
-@torch.no_grad()
-def accuracy(network: nn.Module, site: Site) -> float:
-    """Return a network's accuracy on a site's test examples, in percent."""
-    return 100 * float((network.eval()(site.test_inputs).argmax(dim=1) == site.test_labels).float().mean())
+        return Training(torch.optim.Adam, 0.002, batches)
+    return Training(functools.partial(torch.optim.SGD, momentum=0.9), 0.1, batches)
 
 
 def measure(data: Path, name: str, server: str, seed: int) -> list[float]:
-    """Train a federation, and return each site's accuracy on its own test set, in percent."""
-    logging.getLogger("flwr").setLevel(logging.CRITICAL)
+    """Train a federation, and return each site's accuracy on its own test set, in percent.
+
+    A name such as "pale-3/posing" also gives the first site that fault.
+    """
+    name, _, first_fault = name.partition("/")
     federation = FEDERATIONS[name]
     torch.manual_seed(seed)
     random.seed(seed)
     sites = _sites(data, federation)
-    network = network_of(federation.model)
-    initial = ArrayRecord(network.state_dict())
+    last = len(sites) - 1
+    training = _training(federation)
+    run = SiteFederation(
+        sites,
+        network_of(federation.model),
+        [*[training] * last, replace(training, epochs=federation.epochs)],
+        seed,
+        round_seed=lambda round_: 10_000 * seed + 10 * round_,
+        faults={number: FAULTS[fault] for number, fault in ((0, first_fault), (last, federation.bug)) if fault},
+        joins={last: federation.joins},
+    )
     accuracies: list[list[float]] = []  # by round, then by site
-    app = ClientApp(mods=[configured_mod] if server in PLUGIN else [])
 
-    @app.train()
-    def train(message: Message, context: Context) -> Message:
-        number = int(context.node_config["partition-id"])
-        torch.manual_seed(10_000 * seed + 10 * message.content["config"]["server-round"] + number)
-        network.load_state_dict(message.content["arrays"].to_torch_state_dict())
-        _fit(network, sites[number], federation if number == len(sites) - 1 else replace(federation, epochs=1, bug=None))
-        metrics = MetricRecord({"num-examples": len(sites[number].labels)})
-        return Message(RecordDict({"arrays": ArrayRecord(network.state_dict()), "metrics": metrics}), reply_to=message)
-
-    def evaluate(server_round: int, arrays: ArrayRecord) -> None:
-        network.load_state_dict(arrays.to_torch_state_dict())
-        accuracies.append([accuracy(network, site) for site in sites if server_round > federation.rounds - LAST])
-
-    class Grid(InProcessGrid):
-        def get_node_ids(self) -> list[int]:
-            nodes = list(super().get_node_ids())
-            return nodes[:-1] if len(accuracies) < federation.joins else nodes
+    def evaluate(round_: int) -> None:
+        if round_ > federation.rounds - LAST:
+            accuracies.append(run.accuracies())
 
     if server in PLUGIN:
         strategy = configured_strategy(FedAvg(fraction_evaluate=0.0), PLUGIN[server] | {"robustcomp.strategy.seed": seed})
     else:
         strategy = FLOWER[server](federation.sites)
-    with Grid(app, len(sites), run_config=PLUGIN.get(server)) as grid:
-        strategy.start(grid, initial, federation.rounds, evaluate_fn=evaluate)
-    return [round(fmean(site), 2) for site in zip(*accuracies[-LAST:], strict=True)]
+    run.run(strategy, federation.rounds, evaluate, PLUGIN.get(server))
+    return [round(fmean(site), 2) for site in zip(*accuracies, strict=True)]
 
 
 def _mean_accuracies(options: argparse.Namespace, name: str, server: str) -> list[float]:
@@ -243,8 +208,12 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=RESULTS / "sites.jsonl")
     parser.add_argument("--seeds", type=int, nargs="+", default=[8, 9, 10], help="tune on 0 to 7 only")
     parser.add_argument("--only", default="", help="a regular expression for the federation")
+    parser.add_argument("--fault", choices=FAULTS, help="of the first site, beside a last one that differs")
     options = parser.parse_args()
-    for names, show in ((UNLIKE, _show_unlike), (FAULTY, _show_faulty)):
+    grids = [(UNLIKE, _show_unlike), (FAULTY, _show_faulty)]
+    if options.fault:
+        grids = [([f"{name}/{options.fault}" for name in UNLIKE], _show_unlike)]
+    for names, show in grids:
         for name in names:
             if re.search(options.only, name):
                 show(options, name)
