@@ -3,8 +3,8 @@
 A round asks four questions, and each stage answers one. In the formulas, t is the number of attackers that ``trim`` expects.
 
 - How long may an update be? `NormLimit` and `ArrayLimit`.
-- How much does each node count? `Leniency`, `SizeFading`, `Lookalikes` or `LookalikeScreen`, `Reputation`, and `InputWatch` or
-  `InputScreen`. `Comparison` measures the cosines for them. With clean examples, `RootWitness` runs before all others.
+- How much does each node count? `Leniency`, `SizeFading`, `Lookalikes` or `LookalikeScreen`, `Response`, `Reputation`, and
+  `InputWatch` or `InputScreen`. `Comparison` measures the cosines for them. With clean examples, `RootWitness` runs first.
 - What is their sum? `CoordinateLimit` and `Overreach`.
 - How far does the model move? `CatchUp`.
 
@@ -33,6 +33,7 @@ from flwr_robustcomp.strategies.defence.lookalikes import Lookalikes, LookalikeS
 from flwr_robustcomp.strategies.defence.notes import Directions, OutsideScores, RelaxedLimits
 from flwr_robustcomp.strategies.defence.overreach import Overreach
 from flwr_robustcomp.strategies.defence.reputation import Reputation
+from flwr_robustcomp.strategies.defence.response import Response
 from flwr_robustcomp.strategies.defence.size_fading import SizeFading
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Survivors
@@ -56,6 +57,7 @@ __all__ = [
     "Overreach",
     "RelaxedLimits",
     "Reputation",
+    "Response",
     "RootWitness",
     "RunContext",
     "SizeFading",

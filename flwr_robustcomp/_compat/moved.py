@@ -277,7 +277,8 @@ class _Redirect(MetaPathFinder, Loader):
         name = fullname.removeprefix(_PREFIX)
         if name in MOVED or name in FORMER_MODULES:
             return ModuleSpec(fullname, self)
-        spec = PathFinder.find_spec(fullname, path) if name in REMOVED_NAMES or name in pickles.UPGRADES else None
+        has_changed = name in REMOVED_NAMES or name in pickles.UPGRADES or name in pickles.PLACEHOLDERS
+        spec = PathFinder.find_spec(fullname, path) if has_changed else None
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
             spec.loader = _Compatible(fullname, spec.loader.path)
         return spec

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-__all__ = ["UPGRADES", "Account", "Discarded", "prepare"]
+__all__ = ["PLACEHOLDERS", "UPGRADES", "Account", "ComparisonState", "Discarded", "prepare"]
 
 _Upgrade = Callable[[Any], None]
 """A function that adds the missing attributes to a freshly unpickled object."""
@@ -25,6 +25,18 @@ class Discarded:
 
     def __setstate__(self, state: object) -> None:
         pass
+
+
+class ComparisonState:
+    """Placeholder that old pickles call to make the state of `Comparison`, which divided the known nodes into two kinds."""
+
+    def __new__(cls, *fields: Any) -> Any:
+        """Return today's state. Each release up to 0.8.0 has added fields at the end."""
+        names = ("spread", "last", "agreements", "typical", "atypical", "consistency", "settled")
+        values = dict(zip(names, fields, strict=False))
+        last_nodes = values["last"].nodes if values["last"] else ()
+        known = frozenset(last_nodes).union(values.pop("typical", ()), values.pop("atypical", None) or ())
+        return pkgutil.resolve_name("flwr_robustcomp.strategies.defence.comparison:_Memory")(known=known, **values)
 
 
 def _later(name: str) -> _Upgrade:
@@ -79,10 +91,15 @@ UPGRADES: dict[str, dict[str, _Upgrade]] = {
 }
 """The functions that add missing attributes to old pickles, by module and class name. Those of base classes run first."""
 
+PLACEHOLDERS: dict[str, dict[str, type]] = {"strategies.defence.comparison": {"_State": ComparisonState}}
+"""The private classes that old pickles name and that are gone, by module. Only pickles use them, so they give no warning."""
+
 
 def prepare(module: ModuleType) -> None:
     """Patch ``__setstate__`` on a newly imported module's classes, so that old pickles get the attributes that they lack."""
-    for name, upgrade in UPGRADES.get(module.__name__.removeprefix("flwr_robustcomp."), {}).items():
+    path = module.__name__.removeprefix("flwr_robustcomp.")
+    vars(module).update(PLACEHOLDERS.get(path, {}))
+    for name, upgrade in UPGRADES.get(path, {}).items():
         _upgrade_on_load(getattr(module, name), upgrade)
 
 

@@ -23,7 +23,8 @@ import numpy.typing as npt
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY, WORD, blocks_of
-from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.coding.masks import Floats, Integers
+from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.randomness import random_signs, signs_seed
 
@@ -221,6 +222,20 @@ class Folding:
             out += folded
         else:
             self._add(out, folded.reshape(rows.number, -1) / rows.roots(out.dtype), rows, unfolds=True)
+
+    def sources(self, array: int, places: Integers) -> tuple[Integers, Floats]:
+        """For some ascending places in an array of B^T y, return the places in that array of y, and the factors on them."""
+        rows = self._rows.get(array)
+        if rows is None:
+            return places, np.ones(1, np.float32)
+        row, column = np.divmod(places, rows.width)
+        strip, folded_column = np.divmod(column, rows.folded_width)
+        factors = 1 / rows.roots(np.dtype(np.float32))[folded_column]
+        for band in np.split(np.arange(len(places)), 1 + np.flatnonzero(np.diff(places) > MAX_BLOCK)):
+            pattern = row[band] % rows.patterns
+            signs = self._signs(rows, range(pattern[0], pattern[-1] + 1))
+            factors[band] *= signs[strip[band], pattern - pattern[0], folded_column[band]]
+        return row * rows.folded_width + folded_column, factors
 
     def sketch(self, x: Floats) -> Floats:
         """Return k B^T B x, which is what a node would send for the update x, but for the quantisation."""

@@ -21,7 +21,7 @@ from flwr_robustcomp.compressors.arraywise.folding import Folding, Subspace
 from flwr_robustcomp.compressors.arraywise.stack import Products, Witnesses
 from flwr_robustcomp.compressors.arraywise.windows import DecodedWindows, Windows
 from flwr_robustcomp.compressors.by_array import PackedArrays, Shapes
-from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.coding.masks import Floats, Integers
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.filters import Matrix
@@ -93,6 +93,18 @@ class PackedUpdates:
                 if arrays.start <= stratum.array < arrays.stop:
                     yield windows, stratum.array - arrays.start, stratum.ranges
 
+    def decoded_at(self, places: Mapping[int, Integers]) -> Floats:
+        """Return the updates' unfolded values at ascending ``places`` of some arrays, by ascending index; shape (m, n)."""
+        folding = self.folding
+        sources = {array: folding.sources(array, in_array) for array, in_array in places.items()}
+        located = [_located(folding.folded_shapes, array, folded) for array, (folded, _) in sources.items()]
+        reader = self.decoded([stratum for stratum, _ in located])
+        parts = []
+        for (stratum, columns), (_, factors) in zip(located, sources.values(), strict=True):
+            values = np.concatenate([next(reader).copy() for _ in stratum.ranges], axis=1)
+            parts.append(values.take(columns, axis=1) * factors)
+        return np.concatenate(parts, axis=1)
+
     def decoded_rows(self, rows: Mapping[int, range]) -> Iterator[Floats]:
         """Yield the updates' values in consecutive ``rows`` of some arrays, by ascending index, shape (m, rows, columns)."""
         shapes = self.layout.shapes
@@ -134,6 +146,17 @@ def _covering(shapes: Shapes, array: int, start: int, stop: int) -> Stratum:
     if offset < stop:
         ranges.append(slice(offset, math.prod(shapes[array])))
     return Stratum(array, ranges)
+
+
+def _located(shapes: Shapes, array: int, places: Integers) -> tuple[Stratum, Integers]:
+    """Return the blocks, and the tail if need be, that hold some places of an array; and where these are in them all."""
+    body = int(blocks_of(shapes).bodies.lengths[array])
+    edges = np.unique([*range(0, body, MAX_BLOCK), body, math.prod(shapes[array])])
+    blocks = edges.searchsorted(places, side="right") - 1
+    is_read = np.bincount(blocks, minlength=len(edges) - 1) > 0
+    skipped = np.cumsum(np.diff(edges) * ~is_read)
+    ranges = map(slice, edges[:-1][is_read].tolist(), edges[1:][is_read].tolist())
+    return Stratum(array, [*ranges]), places - skipped[blocks]
 
 
 def draw_blocks(shapes: Shapes, moving: npt.NDArray[np.bool_], size: int, rng: np.random.Generator, m: int) -> list[Stratum]:

@@ -16,6 +16,7 @@ from torch import Tensor
 from flwr_robustcomp._compat.renamed import renamed_field
 from flwr_robustcomp.compressors.arraywise.folding import Folding
 from flwr_robustcomp.compressors.by_array import array_norms
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix, VectorSpread
@@ -126,6 +127,12 @@ class Round:
             if any(array.is_floating_point() and not array.equal(self.model[name]) for name, array in arrays.items()):
                 changing += 1
         return 2 * changing > len(self)
+
+    @property
+    def model_norm(self) -> float:
+        """The l2 norm of the model's compressed arrays, without those that hold infinities, such as masks."""
+        array_norms = (vector_norm(self.model[slot.name], 2) for slot in self.layout.compressed)
+        return math.hypot(*filter(math.isfinite, array_norms))
 
     @property
     def folding(self) -> Folding:

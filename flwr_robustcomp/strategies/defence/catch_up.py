@@ -45,7 +45,7 @@ class CatchUp(Stage):
     """Regain by momentum the pace that the limits cost non-IID nodes and large nodes. That gives attackers no larger share.
 
     The *lag* is the (t + 1)-th largest size or norm over the median, whichever ratio is smaller. It is squared if nodes are
-    sampled, because a sample seldom holds enough large nodes to vouch for each other. With h the `Directions.heterogeneity`,
+    sampled, because a sample seldom holds enough large nodes to vouch for each other. With h the `Directions.dispersion`,
 
         step = sqrt(max(lag, shortfall)) mean + (1 - 1 / gain) (the last step),  where gain = max(h, lag^exponent, shortfall).
 
@@ -99,7 +99,7 @@ class CatchUp(Stage):
         if survivors.context.sampled:
             lag = min(lag**2, self.most_lag)
         shortfall = min(_shortfall(survivors), self.most_lag)
-        gain = max(survivors.directions.heterogeneity, lag**self.exponent, shortfall)
+        gain = max(survivors.directions.dispersion, lag**self.exponent, shortfall)
         if gain <= 1 or not survivors.weights.any():
             return survivors, _State(skew)
 

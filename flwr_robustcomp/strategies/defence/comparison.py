@@ -21,7 +21,6 @@ from flwr_robustcomp.filters.cosines import Cosines
 from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.defence.length_screen import NORM_MARGIN
 from flwr_robustcomp.strategies.defence.notes import Directions
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
@@ -30,6 +29,9 @@ from flwr_robustcomp.strategies.defence.witnesses import MOST_ENTRIES, MOST_WITN
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 
 __all__ = ["Comparison"]
+
+_ADJUSTING = 0.2
+"""An update below this share of the model's norm only adjusts it."""
 
 
 @dataclass(frozen=True)
@@ -49,12 +51,11 @@ class _LastRound:
     lead: Matrix
 
 
-class _State(NamedTuple):
+class _Memory(NamedTuple):
     spread: EarlyMean = EarlyMean()
     last: _LastRound | None = None
     agreements: tuple[float, ...] = ()  # of the first rounds; none in a run that release 0.6.0 began
-    typical: frozenset[int] = frozenset()  # the nodes whose first update was like the others
-    atypical: frozenset[int] | None = None  # the rest; None before the first round, and as release 0.7.0 left a run
+    known: frozenset[int] = frozenset()  # the nodes that have replied so far, unless nodes are sampled
     consistency: EarlyMean = EarlyMean()
     settled: bool = False
 
@@ -75,12 +76,11 @@ class Comparison(Stage):
     not do: honest nodes agree less as the model converges, and more while they undo an attack. The consistency does not fade
     as the model converges, so it is averaged over the rounds without a common direction, in which no attack is being undone.
 
-    A node's first update shows whether it is typical, in whichever round it comes. Near the optimum, only that tells a node
-    that begins to reverse its update from a site with a feature shift. A node is atypical if that update had at most half of
-    the median support. In a round without a common direction, it is atypical if the update was among the t longest, or over
-    1.5 times as long as the median.
+    The run is `Directions.settled` from a round in which a node replies for the first time, and for as long as the median
+    update is under a fifth of the model's norm. A model that trains from scratch is made of its updates, and a trained one is
+    only adjusted by them. Among sampled nodes, only the first round can begin that.
 
-    An atypical node is among `Directions.differing` while its last and present updates both oppose the m nodes mildly:
+    A node is among `Directions.differing` if its update opposes the m nodes mildly:
 
         -min(3 / (m - 1), max(agreement, consistency) - the median support) <= support < 0.
 
@@ -95,10 +95,10 @@ class Comparison(Stage):
     sketch : int, optional
         The number of coordinates of each update, in the place of ``entries``. By default it is the strategy's.
     iid_spread : float
-        The heterogeneity is the spread of the cosines as a multiple of this, from 1 up to ``most_heterogeneity``.
+        The dispersion is `Cosines.spread` as a multiple of this, from 1 up to ``most_heterogeneity``.
         The scores' unit is at least this share of the agreement, so that a harmless difference does not add up to a doubt.
     iid_leeway : float
-        The leeway of an unusual site (`Cosines.scores`) among IID nodes. It falls to 1 as the heterogeneity grows, because the
+        The leeway of an unusual site (`Cosines.scores`) among IID nodes. It falls to 1 as the dispersion grows, because the
         deviation of non-IID nodes already allows for such a site.
     fresh_change, least_novelty : float
         Updates that hardly change, as under client momentum, repeat their scores, and `Reputation` would add up chance. So
@@ -133,7 +133,7 @@ class Comparison(Stage):
         is_size = self.sketch is None or (isinstance(self.sketch, int) and self.sketch >= RUN)
         require(is_size, f"sketch of {self.name!r}", self.sketch, f"an integer from {RUN}, or None")
 
-    def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
+    def __call__(self, survivors: Survivors, state: _Memory) -> tuple[Survivors, _Memory]:
         """Add the `Directions`, unless too few nodes have moved to outvote one."""
         round_ = survivors.round_
         witnesses = Witnesses.draw(survivors, self, self.witnesses, self.entries, self.sketch)
@@ -142,9 +142,8 @@ class Comparison(Stage):
         nodes = witnesses.nodes
         last = state.last
         cosines, past = _measure(witnesses, last, round_)
-        atypical_before = _atypical(state)
-        state = _with_new_nodes(state, survivors, witnesses, cosines)
-        state = _with_round(state, cosines, sampled=survivors.context.sampled, new_site=state.atypical != atypical_before)
+        state = _with_settled(state, survivors)
+        state = _with_round(state, cosines, sampled=survivors.context.sampled)
         if last is not None and past is not None and not cosines.have_direction():
             consistency = past.consistency(np.array([node not in round_.stand_ins for node in last.nodes]))
             if consistency is not None:
@@ -153,35 +152,29 @@ class Comparison(Stage):
         agreement = statistics.median_low(state.agreements or [0.0])
         least_deviation = self.iid_spread * agreement
         cosines = replace(cosines, least_deviation=least_deviation)
-        heterogeneity = float(np.clip(state.spread.value / self.iid_spread, 1, self.most_heterogeneity))
         directions = Directions(
-            nodes, cosines, {}, heterogeneity, agreement, consistency=state.consistency.value, settled=state.settled
+            nodes,
+            cosines,
+            {},
+            dispersion=float(np.clip(state.spread.value / self.iid_spread, 1, self.most_heterogeneity)),
+            agreement=agreement,
+            differing=set(compress(nodes, cosines.oppose_mildly(max(agreement, state.consistency.value)))),
+            consistency=state.consistency.value,
+            settled=state.settled,
+            differing_by_agreement=set(compress(nodes, cosines.oppose_mildly(agreement))),
         )
         if last is not None and past is not None:
-            directions = self._with_hindsight(directions, last, replace(past, least_deviation=least_deviation), state.typical)
+            hindsight = self._hindsight(last, replace(past, least_deviation=least_deviation), directions.dispersion)
+            directions = replace(directions, hindsight=hindsight)
         this_round = _LastRound(round_.number, nodes, witnesses.updates, cosines.conformity, cosines.lead(witnesses.attackers))
         return replace(survivors, directions=directions), state._replace(last=this_round)
 
-    def _with_hindsight(
-        self, directions: Directions, last: _LastRound, cosines: Cosines, typical: frozenset[int]
-    ) -> Directions:
+    def _hindsight(self, last: _LastRound, cosines: Cosines, dispersion: float) -> dict[int, float]:
         """Score the last round's updates by their ``cosines`` with this round's witnesses."""
-        leeway = max(1.0, self.iid_leeway / directions.heterogeneity)
+        leeway = max(1.0, self.iid_leeway / dispersion)
         novelty = np.clip(cosines.change() / self.fresh_change, self.least_novelty, 1)
         scores = math.sqrt(novelty) * cosines.scores(last.conformity, last.lead, leeway)
-        hindsight = dict(zip(last.nodes, scores.tolist(), strict=True))
-
-        def differing(before_convergence: float) -> set[int]:
-            mild_before = set(compress(last.nodes, cosines.oppose_mildly(before_convergence)))
-            mild_now = set(compress(directions.nodes, directions.cosines.oppose_mildly(before_convergence)))
-            return (mild_before & mild_now) - typical
-
-        return replace(
-            directions,
-            hindsight=hindsight,
-            differing=differing(max(directions.agreement, directions.consistency)),
-            differing_by_agreement=differing(directions.agreement),
-        )
+        return dict(zip(last.nodes, scores.tolist(), strict=True))
 
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
         """Give the findings each node's mean cosine with the witnesses."""
@@ -191,13 +184,12 @@ class Comparison(Stage):
             evidence.agreement = dict(zip(directions.nodes, support, strict=True))
         return outcome
 
-    def save(self, state: _State) -> RecordDict:
+    def save(self, state: _Memory) -> RecordDict:
         """Serialise what the run has shown so far, and the last round's updates in their wire format."""
         arrays: dict[str, npt.ArrayLike] = {
             "spread": state.spread,
             "agreements": np.array(state.agreements, float),
-            "typical": ids_to_bytes(sorted(state.typical)),
-            "atypical": ids_to_bytes(sorted(_atypical(state))),
+            "known": ids_to_bytes(sorted(state.known)),
             "consistency": state.consistency,
             "settled": state.settled,
         }
@@ -215,16 +207,16 @@ class Comparison(Stage):
         records[f"{self.record}.updates"] = ArrayRecord({str(i): array for i, array in enumerate(_wire_arrays(last.updates))})
         return records
 
-    def load(self, records: RecordDict) -> _State:
+    def load(self, records: RecordDict) -> _Memory:
         """Load and validate the state from a checkpoint; return the initial state if there is none."""
         arrays = super().load(records)
         if not arrays:
-            return _State()
-        state = _State(
+            return _Memory()
+        state = _Memory(
             spread=EarlyMean(*self._take(arrays, "spread", (), shape=(3,))),
             agreements=tuple(self._take(arrays, "agreements", (), shape=(np.size(arrays.get("agreements", ())),))),
-            typical=self._take_ids(arrays, "typical") or frozenset(),  # these two since checkpoint format 8, the next since 9
-            atypical=self._take_ids(arrays, "atypical"),
+            # Checkpoint formats 8 and 9 divide the known nodes into two kinds.
+            known=frozenset(node for name in ("known", "typical", "atypical") for node in self._take_ids(arrays, name)),
             consistency=EarlyMean(*self._take(arrays, "consistency", EarlyMean(), shape=(3,))),
             settled=bool(self._take(arrays, "settled", 0, shape=())),
         )
@@ -240,11 +232,11 @@ class Comparison(Stage):
         self.finite({name: array}, ["agreements"], **{name: shape})
         return array.tolist()
 
-    def _take_ids(self, arrays: dict[str, Any], name: str) -> frozenset[int] | None:
+    def _take_ids(self, arrays: dict[str, Any], name: str) -> list[int]:
         if name not in arrays:
-            return None
+            return []
         ids = self._take(arrays, name, (), shape=(arrays[name].size // 8, 8))
-        return frozenset(ids_from_bytes(np.array(ids)))
+        return ids_from_bytes(np.array(ids))
 
     def _load_last(self, arrays: dict[str, Any], packed: ArrayRecord) -> _LastRound:
         require(bool(arrays), f"state of {self.name!r}", [], "the round, nodes and factors of its updates")
@@ -256,37 +248,25 @@ class Comparison(Stage):
         return _LastRound(int(arrays["round"]), ids_from_bytes(arrays["nodes"]), updates, arrays["conformity"], arrays["lead"])
 
 
-def _with_round(state: _State, cosines: Cosines, *, sampled: bool, new_site: bool) -> _State:
-    """Add a round's spread, its agreement if it is one of the first, and whether a site has begun on a trained model."""
+def _with_round(state: _Memory, cosines: Cosines, *, sampled: bool) -> _Memory:
+    """Add a round's spread, and its agreement if it is one of the first."""
     first_rounds = 3 if sampled else 1  # three outvote one sample that is full of attackers
     if state.spread.rounds < first_rounds:
         state = state._replace(agreements=(*state.agreements, cosines.agreement()))
-    # A trained model carries the noise of its last steps, which all nodes undo together. So one more round counts here.
-    if state.spread.rounds <= first_rounds:
-        begins_trained = not cosines.have_direction()
-    else:
-        begins_trained = new_site and not sampled  # a sampled node's first reply may be late by chance
-    return state._replace(settled=state.settled or begins_trained, spread=state.spread.after(cosines.spread()))
+    return state._replace(spread=state.spread.after(cosines.spread()))
 
 
-def _with_new_nodes(state: _State, survivors: Survivors, witnesses: Witnesses, cosines: Cosines) -> _State:
-    """Sort the nodes that reply for the first time: by their direction if the round has one, and else by their length."""
-    nodes = witnesses.nodes
-    atypical = _atypical(state)
-    new = frozenset(nodes) - state.typical - atypical
-    if cosines.have_direction():
-        ordinary = set(compress(nodes, cosines.conformity > 1 / 2))
-    else:
-        lengths = survivors.full_lengths
-        longest = min(np.sort(lengths)[-1 - witnesses.attackers], NORM_MARGIN * np.median(lengths))
-        ordinary = set(compress(survivors.round_.nodes, lengths <= longest))
-    return state._replace(typical=state.typical | (new & ordinary), atypical=atypical | (new - ordinary))
-
-
-def _atypical(state: _State) -> frozenset[int]:
-    if state.atypical is None and state.last is not None:
-        return frozenset(state.last.nodes) - state.typical
-    return state.atypical or frozenset()
+def _with_settled(state: _Memory, survivors: Survivors) -> _Memory:
+    """Note whether the model was trained when the latest node joined it."""
+    round_ = survivors.round_
+    has_new_node = not state.spread.rounds
+    if not survivors.context.sampled:  # a sampled node's first reply may be late by chance
+        has_new_node = not state.known.issuperset(round_.nodes)
+        state = state._replace(known=state.known.union(round_.nodes))
+    if not (state.settled or has_new_node):
+        return state
+    median_norm = statistics.median_low(survivors.full_lengths / round_.inflations)
+    return state._replace(settled=bool(median_norm < _ADJUSTING * round_.model_norm))
 
 
 def _measure(witnesses: Witnesses, last: _LastRound | None, round_: Round) -> tuple[Cosines, Cosines | None]:

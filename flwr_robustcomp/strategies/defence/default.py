@@ -21,6 +21,7 @@ from flwr_robustcomp.strategies.defence.limits import ArrayLimit, CoordinateLimi
 from flwr_robustcomp.strategies.defence.lookalikes import Lookalikes, LookalikeScreen
 from flwr_robustcomp.strategies.defence.overreach import Overreach
 from flwr_robustcomp.strategies.defence.reputation import Reputation
+from flwr_robustcomp.strategies.defence.response import Response
 from flwr_robustcomp.strategies.defence.size_fading import SizeFading
 from flwr_robustcomp.strategies.defence.stage import Stage
 
@@ -59,6 +60,7 @@ def default_defence(*, strict: bool = False) -> tuple[Stage, ...]:
         Leniency(),
         SizeFading(),
         LookalikeScreen() if strict else Lookalikes(),
+        Response(),
         Reputation(),
         InputScreen() if strict else InputWatch(),
         # What is their sum?

@@ -128,7 +128,7 @@ class InputWatch(Stage):
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
         """Give the findings the named nodes."""
         named = survivors.note(_Named)
-        evidence.from_stages = {} if named is None else named.symptoms
+        evidence.from_stages = {**(evidence.from_stages or {}), **({} if named is None else named.symptoms)}
         return outcome
 
     def round_notices(self, survivors: Survivors) -> Iterable[Notice]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from itertools import compress
@@ -12,12 +11,10 @@ import numpy as np
 from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors.coding.masks import Mask
-from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.filters.length import length_limit
 from flwr_robustcomp.filters.weights import relative_sizes
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, LONGEST
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.defence.notes import GrownUpdates
 from flwr_robustcomp.strategies.defence.stage import Excuse, Stage
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
@@ -34,9 +31,6 @@ _OVERLONG = 5.0
 
 _DIVERGED = 100.0
 """The multiple of the median norm beyond which no excuse counts."""
-
-_STEADY = 1.1
-"""The factor by which a node's norm may vary between rounds, from its batches alone."""
 
 
 @dataclass(frozen=True)
@@ -84,7 +78,7 @@ class LengthScreen(Stage):
         median = length_limit(survivors.full_lengths, survivors.budget.expected(self.trim), 1)
         if factor is None:
             survivors, state = self._with_new_sites(survivors, state, median)
-            return self._with_grown(without_overflows(survivors), state), state
+            return without_overflows(survivors), state
         limit = factor * median
         if self.lenient:
             inflation = float(np.median(survivors.round_.inflations))
@@ -100,7 +94,7 @@ class LengthScreen(Stage):
         survivors, state = self._with_new_sites(survivors, state, limit / factor)
         if self.excuses:
             dropped |= self._unexplained(survivors)
-        return self._with_grown(_without(survivors, dropped), state), state
+        return _without(survivors, dropped), state
 
     def _with_new_sites(self, survivors: Survivors, state: Any, median: float) -> tuple[Survivors, Any]:
         """Remember each node's first norm, and note the updates that could be a new site's, whatever the factor is."""
@@ -111,13 +105,6 @@ class LengthScreen(Stage):
         first_lengths = {node: length for node, length in lengths.items() if length} | state.get("first", {})
         survivors = survivors.with_note(_new_sites(survivors, first_lengths, _OVERLONG * median))
         return survivors, {**state, "first": first_lengths}
-
-    def _with_grown(self, kept: Survivors, state: Any) -> Survivors:
-        """Note the `GrownUpdates`. Only the kept ones are compared, so that the length of a dropped one changes no step."""
-        if not self.lenient:
-            return kept
-        lengths = kept.by_node(kept.full_lengths / kept.round_.inflations)
-        return kept.with_note(_grown(lengths, state["first"], kept.expected(self.trim)))
 
     def _unexplained(self, survivors: Survivors) -> Mask:
         """Mark the overlong updates that have no excuse. Only a round with such updates measures their directions."""
@@ -174,17 +161,8 @@ def _new_sites(survivors: Survivors, first_lengths: Mapping[int, float], limit: 
     steady = (limit < lengths) & (lengths / round_.inflations <= longest)
     if not steady.any():
         return _NewSites()
-    array_norms = (vector_norm(round_.model[slot.name], 2) for slot in round_.layout.compressed)
-    model_norm = math.hypot(*filter(math.isfinite, array_norms))  # a mask can hold infinities
     unfolded_norms = np.hypot.reduce(round_.array_norms(), axis=1) / round_.inflations
-    return _NewSites(frozenset(compress(round_.nodes, steady & (unfolded_norms < model_norm / 2))))
-
-
-def _grown(lengths: Mapping[int, float], first_lengths: Mapping[int, float], trim: int) -> GrownUpdates:
-    """Find the updates that have grown more than an honest one. All grow while a learning rate warms up."""
-    growth = {node: length / first_lengths[node] for node, length in lengths.items() if first_lengths.get(node)}
-    vouched = max([_STEADY, *sorted(growth.values(), reverse=True)[trim:]])
-    return GrownUpdates(frozenset(node for node, factor in growth.items() if factor > vouched))
+    return _NewSites(frozenset(compress(round_.nodes, steady & (unfolded_norms < round_.model_norm / 2))))
 
 
 def overlong(survivors: Survivors, limit: float, *, by_claims: bool) -> Mask:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import statistics
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from itertools import compress
@@ -15,11 +14,9 @@ from flwr.app import RecordDict
 from torch import Tensor
 
 from flwr_robustcomp.filters.cosines import AGREEING
-from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.strategies.core.next_model import new_buffers
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.defence.length_screen import NORM_MARGIN
-from flwr_robustcomp.strategies.defence.notes import Directions, GrownUpdates, RelaxedLimits
+from flwr_robustcomp.strategies.defence.notes import Directions, RelaxedLimits
 from flwr_robustcomp.strategies.defence.stage import Excuse, Notice, Stage, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
@@ -32,7 +29,7 @@ class Leniency(Stage):
 
     Such a site moves other weights than the rest, and its update stays long while theirs shrink. Limits that follow the
     majority take nearly all of it. Where honest nodes push back against harm, `Reputation` can do those limits' work. With h
-    the `Directions.heterogeneity`, a round is lenient if
+    the `Directions.dispersion`, a round is lenient if
 
         Directions.agreement >= agreement sqrt(h),
 
@@ -40,8 +37,8 @@ class Leniency(Stage):
     side is 2 ``agreement``.
 
     On a trained model the nodes no longer agree. So a round is also lenient if `Directions.consistency` reaches that threshold
-    and 1/2. That does not hold under running statistics, from h = ``most_gain`` on, or while the median norm is over 1.5 times
-    its mean so far: the majority's updates grow if the model gets worse for them.
+    and 1/2, unless there are running statistics or h has reached ``most_gain``. Nodes that hardly share a label look the same
+    from scratch. So unless the run is `Directions.settled`, this also needs half of ``agreement``.
 
     In a lenient round:
 
@@ -49,9 +46,6 @@ class Leniency(Stage):
     - An update that was shortened to the share s gains the factor min(1 / s, most_gain + 1 - h) in weight, and at least 1. The
       mean keeps all its bounds on norms, and the cap on weights still holds.
     - Running statistics move from the nodes' median towards their mean, within the honest range.
-
-    A site's update shrinks as the model comes to serve it, whereas a reversed one grows as it raises its own loss. So on a
-    trained model, `GrownUpdates` gain no weight. They lose none either, because a sound site's update would then grow further.
 
     Parameters
     ----------
@@ -84,31 +78,26 @@ class Leniency(Stage):
     reads_directions: ClassVar[bool] = True
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Relax the limits. The state holds the mean of the median norms, and what `length_excuses` needs."""
+        """Relax the limits. The state says whether that was done, for `length_excuses`."""
         directions = survivors.directions
         if directions is None:
             return survivors, state
-        median = float(statistics.median_low(survivors.full_lengths / survivors.round_.inflations))
-        remembers = isinstance(state, dict)  # a subclass may have a state of its own kind
-        usual = EarlyMean(*state.get("norm", ())) if remembers else EarlyMean()
-        usual = usual.after(median)
-        is_lenient = directions.agreement >= self.needed_agreement(survivors.round_, directions)
-        if not is_lenient and median <= NORM_MARGIN * usual.value:
-            is_lenient = self._is_consistent(survivors.round_, directions)
+        agrees = directions.agreement >= self.needed_agreement(survivors.round_, directions)
+        is_lenient = agrees or self._is_consistent(survivors.round_, directions)
         if is_lenient:
             survivors = self._relaxed(survivors, directions)
-        if remembers:
-            state = {**state, "norm": np.array(usual), "admits": np.array(float(is_lenient and directions.settled))}
+        if isinstance(state, dict):  # a subclass may have a state of its own kind
+            state = {**state, "admits": np.array(float(is_lenient))}
         return survivors, state
 
     def load(self, records: RecordDict) -> Any:
         """Load and validate the state, which checkpoints have since format 9."""
         state = super().load(records)
-        self.finite({name: state[name] for name in ("norm", "admits") if name in state}, norm=(3,), admits=())
+        self.finite({name: state[name] for name in ("admits",) if name in state}, admits=())
         return state
 
     def length_excuses(self, state: Any) -> Collection[Excuse]:
-        """Excuse a new site too after a lenient round, if the median norm says little because the run is settled."""
+        """Excuse a new site too after a lenient round."""
         if isinstance(state, dict) and state.get("admits"):
             return {"direction", "new site"}
         return {"direction"}
@@ -117,20 +106,16 @@ class Leniency(Stage):
         """Return the least agreement at which a round is lenient."""
         if round_.has_statistics:
             return 2 * self.agreement
-        return math.sqrt(directions.heterogeneity) * self.agreement
+        return math.sqrt(directions.dispersion) * self.agreement
 
     def _relaxed(self, survivors: Survivors, directions: Directions) -> Survivors:
-        grown: frozenset[int] = frozenset()
-        if directions.settled:
-            grown = (survivors.note(GrownUpdates) or GrownUpdates()).nodes
-        gain = max(1.0, self.most_gain + 1 - directions.heterogeneity)
-        gains = {node: gain for node in survivors.round_.nodes if node not in grown}
-        return survivors.restored(gains).with_note(RelaxedLimits())
+        gain = max(1.0, self.most_gain + 1 - directions.dispersion)
+        return survivors.restored(gain).with_note(RelaxedLimits())
 
     def _is_consistent(self, round_: Round, directions: Directions) -> bool:
-        if round_.has_statistics or directions.heterogeneity >= self.most_gain:
+        if round_.has_statistics or directions.dispersion >= self.most_gain:
             return False
-        if directions.agreement < 0 and not directions.settled:  # one of a few nodes opposed the others' direction
+        if directions.agreement < self.agreement / 2 and not directions.settled:
             return False
         return directions.consistency >= max(1 / 2, self.needed_agreement(round_, directions))
 
@@ -155,9 +140,7 @@ class Leniency(Stage):
             if directions.agreement < needed:
                 reason = f"its nodes repeat their own updates, with a consistency of {directions.consistency:.2f}"
         elif directions.consistency >= 1 / 2 and not survivors.round_.has_statistics:
-            topic = "not lenient for now"
-            obstacle = "these have grown" if self._is_consistent(survivors.round_, directions) else "they differ too much"
-            reason = f"its nodes repeat their own updates, but {obstacle}"
+            reason += ". Its nodes repeat their own updates, but differ too much"
         elif not survivors.round_.has_statistics:
             reason += ", unless each node comes to repeat its own update"
         return [Notice(topic, f"The run is {topic}: {reason}. {cost} (docs/aggregation.md#sites-that-differ)", logging.INFO)]

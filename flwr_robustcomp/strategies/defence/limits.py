@@ -184,7 +184,7 @@ class CoordinateLimit(Stage):
 
         [min(0, low - w), max(0, high + w)],  where w = (h - 1) max(|low|, |high|).
 
-    Among non-IID nodes, an extreme value may be all that is known of a class. So h is the `Directions.heterogeneity`, which is
+    Among non-IID nodes, an extreme value may be all that is known of a class. So h is the `Directions.dispersion`, which is
     1 for IID nodes. A coordinate that half of the nodes leave at zero is not clipped. The stage does nothing in a small model
     (see `ArrayLimit`) or under `RelaxedLimits`. Its only parameter is ``trim``.
 
@@ -210,7 +210,7 @@ class CoordinateLimit(Stage):
         if survivors.directions is None:
             margin = 1.0
         else:
-            margin = survivors.directions.heterogeneity
+            margin = survivors.directions.dispersion
         rng = generator(survivors.context.seed, self.name, round_=survivors.round_.number)
         clipping = Clipping(trim, margin, draw=int(rng.integers(1 << 16)), stage=self.name)
         return replace(survivors, coordinate_clipping=clipping), state

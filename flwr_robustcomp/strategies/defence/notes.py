@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from flwr_robustcomp._compat.renamed import renamed_field
 from flwr_robustcomp.filters.cosines import Cosines
 
-__all__ = ["Directions", "ExcusedDrops", "GrownUpdates", "LoneArrays", "OutsideScores", "RelaxedLimits"]
+__all__ = ["Directions", "ExcusedDrops", "LoneArrays", "OutsideScores", "RelaxedLimits"]
 
 
+@renamed_field("heterogeneity", "dispersion")
 @dataclass(frozen=True)
 class Directions:
     """The cosines of a round's updates with each other, and with the last round's."""
@@ -17,11 +19,11 @@ class Directions:
     nodes: Sequence[int]  # the ids of the rows of ``cosines``: the nodes whose updates have a direction
     cosines: Cosines
     hindsight: Mapping[int, float]  # by node id, this round's support for its last update, in standard deviations
-    heterogeneity: float  # over the run so far: 1 for IID nodes, and more for others
+    dispersion: float = 1.0  # of the cosines over the run: 1 if all pairs of nodes are about equally alike, and else more
     agreement: float = 0.0  # the `Cosines.agreement` when the run began
-    differing: Collection[int] = ()  # the atypical nodes whose last and present updates both oppose this round mildly
+    differing: Collection[int] = ()  # the nodes whose updates oppose this round mildly
     consistency: float = 0.0  # the `Cosines.consistency` over the run so far
-    settled: bool = False  # whether the run, or an atypical node that joined it later, began on a trained model
+    settled: bool = False  # whether the run, or a node that joined it later, began on a model that its updates only adjust
     differing_by_agreement: Collection[int] = ()  # those of ``differing`` that need no consistency, for release 0.7.0's runs
 
 
@@ -36,13 +38,6 @@ class OutsideScores:
 @dataclass(frozen=True)
 class RelaxedLimits:
     """The permission for an update to have another shape than the majority's. Its presence is all that it says."""
-
-
-@dataclass(frozen=True)
-class GrownUpdates:
-    """The nodes, at most t, whose updates have grown by over a tenth since their first, and more than all the rest."""
-
-    nodes: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True)

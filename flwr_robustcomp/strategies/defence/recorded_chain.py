@@ -45,6 +45,12 @@ CHAIN_OF_0_5 = "opposition+length-clipping+array-clipping+coordinate-clipping+ex
 CHAIN_OF_0_6 = "norm-limit+array-limit+size-fading+lookalikes+reputation+coordinate-limit+overreach+catch-up"
 """The default of release 0.6.0."""
 
+CHAINS_OF_0_8 = (
+    "norm-limit+array-limit+leniency+size-fading+lookalikes+reputation+input-watch+coordinate-limit+overreach+catch-up",
+    "norm-limit+array-limit+size-fading+lookalike-screen+reputation+input-screen+coordinate-limit+overreach+catch-up",
+)
+"""The default of releases 0.7.0 and 0.8.0, and the strict one."""
+
 FORMER_RECORD = "robustcomp.former-stages"
 """The checkpoint record whose presence says that the run began before release 0.4.0."""
 
@@ -78,9 +84,9 @@ def _adapted(names: list[str], *, sparse: bool, rooted: bool) -> str:
 
 
 def is_strict(names: str) -> bool:
-    """Whether a chain has all stages of the strict default, as far as they apply to sparse updates, and no `Leniency`."""
+    """Whether a chain has the stages that make a run strict, as far as they apply to sparse updates, and no `Leniency`."""
     stages = set(names.split("+"))
-    required = default_chain(sparse=True, rooted=False, strict=True).split("+")
+    required = _adapted(CHAINS_OF_0_8[1].split("+"), sparse=True, rooted=False).split("+")
     return stages.issuperset(required) and Leniency.name not in stages
 
 
@@ -90,6 +96,7 @@ def staged_defaults(*, rooted: bool) -> list[str]:
     for sparse in (False, True):
         of_0_5 = chain_of_0_5(sparse=sparse, rooted=rooted)
         chains += [of_0_5.removesuffix("+extrapolation"), of_0_5, chain_of_0_6(sparse=sparse, rooted=rooted)]
+        chains += [_adapted(names.split("+"), sparse=sparse, rooted=rooted) for names in CHAINS_OF_0_8]
         chains += [default_chain(sparse=sparse, rooted=rooted, strict=strict) for strict in (True, False)]
     return chains
 

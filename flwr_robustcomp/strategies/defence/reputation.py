@@ -46,8 +46,8 @@ class Reputation(Stage):
     A node with a positive doubt keeps exp(-doubt) of its weight, and none from a doubt of ``exclusion`` on. That affects at
     most t nodes. Their updates are still scored, so they can return.
 
-    Under `RelaxedLimits`, mild opposition by a site that has always differed (`Directions.differing`) is no evidence.
-    It neither lowers a standing nor repairs it.
+    Under `RelaxedLimits`, mild opposition (`Directions.differing`) is no evidence, because a site that differs has to pull
+    against the others once they have converged. It neither lowers a standing nor repairs it.
 
     Parameters
     ----------

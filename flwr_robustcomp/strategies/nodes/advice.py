@@ -19,6 +19,7 @@ _CHECKS = {
     "learning rate": "uses the agreed learning rate and epochs",
     "model not loaded": "loads the received model before training",
     "no training": "steps its optimiser and returns the trained weights",
+    "reversed update": "minimises its loss, and returns its trained weights without changing the sign of the update",
     "frozen layers": "freezes the same layers as the others",
     "false size": "reports its number of training examples",
     "root function": "trains the model that it gets, and returns all of its arrays",

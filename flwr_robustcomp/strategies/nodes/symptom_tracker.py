@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.finding import Finding, Level, ranked
-from flwr_robustcomp.strategies.nodes.symptoms import FAR_OUT, HUGE_NORM, OTHER_INPUTS, Evidence, Symptom
+from flwr_robustcomp.strategies.nodes.symptoms import CLIMBS, FAR_OUT, HUGE_NORM, OTHER_INPUTS, Evidence, Symptom
 
 __all__ = ["KINDS", "SymptomTracker", "times"]
 
@@ -41,6 +41,7 @@ KINDS = {
     "huge": _Kind("broken", _LENGTH, (_SCALE, _RATE, _STALE)),
     "statistics": _Kind("broken", "its running statistic {array} is {ratio} times the others'", (_SCALE, _RATE)),
     "unchanged": _Kind("broken", "it returns the weights unchanged", ("no training",)),
+    CLIMBS: _Kind("broken", "its updates climb its own loss, where training would descend it", ("reversed update", _RATE)),
     "opposed": _Kind(
         "unusual", "its update disagrees with the others' ({ratio} x their length)", (_LABELS, _STALE, _SCALE), replies=2
     ),

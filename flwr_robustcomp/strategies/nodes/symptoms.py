@@ -24,13 +24,16 @@ from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
 
-__all__ = ["FAR_OUT", "HUGE_NORM", "OTHER_INPUTS", "Evidence", "Move", "Symptom"]
+__all__ = ["CLIMBS", "FAR_OUT", "HUGE_NORM", "OTHER_INPUTS", "Evidence", "Move", "Symptom"]
 
 FAR_OUT = ("huge", "statistics")
 """The symptoms of which one reply can ruin the model."""
 
 OTHER_INPUTS = "other inputs"
 """The symptom of a node that `InputWatch` has named."""
+
+CLIMBS = "climbs"
+"""The symptom of a node that `Response` has dropped."""
 
 # Running variances.
 _FAR_VARIANCE = 30.0  # a ratio; non-IID labels give about 2, and inputs of k times the scale k^2
@@ -167,6 +170,7 @@ class Evidence:
         for node in of_stages.keys() & of_updates.keys():
             of_stages[node] = of_stages[node]._replace(share=of_updates[node].share, detail=of_updates[node].detail)
         harmful = {node: symptom for node, symptom in of_updates.items() if symptom.harmful}
+        harmful |= {node: symptom for node, symptom in of_stages.items() if symptom.harmful}
         gravest = of_updates | of_stages | harmful | lone | self.symptoms | huge
         if len(nodes) == 2:  # neither has a majority
             gravest |= {node: symptom._replace(kind="pair") for node, symptom in gravest.items() if symptom.kind in FAR_OUT}

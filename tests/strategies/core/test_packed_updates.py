@@ -40,6 +40,20 @@ def test_all_blocks_give_the_exact_cosines_and_a_sample_about_those(compressor, 
             np.testing.assert_allclose(cosines, rows @ units[0][witnesses].T, atol=tolerance)
 
 
+@pytest.mark.parametrize(
+    "packing", [Packing(Arraywise()), Packing(Arraywise(0.3)), Packing(Drive()), Packing(TopK(ratio=0.3), "array")]
+)
+@pytest.mark.parametrize("count", [3, 3000])
+def test_sampled_places_have_the_decoded_values(packing, count):
+    rng = np.random.default_rng(0)
+    spans = packing.spans(LAYOUT, 3)
+    payloads = [compress_spans(torch.tensor(row).float(), spans, rng) for row in rng.standard_normal((2, LAYOUT.dim))]
+    decoded = np.array([decompress_spans(packed, spans, torch.float32).numpy() for packed in payloads])
+    places = {array: np.unique([*rng.integers(size, size=count), size - 1]) for array, size in enumerate(SIZES)}
+    expected = decoded[:, np.concatenate([slot.start + places[array] for array, slot in enumerate(LAYOUT.compressed)])]
+    np.testing.assert_allclose(PackedUpdates(LAYOUT, spans, payloads, np.ones((2, 3))).decoded_at(places), expected, atol=1e-4)
+
+
 @pytest.mark.parametrize("m", [3, 70])
 def test_the_signs_that_two_folded_rounds_share_stand_for_all(m):
     rng = np.random.default_rng(0)

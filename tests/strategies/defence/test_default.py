@@ -96,7 +96,7 @@ def undone(rounds, m=10, attackers=2, tactic=None):
 @pytest.mark.parametrize(("m", "attackers"), [(5, 1), (10, 2), (50, 2)])
 @pytest.mark.parametrize("tactic", [None, "praise", "blame"])
 def test_hindsight_drops_the_nodes_whose_updates_the_others_undo(m, attackers, tactic):
-    run = Run()
+    run = Run(stages={"response": False})
     for rows in undone(4, m, attackers, tactic):
         run.play(rows)
         assert run.round_ > 1 or not run.report.filtered

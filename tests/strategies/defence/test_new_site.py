@@ -1,6 +1,5 @@
 """A site joins a model that already fits the others, whose updates are short and have no direction in common."""
 
-import pickle
 import re
 import tomllib
 
@@ -11,7 +10,7 @@ import torch
 from flwr_robustcomp import Aggregator
 from flwr_robustcomp.stages import Leniency
 from tests.strategies.defence.test_default import D, Run
-from tests.strategies.defence.test_leniency import converging, spied
+from tests.strategies.defence.test_leniency import spied
 from tests.support.federation import Federation, noise
 
 OF_0_7 = "flwr_robustcomp.strategies.defence.earlier.leniency:FirstRoundLeniency"
@@ -39,10 +38,14 @@ def test_a_run_is_lenient_once_the_nodes_repeat_themselves(consistency, lenient)
     assert seen == [False, lenient, lenient]
 
 
-def test_that_leniency_ends_while_the_majoritys_updates_have_grown():
+@pytest.mark.parametrize(("shared", "weights", "lenient"), [(0.0, 1000.0, True), (0.0, 1.0, False), (0.4, 1.0, True)])
+def test_nodes_that_have_nothing_in_common_get_that_leniency_only_on_a_trained_model(shared, weights, lenient):
     filters, seen = spied()
-    trained((length * converged(round_) for round_, length in enumerate([1, 1, 1, 2, 1])), filters=filters)
-    assert seen == [False, True, True, False, True]
+    run = trained((converged(round_) + shared * noise(7, 7, shape=(D,)) for round_ in range(2)), weights, filters=filters)
+    for round_ in range(2, 8):  # by now the updates are short beside either model
+        run.resume()
+        run.play(0.1 * (converged(round_) + shared * noise(7, 7, shape=(D,))))
+    assert seen == [False] + [lenient] * 7
 
 
 @pytest.mark.parametrize(
@@ -131,25 +134,6 @@ def test_the_site_counts_under_compression(bits):
     assert federation.strategy.reports[-1].survived[1000] > 0.2
 
 
-@pytest.mark.parametrize(("at_first", "kept"), [(0.5, True), (3, False)])
-def test_new_ids_neither_give_an_excuse_nor_take_it(at_first, kept):
-    aggregate = Aggregator(seed=0)
-    for round_ in range(10):
-        aggregate = pickle.loads(pickle.dumps(aggregate))
-        aggregate(converging(0.5, round_, at_first), nodes=np.arange(5) + 100 * (round_ > 2))
-    assert (aggregate.weights[100] > 0.1) == kept
-
-
-@pytest.mark.parametrize(("length", "kept"), [(2, True), (1.1, True), (0.8, False)])
-def test_only_a_site_that_began_long_may_oppose_converged_nodes(length, kept):
-    def rows(round_):
-        updates = converged(round_)
-        updates[0] = length * (updates[0] - 0.3 * updates[1:].sum(axis=0))
-        return updates
-
-    assert (trained(map(rows, range(8))).shares[0] > 0.5) == kept
-
-
 def test_a_first_round_that_only_just_has_a_direction_does_not_cost_a_differing_site_its_weight():
     def rows(round_):
         updates = converged(round_)
@@ -173,34 +157,6 @@ def test_a_differing_site_may_oppose_by_more_than_a_modest_first_agreement(stage
         return updates
 
     assert (trained(map(rows, range(10)), stages=stages).shares[0] > 0.5) == kept
-
-
-@pytest.mark.parametrize(("opposition", "screen"), [(0, "auto"), (0.3, "auto"), (0, 20), (0, 0)])
-@pytest.mark.parametrize(("own", "others", "favoured"), [(0.95, 1, True), (1.05, 1, False), (1.02, 1.04, True)])
-def test_a_long_update_that_keeps_growing_by_itself_regains_no_weight(own, others, favoured, opposition, screen):
-    def rows(round_):
-        updates = converged(round_)
-        updates[0] = 2.5 * own**round_ * (updates[0] - opposition * updates[1:].sum(axis=0))
-        updates[1:] *= others**round_
-        return updates
-
-    run = trained(map(rows, range(7)), length_screen=screen)
-    run.resume()
-    run.play(rows(7))
-    share = run.shares[0]
-    assert (share > 0.5) == favoured
-    assert share > 0.2
-
-
-def test_the_length_of_a_dropped_update_does_not_decide_which_others_have_grown():
-    def step(dropped):
-        lengths = np.ones((10, 1))
-        lengths[:2, 0] = 20, 2
-        run = trained((lengths * converged(round_, m=10) for round_ in range(2)), length_screen=5)
-        lengths[:3, 0] = dropped, 2.4, 1.4
-        return run.play(lengths * converged(2, m=10))
-
-    np.testing.assert_array_equal(step(20), step(60))
 
 
 @pytest.mark.parametrize(
@@ -262,4 +218,4 @@ def test_harm_comes_before_other_inputs():
         federation.run(rounds=8)
         return {finding.kind for report in federation.strategy.reports for finding in report.findings}
 
-    assert (kinds(1), kinds(-1)) == ({"other inputs"}, {"opposed"})
+    assert (kinds(1), kinds(-1)) == ({"other inputs"}, {"climbs"})

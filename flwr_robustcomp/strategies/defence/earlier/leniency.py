@@ -38,7 +38,7 @@ class FirstRoundLeniency(Leniency):
         return ()
 
     def _relaxed(self, survivors: Survivors, directions: Directions) -> Survivors:
-        gain = max(1.0, self.most_gain / directions.heterogeneity)
+        gain = max(1.0, self.most_gain / directions.dispersion)
         directions = replace(directions, differing=directions.differing_by_agreement, settled=False)
         return replace(survivors, directions=directions).restored(gain).with_note(RelaxedLimits())
 

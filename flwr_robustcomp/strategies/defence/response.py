@@ -1,0 +1,243 @@
+"""`Response`, the stage that drops a node whose updates climb its own loss."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from itertools import compress
+from typing import ClassVar, NamedTuple, Self
+
+import numpy as np
+import numpy.typing as npt
+from flwr.app import RecordDict
+
+from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
+from flwr_robustcomp.randomness import generator
+from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.coordinate_sample import CoordinateSample
+from flwr_robustcomp.strategies.defence.notes import OutsideScores
+from flwr_robustcomp.strategies.defence.stage import Stage, tuned
+from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
+from flwr_robustcomp.strategies.defence.survivors import Survivors
+from flwr_robustcomp.strategies.nodes.symptoms import CLIMBS, Evidence, Symptom
+
+__all__ = ["Response"]
+
+_ENTRIES = 1 << 20
+"""The most sampled coordinates of all nodes together. Each takes two numbers of float32, which makes 8 MiB."""
+
+_MOST_NODES = 4096
+"""Beyond so many, the nodes that have not replied for longest are forgotten."""
+
+_CHANCE = 3.0
+"""A response counts from so many of its standard errors on."""
+
+_JUMP = 1.25
+"""An update that grows by more than this factor at once has had more steps. One that climbs grows slowly."""
+
+
+class _Pasts(NamedTuple):
+    """What is remembered of N nodes, in n sampled coordinates. The nodes that replied last come last."""
+
+    nodes: npt.NDArray[np.uint64]  # (N,)
+    replies: Integers  # (N,)
+    climbing: Mask  # (N,)
+    norms: Floats  # (N,): the norm of each node's last update
+    updates: Floats  # (N, n): the mean of each node's updates
+    models: Floats  # (N, n): the mean of the models that it trained
+
+    @classmethod
+    def of_new(cls, nodes: npt.NDArray[np.uint64], n: int) -> Self:
+        count = len(nodes)
+        zeros = np.zeros((count, n), np.float32)
+        return cls(nodes, np.zeros(count, np.int64), np.zeros(count, np.bool_), np.zeros(count, np.float32), zeros, zeros)
+
+    @np.errstate(all="ignore")  # a node without a past, or whose products overflow, has not grown
+    def rescaled(self, updates: Floats) -> Self:
+        """Return the pasts with each mean stretched as far as the node's new update has jumped, in norm and along that mean."""
+        in_norm = _norms(updates) / self.norms
+        along_mean = np.vecdot(updates, self.updates) / np.vecdot(self.updates, self.updates)
+        growth = np.nan_to_num(np.minimum(in_norm, along_mean), posinf=0)
+        return self._replace(updates=self.updates * np.where(growth > _JUMP, growth, 1)[:, None])
+
+    def after(self, updates: Floats, model: Floats, climbing: Mask, memory: float) -> Self:
+        """Return the pasts with one more reply each."""
+        replies = self.replies + 1
+        shares = np.maximum(1 / replies, 1 - memory).astype(np.float32)
+        return self._replace(
+            replies=replies,
+            climbing=climbing,
+            norms=_norms(updates),
+            updates=self.updates + shares[:, None] * (updates - self.updates),
+            models=self.models + shares[:, None] * (model - self.models),
+        )
+
+    def take(self, rows: Mask | Integers | slice) -> Self:
+        return type(self)._make(field[rows] for field in self)
+
+    def joined(self, later: Self) -> Self:
+        if not len(self.nodes):
+            return later
+        return type(self)._make(map(np.concatenate, zip(self, later, strict=True)))
+
+    def split(self, nodes: npt.NDArray[np.uint64]) -> tuple[Self, Self]:
+        """Return the pasts of all other nodes, and those of ``nodes`` in their order. A new node's is empty."""
+        everyone = self.of_new(np.setdiff1d(nodes, self.nodes), self.updates.shape[1]).joined(self)
+        order = everyone.nodes.argsort()
+        rows = order[everyone.nodes.searchsorted(nodes, sorter=order)]
+        return self.take(~np.isin(self.nodes, nodes)), everyone.take(rows)
+
+
+class _State(NamedTuple):
+    round_: int
+    sample: CoordinateSample
+    pasts: _Pasts
+
+
+@dataclass(frozen=True)
+class Response(Stage):
+    """Drop the nodes whose updates climb their own loss, as a reversed update or a gradient ascent does.
+
+    Training descends a loss that curves upwards: as the model w moves a node's way, its update x shrinks along that way. So
+
+        response = cos(x - the mean of the node's earlier updates, w - the mean of the models that it trained then)
+
+    is positive for nearly any data, and negative if the node reverses its update. No other node's data matter. FLDetector
+    (Zhang et al. 2022) has a related idea.
+
+    A site that gains examples or epochs suddenly sends a longer update along its usual way. So if an update is over a quarter
+    longer than the node's last, the mean is first stretched to match.
+
+    A node is dropped from the round in which its response is below -``tolerance`` and beyond chance, until it is positive
+    again. That affects at most t nodes. The stage does nothing unless over 2t nodes have a response and their median is
+    positive, because all updates grow while a learning rate warms up.
+
+    It reads the same secret sample of coordinates in every round, and thins that out as more nodes reply. The means take at
+    most 8 MiB, for up to 4,096 nodes. A late reply has no response, because it belongs to an earlier model.
+
+    Parameters
+    ----------
+    tolerance : float
+        How far a response may be below zero. A site that the model does not serve stays near zero, so attackers could frame it
+        under a stricter test.
+    memory : float
+        The factor by which a node's earlier replies decay in the means, once it has sent 1 / (1 - ``memory``).
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp import Aggregator
+    >>> from flwr_robustcomp.stages import Response
+    >>> optima = np.random.default_rng(0).normal(size=(5, 1000))  # the nodes have nothing in common
+    >>> aggregate = Aggregator(trim=1, filters=[Response()])
+    >>> model = np.zeros(1000)
+    >>> for _ in range(2):
+    ...     updates = (model - optima) / 2
+    ...     updates[0] *= -1
+    ...     model = model - aggregate(updates)
+    >>> aggregate.weights
+    {0: 0.0, 1: 0.25, 2: 0.25, 3: 0.25, 4: 0.25}
+    """
+
+    tolerance: float = tuned(0.05, least=0, most=1)
+    memory: float = tuned(0.95, least=0, most=1)
+
+    name: ClassVar[str] = "response"
+
+    def __call__(self, survivors: Survivors, state: _State | None) -> tuple[Survivors, _State | None]:
+        """Measure the responses of the fresh updates, add these to their nodes' means, and drop the nodes that climb."""
+        round_ = survivors.round_
+        attackers = survivors.expected(self.trim)
+        is_measured = np.array([node not in round_.stand_ins for node in round_.nodes]) & round_.array_norms().any(axis=1)
+        if not attackers or not is_measured.any():
+            return survivors, state
+        rng = generator(survivors.context.seed, self.name, round_=round_.number)
+        if state is None or not _goes_on(state, round_):
+            state = _begun(round_, rng)
+        if not state.sample.places.size:
+            return survivors, None
+
+        fresh = [*compress(round_.updates, is_measured)]
+        nodes = np.array([update.node_id for update in fresh], np.uint64)
+        sample, pasts = _within_memory(state, len(np.union1d(nodes, state.pasts.nodes)), rng)
+        others, past = pasts.split(nodes)
+        updates = sample.of_updates(round_, fresh)  # (m, n)
+        model = sample.of_model(round_)
+        past = past.rescaled(updates)
+        responses, errors = _cosines(updates - past.updates, model - past.models)
+
+        has_past = past.replies > 0
+        is_telling = np.count_nonzero(has_past) > 2 * attackers and np.median(responses[has_past]) > 0
+        least = np.where(past.climbing, 0, -np.maximum(self.tolerance, _CHANCE * errors))
+        climbing = is_telling & has_past & (responses < least)
+
+        pasts = others.joined(past.after(updates, model, climbing, self.memory)).take(slice(-_MOST_NODES, None))
+        suspicions = dict.fromkeys(pasts.nodes[pasts.climbing].tolist(), 1.0)  # with the nodes whose stand-ins count
+        suspicions |= zip(nodes[climbing].tolist(), (1 - responses[climbing]).tolist(), strict=True)
+        return self._dropped(survivors, suspicions), _State(round_.number, sample, pasts)
+
+    def _dropped(self, survivors: Survivors, suspicions: dict[int, float]) -> Survivors:
+        cleared = (survivors.note(OutsideScores) or OutsideScores()).cleared
+        suspects = survivors.suspects({node: value for node, value in suspicions.items() if node not in cleared}, self.trim)
+        return survivors.weighted(dict.fromkeys(suspects, 0.0), self.name)
+
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+        """Give the findings the dropped nodes."""
+        dropped = [node for node, verdict in outcome.filtered.items() if verdict.filter == self.name]
+        evidence.from_stages = {**(evidence.from_stages or {}), **dict.fromkeys(dropped, Symptom(CLIMBS, harmful=True))}
+        return outcome
+
+    def save(self, state: _State | None) -> RecordDict:
+        """Serialise the sample and the nodes' means for a checkpoint."""
+        if state is None:
+            return RecordDict()
+        pasts = state.pasts._asdict() | {"nodes": ids_to_bytes(state.pasts.nodes.tolist())}
+        return super().save({"round": state.round_, **state.sample._asdict(), **pasts})
+
+    def load(self, records: RecordDict) -> _State | None:
+        """Load and validate the state from a checkpoint; return None if there is none."""
+        arrays = super().load(records)
+        if not arrays:
+            return None
+        m = np.size(arrays.get("replies"))
+        n = np.size(arrays.get("places"))
+        shapes = {"nodes": (m, 8), "replies": (m,), "climbing": (m,), "norms": (m,), "updates": (m, n), "models": (m, n)}
+        self.finite(arrays, signed=("updates", "models"), round=(), places=(n,), scales=(n,), **shapes)
+        sample = CoordinateSample(np.sort(arrays["places"].astype(np.int64)), arrays["scales"])
+        nodes = np.array(ids_from_bytes(arrays["nodes"]), np.uint64)
+        climbing = arrays["climbing"].astype(np.bool_)
+        pasts = _Pasts(nodes, arrays["replies"], climbing, arrays["norms"], arrays["updates"], arrays["models"])
+        return _State(int(arrays["round"]), sample, pasts)
+
+
+def _goes_on(state: _State, round_: Round) -> bool:
+    """Whether a round continues the run of a state, with a model that has the sampled coordinates."""
+    return state.round_ < round_.number and state.sample.places.max(initial=0) < round_.layout.dim
+
+
+def _begun(round_: Round, rng: np.random.Generator) -> _State:
+    sample = CoordinateSample.draw(round_, _ENTRIES // len(round_), rng)
+    return _State(0, sample, _Pasts.of_new(np.zeros(0, np.uint64), len(sample.places)))
+
+
+def _within_memory(state: _State, nodes: int, rng: np.random.Generator) -> tuple[CoordinateSample, _Pasts]:
+    """Thin the sample out at random, so that the means of so many nodes fit."""
+    _, sample, pasts = state
+    size = _ENTRIES // min(nodes, _MOST_NODES)
+    if len(sample.places) <= size:
+        return sample, pasts
+    columns = np.sort(rng.permutation(len(sample.places))[:size])
+    norms = pasts.norms * math.sqrt(size / len(sample.places))
+    return sample.take(columns), pasts._replace(norms=norms, updates=pasts.updates[:, columns], models=pasts.models[:, columns])
+
+
+@np.errstate(over="ignore")
+def _norms(rows: Floats) -> Floats:
+    return np.asarray(np.nan_to_num(np.sqrt(np.vecdot(rows, rows))))
+
+
+@np.errstate(all="ignore")  # a row that is zero, or that overflows, gets a cosine of zero
+def _cosines(first: Floats, second: Floats) -> tuple[Floats, Floats]:
+    """Return the cosine of each pair of rows, and its standard error if the signs of the coordinates were random."""
+    products = np.nan_to_num(first / _norms(first)[:, None] * (second / _norms(second)[:, None]), posinf=0, neginf=0)
+    return products.sum(axis=1), _norms(products)

@@ -1,0 +1,168 @@
+"""A node whose updates climb its own loss is dropped, however the nodes differ, and no node that descends is."""
+
+import pickle
+
+import numpy as np
+import pytest
+
+from flwr_robustcomp import Aggregator, Checkpointed, TopK
+from flwr_robustcomp.stages import Response
+from flwr_robustcomp.strategies.defence import response
+from flwr_robustcomp.strategies.defence.recorded_chain import CHAINS_OF_0_8
+from tests.strategies.defence.test_default import D, Run
+from tests.support.effort import effort
+from tests.support.federation import Federation, noise
+
+
+def descent(model, node, round_, seed=0, rate=0.1):
+    """Return the noisy update of a node whose quadratic loss has a curvature and an optimum of its own."""
+    curvature = np.random.default_rng([seed, node]).uniform(0.2, 2, model.shape)
+    gradient = curvature * (model - noise(seed, node, 1, shape=model.shape))
+    return rate * (gradient + 0.1 * noise(seed, node, round_, 2, shape=model.shape))
+
+
+def dropped_by_round(factor, rounds=10, m=10, d=D, seed=0, sampled=None, **options):
+    """Return the nodes without weight in each round. ``factor(node, round_)`` scales an update."""
+    aggregate = Aggregator(**{"seed": seed, "filters": [Response()], **options})
+    model = np.zeros(d)
+    dropped = []
+    for round_ in range(1, rounds + 1):
+        nodes = np.random.default_rng([seed, round_]).permutation(m)[:sampled].tolist()
+        updates = [factor(node, round_) * descent(model, node, round_, seed) for node in nodes]
+        model = model - aggregate(updates, nodes=nodes)
+        aggregate = pickle.loads(pickle.dumps(aggregate))
+        dropped.append({node for node, weight in aggregate.weights.items() if weight == 0})
+    return dropped
+
+
+def reversing(attackers=2, factor=1, start=1):
+    return lambda node, round_: -factor if node < attackers and round_ >= start else 1
+
+
+@pytest.mark.parametrize("seed", range(effort(5, 100)))
+def test_a_reversal_is_dropped_from_any_round_and_nobody_else(seed):
+    rng = np.random.default_rng(seed)
+    m = int(rng.choice([5, 10, 20]))
+    start = int(rng.integers(1, 6))
+    dropped = dropped_by_round(reversing(m // 5, rng.uniform(1, 3), start), rounds=20, m=m, seed=seed)
+    assert set().union(*dropped) == dropped[-1] == set(range(m // 5))
+    assert not any(dropped[: start - 1])
+
+
+@pytest.mark.parametrize("options", [{"filters": None}, {"filters": None, "strict": True}])
+def test_the_default_and_the_strict_chain_have_the_stage(options):
+    assert dropped_by_round(reversing(), **options)[-1] == {0, 1}
+    assert dropped_by_round(reversing(), **options, stages={"response": False})[-1] == set()
+
+
+SCHEDULES = {
+    "constant": lambda node, round_: 1,
+    "warm-up": lambda node, round_: round_ / 12,
+    "decay": lambda node, round_: 0.8**round_,
+    "more epochs": lambda node, round_: 3 if node == 0 and round_ > 4 else 1,
+    "stops": lambda node, round_: node > 0 or round_ < 4,
+}
+
+
+@pytest.mark.parametrize("d", [3, 30, D])
+@pytest.mark.parametrize("schedule", SCHEDULES)
+def test_no_node_that_descends_is_dropped(schedule, d):
+    for seed in range(effort(1, 20)):
+        assert not any(dropped_by_round(SCHEDULES[schedule], rounds=12, d=d, seed=seed))
+
+
+def test_at_most_t_nodes_are_dropped_and_none_if_most_climb():
+    assert max(map(len, dropped_by_round(reversing(4)))) == 2
+    assert not any(dropped_by_round(reversing(7)))
+
+
+def test_a_node_that_is_mended_returns():
+    dropped = dropped_by_round(lambda node, round_: -1 if node == 0 and round_ < 4 else 1, rounds=25)
+    assert (dropped[2], dropped[-1]) == ({0}, set())
+
+
+def test_sampled_nodes_are_compared_with_the_models_that_they_trained():
+    dropped = dropped_by_round(reversing(), rounds=25, m=30, sampled=10)
+    assert set().union(*dropped) == {0, 1}
+
+
+def test_it_does_nothing_for_nodes_that_never_return():
+    aggregate = Aggregator(filters=[Response()])
+    model = np.zeros(D)
+    for round_ in range(5):
+        updates = [reversing()(node, 1) * descent(model, node, round_) for node in range(10)]
+        model = model - aggregate(updates, nodes=range(10 * round_, 10 * round_ + 10))
+        assert all(aggregate.weights.values())
+
+
+def test_its_memory_is_bounded_however_many_nodes_come(monkeypatch):
+    monkeypatch.setattr(response, "_ENTRIES", 8000)
+    monkeypatch.setattr(response, "_MOST_NODES", 32)
+    aggregate = Aggregator(filters=[Response()], seed=0)
+    model = np.zeros(10_000)
+    for round_ in range(1, 12):
+        nodes = [*range(8), *range(8 * round_, 8 * round_ + 4)]
+        model = model - aggregate([reversing()(node, 1) * descent(model, node, round_) for node in nodes], nodes=nodes)
+        pasts = aggregate._states["response"].pasts
+        assert pasts.updates.size == pasts.models.size <= 8000 and len(pasts.nodes) <= 32
+    assert [node for node, weight in aggregate.weights.items() if weight == 0] == [0, 1]
+
+
+def test_the_sample_depends_on_the_secret_seed():
+    def places(seed):
+        aggregate = Aggregator(seed=seed)
+        aggregate(noise(0, shape=(10, 200_000)))
+        return aggregate._states["response"].sample.places.tolist()
+
+    assert places(1) == places(1) != places(2)
+
+
+@pytest.mark.parametrize("compressor", [None, TopK(ratio=0.3)])
+def test_a_resumed_run_drops_the_same_nodes_and_names_them(compressor):
+    whole = Run(compressor)
+    resumed = Run(compressor)
+    for round_ in range(1, 8):
+        model = whole.model["w"].numpy().ravel()
+        updates = [reversing()(node, round_) * descent(model, node, round_) for node in range(10)]
+        resumed.resume()
+        np.testing.assert_array_equal(whole.play(updates), resumed.play(updates))
+    assert {node: verdict.filter for node, verdict in resumed.report.filtered.items()} == {1000: "response", 1001: "response"}
+    for finding in whole.report.findings:
+        assert (finding.kind, finding.level) == ("climbs", "broken") and "climb its own loss" in finding.seen
+    assert len(whole.report.findings) == 2
+    assert not any("trust" in (report.roster_warning or "") for report in whole.strategy.reports)
+
+
+def test_a_trusted_node_keeps_its_weight():
+    run = Run(roster="{1000.trusted = true}")
+    for round_ in range(1, 5):
+        model = run.model["w"].numpy().ravel()
+        run.play([reversing()(node, round_) * descent(model, node, round_) for node in range(10)])
+    assert run.shares[0] == 1 and run.shares[1] == 0
+
+
+def reversed_first(model, node, round_):
+    update = reversing(1)(node, round_) * descent(model["w"], node, round_, rate=0.05)
+    return model | {"w": (model["w"] - update).astype(np.float32)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("table", [{}, {"compressor": {"name": "arraywise", "bits": 0.25}}, {"bits": "auto"}])
+def test_it_works_at_two_bits_and_below_beside_a_mask(table):
+    federation = Federation(reversed_first, **table)
+    federation.run({"w": noise(9, shape=(128, 640)), "mask": np.full(5, -np.inf, np.float32)}, rounds=8)
+    reports = federation.strategy.reports
+    assert {node for report in reports for node, verdict in report.filtered.items() if verdict.filter == "response"} == {1000}
+    assert reports[-1].survived[1000] == 0
+
+
+@pytest.mark.slow
+def test_a_run_of_0_8_resumes_with_its_stages_and_can_take_the_new_one(tmp_path):
+    def stages_named(rounds, **options):
+        federation = Federation(reversed_first, strategy=options)
+        federation.run(rounds=rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
+        return {verdict.filter for report in federation.strategy.reports for verdict in report.filtered.values()}
+
+    stages_named(2, filters=CHAINS_OF_0_8[0])
+    assert "response" not in stages_named(6)
+    assert "response" in stages_named(10, stages={"response": "response", "reputation": False})
