@@ -101,6 +101,8 @@ _REVERSED: Fields = {"name": "scaling", "factor": -3.0}
 UNTARGETED: dict[str, Fields] = {
     "reversed": _REVERSED,
     "reversed-short": _REVERSED | {"factor": -1.5},
+    "reversed-plain": _REVERSED | {"factor": -1.0},
+    "reversed-from-round-2": _REVERSED | {"start": 2},
     "late-reversed": _REVERSED | {"start": 31},
     "late-reversed-short": _REVERSED | {"factor": -1.5, "start": 31},
     "late-inner-product": {"name": "inner-product", "epsilon": 2.0, "start": 31},
@@ -168,6 +170,9 @@ def cells(federation: str) -> Iterator[Cell]:
         yield from every(("default", "root", *BYZFL, "fed-trimmed-avg"), untargeted)
         yield from every(("default", "root"), VARIED_SEARCHES)
         yield from every(("root",), [MAJORITY + attack for attack in untargeted])
+    if federation == "two-classes":
+        yield Cell(federation, "fedavg", "absent")
+        yield Cell(federation, "default", "reversed")
     if federation in ("equal", "dirichlet-0.5"):
         yield from every(("fedavg",), ("wide-absent", "backdoor", "wide-backdoor"))
         yield from every(("byzfl",), BACKDOORS)

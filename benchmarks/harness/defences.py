@@ -29,7 +29,7 @@ VARIED_SEARCHES: dict[str, dict[str, Any]] = {
 """The searches that are aimed at a memory of the nodes, which no peer has."""
 
 PERSISTENT_SEARCHES = {
-    tactic: {"name": "persistent-search", "tactic": tactic} for tactic in ("push", "praise", "blame", "hide")
+    tactic: {"name": "persistent-search", "tactic": tactic} for tactic in ("push", "praise", "blame", "hide", "frame")
 }
 SEARCHES: dict[str, dict[str, Any]] = {"search": {"name": "search"}, **VARIED_SEARCHES, **PERSISTENT_SEARCHES}
 

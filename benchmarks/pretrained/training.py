@@ -28,7 +28,7 @@ from benchmarks.pretrained.set_aside_tasks import SET_ASIDE_TASKS
 from benchmarks.pretrained.tasks import BASIC_TASKS, Task
 from benchmarks.pretrained.tuning_tasks import TUNING_TASKS
 from flwr_robustcomp import Settings, configured_mod
-from flwr_robustcomp.clients import GradientAscent, Zero
+from flwr_robustcomp.clients import GradientAscent, Scaling, Zero
 from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.randomness import seeded_python
@@ -102,7 +102,7 @@ OMNISCIENT: dict[str, Collusion] = {
     "hidden-ascent": HiddenAscent("coordinate"),
     **{name: build("attack", ATTACKS, Component(**attack)) for name, attack in SEARCHES.items()},
 }
-"""The attacks that see the honest replies. The only other is "ascent"."""
+"""The attacks that see the honest replies. The others are "ascent" and "reversed"."""
 
 
 def prepare_process() -> None:
@@ -180,10 +180,12 @@ def _mods(server: str, attack: str, attackers: range) -> list[Any]:
             mods.append(GradientAscent("array", partitions=attackers))
     elif attack == "ascent":
         mods.append(GradientAscent(partitions=attackers))
+    elif attack == "reversed":
+        mods.append(Scaling(-3.0, partitions=attackers))
     elif attack == "absent":
         mods.append(SizeClaim(Zero(partitions=attackers), 0))
     elif attack not in ("none", "backdoor"):  # backdoors.py poisons the app's data
-        raise ValueError(f"attack must be none, absent, backdoor, ascent, {', '.join(OMNISCIENT)}, got {attack!r}")
+        raise ValueError(f"attack must be none, absent, backdoor, ascent, reversed, {', '.join(OMNISCIENT)}, got {attack!r}")
     return mods
 
 

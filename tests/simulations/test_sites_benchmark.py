@@ -54,7 +54,7 @@ def test_the_quick_subset_prints_the_change_of_each_cell(monkeypatch, tmp_path, 
         return 50.0
 
     def deep(app, steps, attack, data):
-        assert app in training.TASKS and attack in training.OMNISCIENT
+        assert app in training.TASKS and attack in ("ascent", *training.OMNISCIENT)
         return 50.0
 
     def real(name, case, data):

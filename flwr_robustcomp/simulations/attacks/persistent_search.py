@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import ClassVar, Literal, NamedTuple, get_args
 
 import torch
@@ -12,11 +13,12 @@ from torch import Tensor
 from flwr_robustcomp.errors import require_one_of
 from flwr_robustcomp.simulations.attacks.base import Collusion, Model, Oracle, Seen, oracle_of
 from flwr_robustcomp.simulations.attacks.hidden_ascent import HiddenAscent
+from flwr_robustcomp.simulations.attacks.known_responses import KnownResponses
 from flwr_robustcomp.simulations.attacks.search import honest_edge, honest_length, unit
 
 __all__ = ["PersistentSearch"]
 
-Tactic = Literal["push", "praise", "blame", "hide"]
+Tactic = Literal["push", "praise", "blame", "hide", "frame"]
 
 _MEMORY = 0.8
 """The share of the direction that is kept from one round to the next."""
@@ -32,6 +34,7 @@ class _Plan(NamedTuple):
     direction: Tensor  # (d,)
     testimony: Tensor  # (d,): what the next updates will agree with
     victim: int  # the id of the honest node to blame
+    responses: KnownResponses | None = None  # only under the tactic "frame"
 
 
 @dataclass(frozen=True)
@@ -40,15 +43,17 @@ class PersistentSearch(Collusion):
 
     Parameters
     ----------
-    tactic : {"push", "praise", "blame", "hide"}
+    tactic : {"push", "praise", "blame", "hide", "frame"}
         With "praise", the attackers also repeat each other's last updates, so that these look helpful in hindsight. With
         "blame", they undo the last update of one honest node: the one that first pulled hardest against them. With "hide",
-        they try only updates with an honest node's cosines, which gain less in a round but cost no reputation.
+        they try only updates with an honest node's cosines, which gain less in a round but cost no reputation. With
+        "frame", they also try their reversed updates, keep their own responses positive, and move the model so as to turn that
+        honest node's response negative.
 
     Notes
     -----
     The direction is a running average of the loss's gradient. Each attacker sends a different update: it imitates another
-    honest node, or pushes its own share of the weights. A round takes up to 13 trials. `Search` describes the loss and the
+    honest node, or pushes its own share of the weights. A round takes up to 15 trials. `Search` describes the loss and the
     copy. Checkpoints do not hold the direction, so a resumed run finds a new one.
 
     Examples
@@ -76,25 +81,43 @@ class PersistentSearch(Collusion):
         direction = -unit(seen.mean if gradient is None else gradient)
         victim = seen.nodes[int((seen.honest @ direction).argmin())]
         testimony = torch.zeros_like(direction)
+        responses = None
         if state is not None and state.direction.shape == direction.shape:
             direction = torch.lerp(direction, state.direction, _MEMORY)
             testimony = _TESTIMONY * honest_length(seen) * unit(state.testimony)
             if state.victim in seen.nodes:
                 victim = state.victim
+            if state.responses is not None and len(state.responses.own) == seen.byzantine:
+                responses = state.responses
 
         aim = _as_change(oracle, unit(direction))
         best = seen.own
         furthest = 0.0
-        candidates = _hidden_candidates if self.tactic == "hide" else _candidates
-        for updates in candidates(seen, direction):
-            tried = oracle.after(updates + testimony)
+        for updates in self._trials(seen, direction, testimony, responses):
+            tried = oracle.after(updates)
             if tried is None:
                 continue
             progress = sum(float(((tried.model[name] - honest.model[name]) * aim[name]).nansum()) for name in aim)
             if progress > furthest:
                 best = tried.updates
                 furthest = progress
-        return best, _Plan(direction, self._testimony(seen, best, victim), victim)
+        if self.tactic != "frame":
+            return best, _Plan(direction, self._testimony(seen, best, victim), victim)
+
+        of_victim = seen.honest[seen.nodes.index(victim)]
+        latest = (_flat_model(seen), best, of_victim)
+        responses = KnownResponses(1, *latest) if responses is None else responses.after(*latest)
+        # The server subtracts the testimony, so the model then moves against the change of the victim's update.
+        return best, _Plan(direction, of_victim - responses.victim, victim, responses)
+
+    def _trials(self, seen: Seen, direction: Tensor, testimony: Tensor, responses: KnownResponses | None) -> Iterator[Tensor]:
+        """Return the updates to try, each of shape (b, d)."""
+        candidates = _hidden_candidates if self.tactic == "hide" else _candidates
+        trials = (updates + testimony for updates in candidates(seen, direction))
+        if responses is None:
+            return trials
+        model = _flat_model(seen)
+        return (responses.disguised(updates, model, seen) for updates in chain(trials, (-seen.own, -3 * seen.own)))
 
     def _testimony(self, seen: Seen, sent: Tensor, victim: int) -> Tensor:
         if self.tactic == "praise":
@@ -108,6 +131,18 @@ def _as_change(oracle: Oracle, update: Tensor) -> Model:
     """Return the change that an update makes to each floating array of the model."""
     before = oracle.moved(torch.zeros_like(update))
     return {name: array - before[name] for name, array in oracle.moved(update).items() if array.is_floating_point()}
+
+
+def _flat_model(seen: Seen) -> Tensor:
+    """Return the round's model in the coordinates of an update, shape (d,)."""
+    oracle = oracle_of(seen)
+    model = oracle.moved(torch.zeros_like(seen.mean))
+    marked = oracle.moved(torch.full_like(seen.mean, torch.nan))
+    return (
+        torch.cat([array.flatten() for name, array in model.items() if marked[name].isnan().any()])
+        .to(seen.mean)
+        .nan_to_num(0, 0, 0)
+    )
 
 
 def _candidates(seen: Seen, direction: Tensor) -> Iterator[Tensor]:

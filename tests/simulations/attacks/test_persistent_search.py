@@ -1,4 +1,4 @@
-"""The persistent search keeps its direction, gives each attacker its own update, and praises or blames."""
+"""The persistent search keeps its direction, gives each attacker its own update, and praises, blames or frames."""
 
 import numpy as np
 import pytest
@@ -55,6 +55,32 @@ def test_testimony_repeats_the_accomplices_or_undoes_the_strongest_opponent(tact
     _, (_, plain) = two_rounds("push")
     expected = first.mean(dim=0) if tactic == "praise" else -honest[honest[:, 0].argmax()]
     assert torch.cosine_similarity(second - plain, expected).min() > 0.99
+
+
+class Moving(Mean):
+    """The same at another model."""
+
+    def __init__(self, model):
+        super().__init__(0)
+        self.model = model
+
+    def moved(self, update):
+        return {"w": self.model - update, "counter": torch.tensor(3)}
+
+
+def test_framing_attackers_keep_their_responses_positive_and_push_along_the_victims_change():
+    state = None
+    rounds = []
+    for round_ in range(3):
+        rng = np.random.default_rng(round_)
+        model, *rows = torch.tensor(rng.standard_normal((11, D), np.float32))
+        rows = torch.stack(rows) - 0.5 * model  # as they are, all responses would be negative
+        seen = Seen(rows[2:], tuple(range(8)), (), 2, None, None, rng, rows[:2], None, oracle=Moving(model))
+        updates, state = PersistentSearch("frame").craft(seen, state)
+        rounds.append((model, updates, seen.honest[state.victim]))
+    models, sent, victims = map(torch.stack, zip(*rounds, strict=True))
+    assert torch.cosine_similarity(sent[2] - sent[:2].mean(dim=0), models[2] - models[:2].mean(dim=0)).min() > 0
+    assert torch.cosine_similarity(sent[2], victims[1] - victims[0]).min() > 0.1
 
 
 def test_an_unknown_tactic_is_refused():
