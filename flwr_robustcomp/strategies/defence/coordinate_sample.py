@@ -15,24 +15,29 @@ from flwr_robustcomp.strategies.replies.common import Update
 
 __all__ = ["CoordinateSample"]
 
+_MOST_ARRAYS = 8
+"""The sample comes from so many arrays, because each one costs time for every update, however little of it is read."""
+
 _LARGEST = 1e37
 """Larger values count as zero, so that differences stay finite in float32."""
 
 
 class CoordinateSample(NamedTuple):
-    """n coordinates of a model. Inner products of the values that it reads are in proportion to those of whole vectors."""
+    """n coordinates of a model. Inner products of the values that it reads are in proportion to those of their arrays."""
 
     places: Integers  # (n,): ascending, in the concatenation of the compressed arrays
     scales: Floats  # (n,): the root of how many coordinates each stands for
 
     @classmethod
     def draw(cls, round_: Round, size: int, rng: np.random.Generator) -> Self:
-        """Draw about ``size`` coordinates in whole blocks, and at least a block of every array that most nodes train."""
+        """Draw about ``size`` coordinates in whole blocks. An array's chance follows the square of its median update."""
         layout = round_.layout
-        moving = np.median(round_.array_norms(), axis=0) > 0
+        norms = np.median(round_.array_norms(), axis=0)
+        priorities = norms / np.sqrt(rng.exponential(size=len(norms)))
+        is_drawn = (norms > 0) & (priorities >= np.sort(priorities)[-_MOST_ARRAYS:][0])
         places = [np.zeros(0, np.int64)]
         scales = [np.zeros(0)]
-        for array, ranges, weight in draw_blocks(layout.shapes, moving, size, rng, len(round_)):
+        for array, ranges, weight in draw_blocks(layout.shapes, is_drawn, size, rng, len(round_)):
             for part in ranges:
                 places.append(layout.compressed[array].start + np.arange(part.start, part.stop))
                 scales.append(np.full(part.stop - part.start, np.sqrt(weight)))
@@ -65,6 +70,7 @@ class CoordinateSample(NamedTuple):
 
     @np.errstate(over="ignore", invalid="ignore")
     def _scaled(self, values: Floats) -> Floats:
-        scaled = np.multiply(values, self.scales, dtype=np.float32)
+        scaled = values.astype(np.float32, copy=False)
+        scaled *= self.scales
         scaled[~(abs(scaled) < _LARGEST)] = 0
         return scaled

@@ -15,7 +15,7 @@ from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.coordinate_sample import CoordinateSample
-from flwr_robustcomp.strategies.defence.notes import OutsideScores
+from flwr_robustcomp.strategies.defence.notes import ExcusedDrops, OutsideScores
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
@@ -23,10 +23,10 @@ from flwr_robustcomp.strategies.nodes.symptoms import CLIMBS, Evidence, Symptom
 
 __all__ = ["Response"]
 
-_ENTRIES = 1 << 20
-"""The most sampled coordinates of all nodes together. Each takes two numbers of float32, which makes 8 MiB."""
+_ENTRIES = 1 << 19
+"""The most sampled coordinates of all nodes together. Each takes two numbers of float32, which makes 4 MiB."""
 
-_MOST_NODES = 4096
+_MOST_NODES = 2048
 """Beyond so many, the nodes that have not replied for longest are forgotten."""
 
 _CHANCE = 3.0
@@ -41,7 +41,7 @@ class _Pasts(NamedTuple):
 
     nodes: npt.NDArray[np.uint64]  # (N,)
     replies: Integers  # (N,)
-    climbing: Mask  # (N,)
+    debts: Floats  # (N,): minus the sum of a node's responses since it was dropped; 0 unless it is
     norms: Floats  # (N,): the norm of each node's last update
     updates: Floats  # (N, n): the mean of each node's updates
     models: Floats  # (N, n): the mean of the models that it trained
@@ -50,27 +50,28 @@ class _Pasts(NamedTuple):
     def of_new(cls, nodes: npt.NDArray[np.uint64], n: int) -> Self:
         count = len(nodes)
         zeros = np.zeros((count, n), np.float32)
-        return cls(nodes, np.zeros(count, np.int64), np.zeros(count, np.bool_), np.zeros(count, np.float32), zeros, zeros)
+        return cls(nodes, np.zeros(count, np.int64), *np.zeros((2, count), np.float32), zeros, zeros)
 
     @np.errstate(all="ignore")  # a node without a past, or whose products overflow, has not grown
-    def rescaled(self, updates: Floats) -> Self:
-        """Return the pasts with each mean stretched as far as the node's new update has jumped, in norm and along that mean."""
-        in_norm = _norms(updates) / self.norms
+    def after(self, updates: Floats, model: Floats, memory: float) -> tuple[Self, Floats, Floats]:
+        """Return the pasts with one more reply each, the responses of these ``updates``, and their standard errors."""
+        norms = _norms(updates)
         along_mean = np.vecdot(updates, self.updates) / np.vecdot(self.updates, self.updates)
-        growth = np.nan_to_num(np.minimum(in_norm, along_mean), posinf=0)
-        return self._replace(updates=self.updates * np.where(growth > _JUMP, growth, 1)[:, None])
+        growth = np.nan_to_num(np.minimum(norms / self.norms, along_mean), posinf=0)
+        mean_updates = self.updates * np.where(growth > _JUMP, growth, 1)[:, None]
+        update_changes = updates - mean_updates
+        model_changes = model - self.models
 
-    def after(self, updates: Floats, model: Floats, climbing: Mask, memory: float) -> Self:
-        """Return the pasts with one more reply each."""
-        replies = self.replies + 1
-        shares = np.maximum(1 / replies, 1 - memory).astype(np.float32)
-        return self._replace(
+        has_turned = (self.debts > 0) & (along_mean < 0)
+        replies = np.where(has_turned, 1, self.replies + 1)
+        shares = np.maximum(1 / replies, 1 - memory).astype(np.float32)[:, None]
+        present = self._replace(
             replies=replies,
-            climbing=climbing,
-            norms=_norms(updates),
-            updates=self.updates + shares[:, None] * (updates - self.updates),
-            models=self.models + shares[:, None] * (model - self.models),
+            norms=norms,
+            updates=mean_updates + shares * update_changes,
+            models=self.models + shares * model_changes,
         )
+        return present, *_cosines(update_changes, model_changes)
 
     def take(self, rows: Mask | Integers | slice) -> Self:
         return type(self)._make(field[rows] for field in self)
@@ -106,14 +107,16 @@ class Response(Stage):
     (Zhang et al. 2022) has a related idea.
 
     A site that gains examples or epochs suddenly sends a longer update along its usual way. So if an update is over a quarter
-    longer than the node's last, the mean is first stretched to match.
+    longer than the node's last, the mean is first stretched to match. And if a dropped node's update turns against its mean, as
+    after a repair, its means begin anew.
 
-    A node is dropped from the round in which its response is below -``tolerance`` and beyond chance, until it is positive
-    again. That affects at most t nodes. The stage does nothing unless over 2t nodes have a response and their median is
-    positive, because all updates grow while a learning rate warms up.
+    A node is dropped once its response is below -``tolerance`` and beyond chance. It returns when its later responses have paid
+    back that *debt*, which decays by ``memory``. That affects at most t nodes. The stage does nothing unless over 2t nodes have
+    a response and their median is positive, because all updates grow while a learning rate warms up. A sound node can be
+    dropped for a round or two by chance, so only a debt of over twice the tolerance counts towards the finding "climbs".
 
     It reads the same secret sample of coordinates in every round, and thins that out as more nodes reply. The means take at
-    most 8 MiB, for up to 4,096 nodes. A late reply has no response, because it belongs to an earlier model.
+    most 4 MiB, for up to 2,048 nodes. A late reply has no response, because it belongs to an earlier model.
 
     Parameters
     ----------
@@ -161,30 +164,32 @@ class Response(Stage):
         nodes = np.array([update.node_id for update in fresh], np.uint64)
         sample, pasts = _within_memory(state, len(np.union1d(nodes, state.pasts.nodes)), rng)
         others, past = pasts.split(nodes)
-        updates = sample.of_updates(round_, fresh)  # (m, n)
-        model = sample.of_model(round_)
-        past = past.rescaled(updates)
-        responses, errors = _cosines(updates - past.updates, model - past.models)
+        present, responses, errors = past.after(sample.of_updates(round_, fresh), sample.of_model(round_), self.memory)
 
         has_past = past.replies > 0
         is_telling = np.count_nonzero(has_past) > 2 * attackers and np.median(responses[has_past]) > 0
-        least = np.where(past.climbing, 0, -np.maximum(self.tolerance, _CHANCE * errors))
-        climbing = is_telling & has_past & (responses < least)
+        is_climbing = has_past & (responses < -np.maximum(self.tolerance, _CHANCE * errors))
+        debts = np.maximum(0, self.memory * past.debts - responses) * (is_telling & (is_climbing | (past.debts > 0)))
 
-        pasts = others.joined(past.after(updates, model, climbing, self.memory)).take(slice(-_MOST_NODES, None))
-        suspicions = dict.fromkeys(pasts.nodes[pasts.climbing].tolist(), 1.0)  # with the nodes whose stand-ins count
-        suspicions |= zip(nodes[climbing].tolist(), (1 - responses[climbing]).tolist(), strict=True)
-        return self._dropped(survivors, suspicions), _State(round_.number, sample, pasts)
+        pasts = others.joined(present._replace(debts=debts)).take(slice(-_MOST_NODES, None))
+        return self._without_debtors(survivors, pasts), _State(round_.number, sample, pasts)
 
-    def _dropped(self, survivors: Survivors, suspicions: dict[int, float]) -> Survivors:
+    def _without_debtors(self, survivors: Survivors, pasts: _Pasts) -> Survivors:
+        """Drop the nodes with the largest debts, also if their stand-ins count, unless a root speaks for them."""
         cleared = (survivors.note(OutsideScores) or OutsideScores()).cleared
-        suspects = survivors.suspects({node: value for node, value in suspicions.items() if node not in cleared}, self.trim)
-        return survivors.weighted(dict.fromkeys(suspects, 0.0), self.name)
+        by_node = zip(pasts.nodes.tolist(), pasts.debts.tolist(), strict=True)
+        debts = survivors.suspects({node: debt for node, debt in by_node if node not in cleared}, self.trim)
+        if not debts:
+            return survivors
+        excused = survivors.note(ExcusedDrops) or ExcusedDrops()
+        excused = excused.including([node for node, debt in debts.items() if debt <= 2 * self.tolerance])
+        return survivors.weighted(dict.fromkeys(debts, 0.0), self.name).with_note(excused)
 
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
         """Give the findings the dropped nodes."""
-        dropped = [node for node, verdict in outcome.filtered.items() if verdict.filter == self.name]
-        evidence.from_stages = {**(evidence.from_stages or {}), **dict.fromkeys(dropped, Symptom(CLIMBS, harmful=True))}
+        dropped = {node for node, verdict in outcome.filtered.items() if verdict.filter == self.name}
+        symptoms = dict.fromkeys(dropped.difference(evidence.excused), Symptom(CLIMBS, harmful=True))
+        evidence.from_stages = {**(evidence.from_stages or {}), **symptoms}
         return outcome
 
     def save(self, state: _State | None) -> RecordDict:
@@ -201,12 +206,11 @@ class Response(Stage):
             return None
         m = np.size(arrays.get("replies"))
         n = np.size(arrays.get("places"))
-        shapes = {"nodes": (m, 8), "replies": (m,), "climbing": (m,), "norms": (m,), "updates": (m, n), "models": (m, n)}
+        shapes = {"nodes": (m, 8), "replies": (m,), "debts": (m,), "norms": (m,), "updates": (m, n), "models": (m, n)}
         self.finite(arrays, signed=("updates", "models"), round=(), places=(n,), scales=(n,), **shapes)
         sample = CoordinateSample(np.sort(arrays["places"].astype(np.int64)), arrays["scales"])
         nodes = np.array(ids_from_bytes(arrays["nodes"]), np.uint64)
-        climbing = arrays["climbing"].astype(np.bool_)
-        pasts = _Pasts(nodes, arrays["replies"], climbing, arrays["norms"], arrays["updates"], arrays["models"])
+        pasts = _Pasts(nodes, arrays["replies"], arrays["debts"], arrays["norms"], arrays["updates"], arrays["models"])
         return _State(int(arrays["round"]), sample, pasts)
 
 
@@ -236,8 +240,12 @@ def _norms(rows: Floats) -> Floats:
     return np.asarray(np.nan_to_num(np.sqrt(np.vecdot(rows, rows))))
 
 
-@np.errstate(all="ignore")  # a row that is zero, or that overflows, gets a cosine of zero
 def _cosines(first: Floats, second: Floats) -> tuple[Floats, Floats]:
-    """Return the cosine of each pair of rows, and its standard error if the signs of the coordinates were random."""
-    products = np.nan_to_num(first / _norms(first)[:, None] * (second / _norms(second)[:, None]), posinf=0, neginf=0)
-    return products.sum(axis=1), _norms(products)
+    """Return the cosine of each pair of rows, and its standard error if the signs of the coordinates were random.
+
+    Both are zero for a row that is zero, or whose products overflow.
+    """
+    products = first * second
+    norm_products = _norms(first) * _norms(second)
+    cosines, errors = np.nan_to_num([products.sum(axis=1), _norms(products)] / norm_products, posinf=0, neginf=0)
+    return cosines, errors.clip(max=1)
