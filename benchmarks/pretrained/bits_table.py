@@ -16,8 +16,8 @@ LATER = 3
 
 HEADER = (
     "| app | server | seeds | accuracy | loss | share of two bits' fall | minus two bits ± standard error "
-    "| fewer bytes, later | fewer bytes, whole run | notes |\n"
-    "|---|---|--:|--:|--:|--:|--:|--:|--:|---|"
+    "| fewer bytes, later | in the second half | in the whole run | notes |\n"
+    "|---|---|--:|--:|--:|--:|--:|--:|--:|--:|---|"
 )
 
 
@@ -88,6 +88,7 @@ def row(app: str, runs: list[Run], baselines: list[Run]) -> str:
     server = runs[0]["server"]
     if runs[0]["attack"] != "none":
         server += f" under {runs[0]['attack']}"
-    savings = [_fewer_bytes(runs, first_round=LATER), _fewer_bytes(runs, first_round=1)]
+    second_half = 1 + max(len(run["fewer_bytes"]) for run in runs) // 2
+    savings = [_fewer_bytes(runs, first_round) for first_round in (LATER, second_half, 1)]
     cells = [app, server, str(len(runs)), *_quality(runs, baselines), *savings, _notes(runs)]
     return f"| {' | '.join(cells)} |"

@@ -71,7 +71,7 @@ def test_a_row_pairs_the_seeds():
         return {"server": "longer-4", "attack": "none", "seed": seed, "losses": [10, loss], "fewer_bytes": [5, 7.5, 15]}
 
     line = row("app", [run(0, 5), run(1, 9)], [run(1, 6), run(0, 4)])
-    assert line == "| app | longer-4 | 2 |  | 7.000 | 60.0 % | +2.0000 ± 1.0000 | 60.0 | 30.0 |  |"
+    assert line == "| app | longer-4 | 2 |  | 7.000 | 60.0 % | +2.0000 ± 1.0000 | 60.0 | 40.0 | 30.0 |  |"
 
 
 def test_an_unfinished_line_is_not_read(tmp_path):

@@ -110,10 +110,11 @@ class Response(Stage):
     longer than the node's last, the mean is first stretched to match. And if a dropped node's update turns against its mean, as
     after a repair, its means begin anew.
 
-    A node is dropped once its response is below -``tolerance`` and beyond chance. It returns when its later responses have paid
-    back that *debt*, which decays by ``memory``. That affects at most t nodes. The stage does nothing unless over 2t nodes have
-    a response and their median is positive, because all updates grow while a learning rate warms up. A sound node can be
-    dropped for a round or two by chance, so only a debt of over twice the tolerance counts towards the finding "climbs".
+    A node is dropped once its response is below -``tolerance`` and beyond chance, while the median of over 2t responses is
+    above ``tolerance``. On a plateau, or while a learning rate warms up, it is lower. The node returns when its later
+    responses have paid back its *debt*, which decays by ``memory``, or when the median is no longer positive. That affects at
+    most t nodes. A sound node can be dropped for a round or two by chance, so only a debt of over twice the tolerance counts
+    towards the finding "climbs".
 
     It reads the same secret sample of coordinates in every round, and thins that out as more nodes reply. The means take at
     most 4 MiB, for up to 2,048 nodes. A late reply has no response, because it belongs to an earlier model.
@@ -167,9 +168,10 @@ class Response(Stage):
         present, responses, errors = past.after(sample.of_updates(round_, fresh), sample.of_model(round_), self.memory)
 
         has_past = past.replies > 0
-        is_telling = np.count_nonzero(has_past) > 2 * attackers and np.median(responses[has_past]) > 0
-        is_climbing = has_past & (responses < -np.maximum(self.tolerance, _CHANCE * errors))
-        debts = np.maximum(0, self.memory * past.debts - responses) * (is_telling & (is_climbing | (past.debts > 0)))
+        usual = np.median(responses[has_past]) if np.count_nonzero(has_past) > 2 * attackers else 0.0
+        is_climbing = has_past & (usual > self.tolerance) & (responses < -np.maximum(self.tolerance, _CHANCE * errors))
+        is_indebted = is_climbing | ((past.debts > 0) & (usual > 0))
+        debts = np.where(is_indebted, self.memory * past.debts - responses, 0).clip(min=0)
 
         pasts = others.joined(present._replace(debts=debts)).take(slice(-_MOST_NODES, None))
         return self._without_debtors(survivors, pasts), _State(round_.number, sample, pasts)
