@@ -58,7 +58,9 @@ def test_the_default_strategy_is_pickled_from_a_callback(callback):
     assert "replica" in strategy.reports[-1].forms
     loaded = pickle.loads(pickler.pickles[-1])
     assert loaded.reports == strategy.reports
-    assert len(pickler.pickles[-1]) < 3 * len(MODEL["w"].data), "the round's model, the replica, and its packed changes"
+    responses = len(pickle.dumps(strategy.defence._states["response"]))  # test_response.py bounds these
+    rest = len(pickler.pickles[-1]) - 2 * responses  # of this round and the last
+    assert rest < 3 * len(MODEL["w"].data), "the round's model, the replica, and its packed changes"
     _run(loaded, rounds=1)
     assert len(loaded.reports[-1].kept) == 5
 

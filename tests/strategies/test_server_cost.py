@@ -118,7 +118,9 @@ def test_the_stages_by_array_decode_a_whole_reply_twice_at_most(decoded, q):
     options = {"compressor": q, "granularity": "array"}
     for odd, zeros in [(0, "one zero"), (3, "most rows")]:
         filtering, _ = play(RobustCompressed(**options, filters=RECIPE), decoded, odd, ODD[zeros])
-        assert play(RobustCompressed(**options), decoded, odd, ODD[zeros])[0] <= filtering + 2 * NODES
+        by_array, _ = play(RobustCompressed(**options, stages={"response": False}), decoded, odd, ODD[zeros])
+        assert by_array <= filtering + 2 * NODES
+        assert play(RobustCompressed(**options), decoded, odd, ODD[zeros])[0] <= by_array + NODES, "the response, once more"
 
 
 @pytest.mark.slow

@@ -26,6 +26,9 @@ __all__ = ["Response"]
 _ENTRIES = 1 << 19
 """The most sampled coordinates of all nodes together. Each takes two numbers of float32, which makes 4 MiB."""
 
+_MOST_COORDINATES = 1 << 15
+"""The most of one node. Chance then moves a response by about 0.01."""
+
 _MOST_NODES = 2048
 """Beyond so many, the nodes that have not replied for longest are forgotten."""
 
@@ -49,7 +52,7 @@ class _Pasts(NamedTuple):
     @classmethod
     def of_new(cls, nodes: npt.NDArray[np.uint64], n: int) -> Self:
         count = len(nodes)
-        zeros = np.zeros((count, n), np.float32)
+        zeros = np.broadcast_to(np.float32(0), (count, n))
         return cls(nodes, np.zeros(count, np.int64), *np.zeros((2, count), np.float32), zeros, zeros)
 
     @np.errstate(all="ignore")  # a node without a past, or whose products overflow, has not grown
@@ -61,17 +64,15 @@ class _Pasts(NamedTuple):
         mean_updates = self.updates * np.where(growth > _JUMP, growth, 1)[:, None]
         update_changes = updates - mean_updates
         model_changes = model - self.models
+        responses, errors = _cosines(update_changes, model_changes)
 
         has_turned = (self.debts > 0) & (along_mean < 0)
         replies = np.where(has_turned, 1, self.replies + 1)
         shares = np.maximum(1 / replies, 1 - memory).astype(np.float32)[:, None]
-        present = self._replace(
-            replies=replies,
-            norms=norms,
-            updates=mean_updates + shares * update_changes,
-            models=self.models + shares * model_changes,
-        )
-        return present, *_cosines(update_changes, model_changes)
+        mean_updates += np.multiply(update_changes, shares, out=update_changes)
+        mean_models = np.multiply(model_changes, shares, out=model_changes)
+        mean_models += self.models
+        return self._replace(replies=replies, norms=norms, updates=mean_updates, models=mean_models), responses, errors
 
     def take(self, rows: Mask | Integers | slice) -> Self:
         return type(self)._make(field[rows] for field in self)
@@ -116,8 +117,9 @@ class Response(Stage):
     most t nodes. A sound node can be dropped for a round or two by chance, so only a debt of over twice the tolerance counts
     towards the finding "climbs".
 
-    It reads the same secret sample of coordinates in every round, and thins that out as more nodes reply. The means take at
-    most 4 MiB, for up to 2,048 nodes. A late reply has no response, because it belongs to an earlier model.
+    It reads the same secret sample of up to 32,768 coordinates in every round, and thins that out as more nodes reply. The
+    means take at most 4 MiB, for up to 2,048 nodes, and a server also keeps those of the round before. A late reply has no
+    response, because it belongs to an earlier model.
 
     Parameters
     ----------
@@ -221,15 +223,19 @@ def _goes_on(state: _State, round_: Round) -> bool:
     return state.round_ < round_.number and state.sample.places.max(initial=0) < round_.layout.dim
 
 
+def _sample_size(nodes: int) -> int:
+    return min(_MOST_COORDINATES, _ENTRIES // min(nodes, _MOST_NODES))
+
+
 def _begun(round_: Round, rng: np.random.Generator) -> _State:
-    sample = CoordinateSample.draw(round_, _ENTRIES // len(round_), rng)
+    sample = CoordinateSample.draw(round_, _sample_size(len(round_)), rng)
     return _State(0, sample, _Pasts.of_new(np.zeros(0, np.uint64), len(sample.places)))
 
 
 def _within_memory(state: _State, nodes: int, rng: np.random.Generator) -> tuple[CoordinateSample, _Pasts]:
     """Thin the sample out at random, so that the means of so many nodes fit."""
     _, sample, pasts = state
-    size = _ENTRIES // min(nodes, _MOST_NODES)
+    size = _sample_size(nodes)
     if len(sample.places) <= size:
         return sample, pasts
     columns = np.sort(rng.permutation(len(sample.places))[:size])
