@@ -38,7 +38,8 @@ class Leniency(Stage):
 
     On a trained model the nodes no longer agree. So a round is also lenient if `Directions.consistency` reaches that threshold
     and 1/2, unless there are running statistics or h has reached ``most_gain``. Nodes that hardly share a label look the same
-    from scratch. So unless the run is `Directions.settled`, this also needs half of ``agreement``.
+    from scratch. So unless the run is `Directions.settled`, this also needs half of ``agreement``, or h = 1, as among sites
+    that each train their own rows of an embedding.
 
     In a lenient round:
 
@@ -115,7 +116,8 @@ class Leniency(Stage):
     def _is_consistent(self, round_: Round, directions: Directions) -> bool:
         if round_.has_statistics or directions.dispersion >= self.most_gain:
             return False
-        if directions.agreement < self.agreement / 2 and not directions.settled:
+        has_label_skew = directions.dispersion > 1 and directions.agreement < self.agreement / 2
+        if has_label_skew and not directions.settled:
             return False
         return directions.consistency >= max(1 / 2, self.needed_agreement(round_, directions))
 

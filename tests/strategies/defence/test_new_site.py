@@ -38,13 +38,18 @@ def test_a_run_is_lenient_once_the_nodes_repeat_themselves(consistency, lenient)
     assert seen == [False, lenient, lenient]
 
 
-@pytest.mark.parametrize(("shared", "weights", "lenient"), [(0.0, 1000.0, True), (0.0, 1.0, False), (0.4, 1.0, True)])
-def test_nodes_that_have_nothing_in_common_get_that_leniency_only_on_a_trained_model(shared, weights, lenient):
+@pytest.mark.parametrize(
+    ("skew", "shared", "weights", "lenient"),
+    [(0.5, 0, 1000.0, True), (0.5, 0, 1.0, False), (0.5, 0.5, 1.0, True), (0, 0, 1.0, True)],
+)
+def test_nodes_with_label_skew_get_that_leniency_only_on_a_trained_model(skew, shared, weights, lenient):
+    angles = np.linspace(0, 2 * np.pi, 10, endpoint=False)
+    lasting = skew * np.c_[np.cos(angles), np.sin(angles)] @ noise(1, shape=(2, D)) + shared * noise(7, 7, shape=(D,))
     filters, seen = spied()
-    run = trained((converged(round_) + shared * noise(7, 7, shape=(D,)) for round_ in range(2)), weights, filters=filters)
+    run = trained((converged(round_, m=10) + lasting for round_ in range(2)), weights, filters=filters)
     for round_ in range(2, 8):  # by now the updates are short beside either model
         run.resume()
-        run.play(0.1 * (converged(round_) + shared * noise(7, 7, shape=(D,))))
+        run.play(0.1 * (converged(round_, m=10) + lasting))
     assert seen == [False] + [lenient] * 7
 
 
@@ -214,8 +219,8 @@ def test_harm_comes_before_other_inputs():
             update[:, :40] *= node == 0
             return {"w": model["w"] - update * (sign if node == 0 else 1)}
 
-        federation = Federation(fit, compressor="identity")
+        federation = Federation(fit, compressor="identity", strategy={"stages": {"response": False}})
         federation.run(rounds=8)
         return {finding.kind for report in federation.strategy.reports for finding in report.findings}
 
-    assert (kinds(1), kinds(-1)) == ({"other inputs"}, {"climbs"})
+    assert (kinds(1), kinds(-1)) == ({"other inputs"}, {"opposed"})
