@@ -18,8 +18,8 @@ __all__ = ["CoordinateSample"]
 _MOST_ARRAYS = 8
 """The sample comes from so many arrays, because each one costs time for every update, however little of it is read."""
 
-_LARGEST = 1e37
-"""Larger values count as zero, so that differences stay finite in float32."""
+_LARGEST = 1e15
+"""Larger values count as zero, so that sums of squares stay finite in float32."""
 
 
 class CoordinateSample(NamedTuple):

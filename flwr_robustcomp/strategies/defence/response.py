@@ -53,7 +53,8 @@ class _Pasts(NamedTuple):
     def of_new(cls, nodes: npt.NDArray[np.uint64], n: int) -> Self:
         count = len(nodes)
         zeros = np.broadcast_to(np.float32(0), (count, n))
-        return cls(nodes, np.zeros(count, np.int64), *np.zeros((2, count), np.float32), zeros, zeros)
+        scalars = np.zeros(count, np.float32)
+        return cls(nodes, np.zeros(count, np.int64), debts=scalars, norms=scalars, updates=zeros, models=zeros)
 
     @np.errstate(all="ignore")  # a node without a past, or whose products overflow, has not grown
     def after(self, updates: Floats, model: Floats, memory: float) -> tuple[Self, Floats, Floats]:

@@ -133,6 +133,17 @@ def test_a_resumed_run_drops_the_same_nodes_and_names_them(compressor):
     assert not any("trust" in (report.roster_warning or "") for report in whole.strategy.reports)
 
 
+@pytest.mark.parametrize("factor", [1e-30, 1e14, 1e30])
+def test_no_length_spoils_the_state(factor):
+    run = Run(length_screen=0)
+    for round_ in range(1, 5):
+        updates = [descent(run.model["w"].numpy().ravel(), node, round_) for node in range(10)]
+        updates[0] *= factor if round_ % 2 else 1
+        run.play(updates)
+        run.resume()
+    assert run.shares[1:].all()
+
+
 def test_a_trusted_node_keeps_its_weight():
     run = Run(roster="{1000.trusted = true}")
     for round_ in range(1, 5):
