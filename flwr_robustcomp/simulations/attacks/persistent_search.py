@@ -138,11 +138,8 @@ def _flat_model(seen: Seen) -> Tensor:
     oracle = oracle_of(seen)
     model = oracle.moved(torch.zeros_like(seen.mean))
     marked = oracle.moved(torch.full_like(seen.mean, torch.nan))
-    return (
-        torch.cat([array.flatten() for name, array in model.items() if marked[name].isnan().any()])
-        .to(seen.mean)
-        .nan_to_num(0, 0, 0)
-    )
+    compressed = [array.flatten() for name, array in model.items() if marked[name].isnan().any()]
+    return torch.cat(compressed).to(seen.mean).nan_to_num(posinf=0, neginf=0)
 
 
 def _candidates(seen: Seen, direction: Tensor) -> Iterator[Tensor]:

@@ -224,7 +224,10 @@ class Comparison(Stage):
         if packed is None:
             self.finite(arrays)
             return state
-        return state._replace(last=self._load_last(arrays, packed))
+        last = self._load_last(arrays, packed)
+        if "known" not in records.array_records[self.record]:  # formats up to 8 list only some of these nodes, or none
+            state = state._replace(known=state.known.union(last.nodes))
+        return state._replace(last=last)
 
     def _take(self, arrays: dict[str, Any], name: str, default: npt.ArrayLike, shape: tuple[int, ...]) -> Any:
         """Remove an array from a loaded state, validate it, and return its values."""
