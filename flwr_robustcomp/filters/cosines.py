@@ -168,12 +168,10 @@ class Cosines:
         """Mark the updates whose `support` is negative, but no more so than convergence explains; shape (m,).
 
         As a model converges, the updates come to cancel. A site that needs other weights than the rest then has to oppose them,
-        by at most what the median support has lost since it was ``agreement``. If k others just balance an update of three
-        times their length, its mean cosine with them is -3 / k, so that is a limit too.
+        by at most what the median support has lost since it was ``agreement``.
         """
         lost = agreement - np.median(self.support)
-        tolerated = min(lost, 3 / (len(self.values) - 1))
-        return np.asarray((-tolerated <= self.support) & (self.support < 0))
+        return np.asarray((-lost <= self.support) & (self.support < 0))
 
     def have_direction(self) -> bool:
         """Whether most updates point one way. Unlike the `agreement`, one reversed update of three cannot hide that."""

@@ -80,9 +80,9 @@ class Comparison(Stage):
     update is under a fifth of the model's norm. A model that trains from scratch is made of its updates, and a trained one is
     only adjusted by them. Among sampled nodes, only the first round can begin that.
 
-    A node is among `Directions.differing` if its update opposes the m nodes mildly:
+    A node is among `Directions.differing` if its update opposes the others mildly:
 
-        -min(3 / (m - 1), max(agreement, consistency) - the median support) <= support < 0.
+        the median support - max(agreement, consistency) <= support < 0.
 
     The consistency stands in for the agreement that a run has missed by beginning late, because nodes agree with each other at
     most as with themselves.

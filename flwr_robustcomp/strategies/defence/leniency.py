@@ -116,10 +116,12 @@ class Leniency(Stage):
     def _is_consistent(self, round_: Round, directions: Directions) -> bool:
         if round_.has_statistics or directions.dispersion >= self.most_gain:
             return False
-        has_label_skew = directions.dispersion > 1 and directions.agreement < self.agreement / 2
-        if has_label_skew and not directions.settled:
+        if self._has_label_skew(directions) and not directions.settled:
             return False
         return directions.consistency >= max(1 / 2, self.needed_agreement(round_, directions))
+
+    def _has_label_skew(self, directions: Directions) -> bool:
+        return directions.dispersion > 1 and directions.agreement < self.agreement / 2
 
     def next_buffers(self, round_: Round, survivors: Survivors, outcome: Outcome) -> Mapping[str, Tensor] | None:
         """Return the running statistics of a lenient round. Their median would ignore a site that differs."""

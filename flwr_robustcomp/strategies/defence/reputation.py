@@ -11,6 +11,7 @@ import numpy as np
 from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors.coding.masks import Mask
+from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.cosines import Cosines
 from flwr_robustcomp.strategies.defence.notes import OutsideScores, RelaxedLimits
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
@@ -97,15 +98,11 @@ class Reputation(Stage):
         state = self._add_scores(state, self._with_blame(hindsight, outside.scores, excused))
         standings = np.array([state.get(node, _Scores()).standing for node in directions.nodes])
         judged = np.array([node not in excused for node in directions.nodes])
-        standings[judged] += np.minimum(0, directions.cosines.scores(conformity=0) + self.chance)[judged]
+        standings[judged] += self._open_opposition(directions.cosines)[judged]
         newcomers = np.array([node not in state for node in directions.nodes])
         outvoted = judged & newcomers & self._outvoted(directions.cosines)
         standings[outvoted] = np.minimum(standings[outvoted], -self.worst)
-        trim = min(survivors.expected(self.trim), (len(standings) - 1) // 2)
-        reference = np.sort(standings)[trim]
-        if is_relaxed:  # the others' gains would leave an excused node behind
-            reference = min(reference, 0.0)
-        doubts = reference - self.tolerance - standings
+        doubts = self._reference(standings, survivors.expected(self.trim), is_relaxed) - self.tolerance - standings
         doubts[[node in outside.cleared for node in directions.nodes]] = 0
         suspects = survivors.suspects(dict(zip(directions.nodes, doubts.tolist(), strict=True)), self.trim)
         factors = {node: math.exp(-doubt) if doubt < self.exclusion else 0.0 for node, doubt in suspects.items()}
@@ -118,6 +115,17 @@ class Reputation(Stage):
         hindsight = {**hindsight, **{node: 0.0 for node in outside if node in excused}}
         blame = {node: score + self.chance for node, score in outside.items() if score < -self.chance}
         return {**hindsight, **{node: hindsight.get(node, 0.0) + score for node, score in blame.items()}}
+
+    def _open_opposition(self, cosines: Cosines) -> Matrix:
+        """Return the scores of this round's updates beyond chance, or 0. No later round judges a strike in the last one."""
+        return np.asarray(np.minimum(0, cosines.scores(conformity=0) + self.chance))
+
+    def _reference(self, standings: Matrix, trim: int, is_relaxed: bool) -> float:
+        """Return the (trim + 1)-th lowest standing. Under relaxed limits, the others' gains may not leave a node behind."""
+        reference = float(np.sort(standings)[min(trim, (len(standings) - 1) // 2)])
+        if is_relaxed:
+            return min(reference, 0.0)
+        return reference
 
     def _outvoted(self, cosines: Cosines) -> Mask:
         """Mark the updates that oppose others which all agree. Among few nodes, the pairs' spread hides them from the scores.
