@@ -146,7 +146,7 @@ fuzz-replies: $(READY) ## Send a million spoilt replies to every strategy
 theory: $(READY) ## Look for a counterexample to every bound of the theory, and re-make the tables of remark 2 and of the dimension (ten minutes)
 	@OMP_NUM_THREADS=1 $(BIN)/python -m scripts.theory
 
-results: $(READY) ## Accuracy, attacks, backdoors and traffic on the federations of docs/results.md (DATA=FOLDER; some hours; resumes)
+results: $(READY) ## Accuracy, attacks, backdoors and traffic on the federations of benchmarks/accuracy.md (DATA=FOLDER; some hours; resumes)
 	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.accuracy.federations $(DATA) --out $(OUT)/federations.csv
 
 tradeoffs: $(READY) ## See what a change of the defence costs: a fixed subset of the benchmarks beside its last figures (DATA=FOLDER; some minutes)

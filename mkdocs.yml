@@ -71,19 +71,37 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-nav:  # docs/site/hooks.py makes index.md from the README, and copies the changelog
+# The logs of earlier releases name these pages, which only lead to the present ones.
+not_in_nav: |
+  /*.md
+
+nav:  # docs/site/hooks.py adds the pages that are outside docs/
   - Home: index.md
-  - Get started: [installation.md, trial.md, tutorial.md, integration.md]
-  - Choose a recipe: [compression.md, aggregation.md, privacy.md, settings.md]
-  - Run a federation: [deployment.md, operations.md, troubleshooting.md, changelog.md]
-  - Check the claims: [results.md, performance.md, defence.md, threat-model.md, theory.md]
-  - Build on it: [simulation.md, extending.md, architecture.md, wire-format.md]
+  - Guide:
+      - guide/start.md
+      - guide/bits.md
+      - guide/defence.md
+      - guide/deploy.md
+      - guide/simulate.md
+      - guide/troubleshooting.md
+      - guide/results.md
   - Reference:
-      - glossary.md
-      - reference/components.md
-      - reference/scenarios.md
-      - reference/command-line.md
-      - reference/strategies.md
+      - Settings: [reference/settings.md, reference/components.md, reference/scenarios.md, reference/command-line.md]
+      - In an app:
+          - reference/installation.md
+          - reference/integration.md
+          - reference/aggregation.md
+          - reference/strategies.md
+          - reference/privacy.md
+      - In a deployment: [reference/deployment.md, reference/operations.md, reference/findings.md]
+      - In a study: [reference/trial.md, reference/simulation.md, reference/extending.md]
+      - How it works:
+          - reference/codec.md
+          - reference/defence.md
+          - reference/threat-model.md
+          - reference/theory.md
+          - reference/wire-format.md
+          - reference/glossary.md
       - API:
           - flwr_robustcomp: reference/api/flwr_robustcomp.md
           - clients: reference/api/clients.md
@@ -102,3 +120,10 @@ nav:  # docs/site/hooks.py makes index.md from the README, and copies the change
           - settings: reference/api/settings.md
           - checkpoints: reference/api/checkpoints.md
           - testing: reference/api/testing.md
+  - Benchmarks:
+      - Overview: benchmarks/index.md
+      - benchmarks/bits.md
+      - benchmarks/accuracy.md
+      - benchmarks/speed.md
+      - benchmarks/controls.md
+  - Project: [contributing/index.md, contributing/architecture.md, changelog.md]

@@ -1,4 +1,4 @@
-"""`python -m benchmarks`: measure and print. docs/performance.md has the figures of the default recipe."""
+"""`python -m benchmarks`: measure and print. benchmarks/speed.md has the figures of the default recipe."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ __all__ = ["PAGES", "TABLES", "descriptions", "written"]
 Rows = Iterable[tuple[str, ...]]
 
 _ROOT = Path(__file__).parents[1]
-PAGES = tuple(_ROOT / "docs" / name for name in ("settings.md", "reference/components.md", "reference/scenarios.md"))
+PAGES = tuple(_ROOT / "docs/reference" / name for name in ("settings.md", "components.md", "scenarios.md"))
 _MARKED = re.compile(r"(<!-- settings: ([\w-]+) -->\n).*?(<!-- /settings -->)", re.DOTALL)
 _SECTION = re.compile(r"^(?:Parameters|Attributes)\n-{3,}\n(.*?)(?=^\S[^\n]*\n-{3,}$|\Z)", re.MULTILINE | re.DOTALL)
 _ITEM = re.compile(r"^(\w[\w, ]*?)(?: : [^\n]*)?\n((?:(?: {4}[^\n]*)?\n?)+)", re.MULTILINE)

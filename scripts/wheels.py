@@ -62,8 +62,8 @@ def install_and_try(file: Path) -> None:
 
 
 def deploy(wheel: Path) -> None:
-    """Run the federation of docs/deployment.md as it is written there, but on free ports; `RuntimeError` unless it trains."""
-    page = (ROOT / "docs" / "deployment.md").read_text(encoding="utf-8")
+    """Run the federation of docs/reference/deployment.md as written, but on free ports; `RuntimeError` unless it trains."""
+    page = (ROOT / "docs/reference/deployment.md").read_text(encoding="utf-8")
     section = page.partition("## A federation on one machine")[2].partition("\n## ")[0]
     link, *nodes = free_ports(6)
     script = "".join(re.findall(r"```sh\n(.*?)```", section, re.DOTALL)).replace("8000", str(link))

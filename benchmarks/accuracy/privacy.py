@@ -1,4 +1,4 @@
-"""`python -m benchmarks.accuracy.privacy`: epsilon, Byzantine share, bits and accuracy: the tables of docs/privacy.md.
+"""`python -m benchmarks.accuracy.privacy`: epsilon, Byzantine share, bits and accuracy: the tables of benchmarks/accuracy.md.
 
 180 short runs, about twenty minutes on one core; it resumes. The second table is about secure aggregation over groups of
 nodes, which the filter ``bucketing`` stands for: what comes after it sees means of groups alone.
@@ -78,7 +78,7 @@ def summed(doublings: int, attackers: int, seed: int) -> Scenario:
 
 
 def tables(curves: Curves) -> dict[str, str]:
-    """Return the tables of docs/privacy.md by the names of their marks."""
+    """Return the tables of benchmarks/accuracy.md by the names of their marks."""
 
     def cell(scenarios: Sequence[Scenario]) -> str:
         found = [float(record["accuracy"]) for one in scenarios for record in curves[one.key][-_LAST:]]
@@ -122,7 +122,7 @@ def scenarios() -> list[Scenario]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--records", type=Path, default=Path("out/privacy"))
-    parser.add_argument("--out", type=Path, default=Path("docs/privacy.md"))
+    parser.add_argument("--out", type=Path, default=Path("benchmarks/accuracy.md"))
     options = parser.parse_args()
     curves = run_cells(scenarios(), options.records)
     options.out.write_text(written(options.out.read_text(encoding="utf-8"), curves), encoding="utf-8")

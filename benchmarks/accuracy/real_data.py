@@ -1,4 +1,4 @@
-"""Public data sets whose sites are real, read from their original files. docs/results.md has the sources and the credit."""
+"""Public data sets whose sites are real, read from their original files. benchmarks/accuracy.md has the sources and credit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One site ruins a random federation with a random bug, and the operator runs the log's last command (docs/results.md).
+"""One site ruins a random federation with a random bug, and the operator runs the log's last command (benchmarks/accuracy.md).
 
 Finished runs are skipped.
 """

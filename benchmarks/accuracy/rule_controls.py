@@ -95,7 +95,9 @@ def _nobody(*arguments: Any) -> Any:
 RULES = {
     "response": Rule(Response, "_without_debtors", lambda stage, survivors, pasts: survivors, "a reversal at Dirichlet 0.1"),
     "excuse": Rule(Cosines, "oppose_mildly", _nobody, "a new site of the digits"),
-    "mildness": Rule(Cosines, "oppose_mildly", lambda cosines, agreement: cosines.support < 0, "7 sites, one with shifted labels"),
+    "mildness": Rule(
+        Cosines, "oppose_mildly", lambda cosines, agreement: cosines.support < 0, "7 sites, one with shifted labels"
+    ),
     "reference": Rule(Reputation, "_reference", lambda stage, standings, trim, _: np.sort(standings)[trim], "a pale site of 3"),
     "leeway": Rule(Cosines, "conformity", property(lambda cosines: np.ones_like(cosines.support)), "a shifted site of 4"),
     "label-skew": Rule(Leniency, "_has_label_skew", lambda stage, directions: False, "praise at Dirichlet 0.1"),

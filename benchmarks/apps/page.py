@@ -102,7 +102,7 @@ def page(found: Sequence[Found], missing: Iterable[str] = ()) -> str:
         "  runs are made on nodes of one process, the others by a stock `flwr run` of the folder.",
         "- **result**: how the two `flwr run` ended.",
         "",
-        "[Integration](../../docs/integration.md) explains the change to an app, and what each framework needs.",
+        "[Integration](../../docs/reference/integration.md) explains the change to an app, and what each framework needs.",
         "",
         f"| {' | '.join(_COLUMNS)} |",
         "|---|---|---|--:|--:|--:|--:|--:|--:|--:|--:|---|",

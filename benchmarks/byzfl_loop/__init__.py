@@ -1,1 +1,1 @@
-"""The default defence beside ByzFL's rules, inside ByzFL's own training loop (docs/results.md)."""
+"""The default defence beside ByzFL's rules, inside ByzFL's own training loop (benchmarks/accuracy.md)."""

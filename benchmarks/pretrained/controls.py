@@ -1,4 +1,4 @@
-"""The search against a CNN of short rounds, without a stage or with another compressor (benchmarks/results/controls.md)."""
+"""The search against a CNN of short rounds, without a stage or with another compressor (benchmarks/controls.md)."""
 
 from __future__ import annotations
 

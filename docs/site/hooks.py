@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import posixpath
 import re
 import subprocess
 import sys
@@ -15,7 +16,7 @@ from maths import FONT, rendered
 from mkdocs.exceptions import PluginError
 from mkdocs.structure.files import File
 
-_LINK = re.compile(r"\[([^\]]*)\]\(((?:\.\./)+[^)#]*)(?:#([^)]*))?\)")
+_LINK = re.compile(r"\[([^\]]*)\]\((?!https?:)([^)#]+)(?:#([^)]*))?\)")
 _COMMANDS = "<!-- every command, generated -->"
 
 _REMOTE = re.compile(r'<(?:script|link|img|iframe)\b[^>]*\b(?:src|href)="(?:https?:)?//[^"]*"[^>]*>(?:</script>)?')
@@ -25,7 +26,18 @@ _SHIM = "https://unpkg.com/iframe-worker/shim"
 _SEARCH = '<div class="md-search" data-md-component="search" role="dialog"'
 """The theme gives this dialog no name, and a screen reader would announce none."""
 
-_FOUND_FIRST = {"settings.md": 4.0, "reference/components.md": 2.0, "reference/command-line.md": 2.0}
+_OUTSIDE_DOCS = {
+    "README.md": "index.md",
+    "CHANGELOG.md": "changelog.md",
+    "CONTRIBUTING.md": "contributing/index.md",
+    "benchmarks/README.md": "benchmarks/index.md",
+    **{f"benchmarks/{name}.md": f"benchmarks/{name}.md" for name in ("bits", "accuracy", "speed", "controls")},
+}
+"""The site's page for each of these files."""
+
+_SOURCES = {page: source for source, page in _OUTSIDE_DOCS.items()}
+
+_FOUND_FIRST = {"reference/settings.md": 4.0, "reference/components.md": 2.0, "reference/command-line.md": 2.0}
 """Search boosts by page."""
 
 
@@ -41,36 +53,35 @@ def on_config(config: Any) -> Any:
 
 
 def on_files(files: Any, *, config: Any) -> Any:
-    """Put the font of formulas beside the styles, and the README and changelog among the pages."""
+    """Put the font of formulas beside the styles, and the files outside docs/ among the pages."""
     files.append(File.generated(config, f"site/{FONT.name}", abs_src_path=str(FONT)))
-    for source, page in (("README.md", "index.md"), ("CHANGELOG.md", "changelog.md")):
-        text = (Path(config.docs_dir).parent / source).read_text(encoding="utf-8")
-        text = re.sub(r"\]\((?!https?:|#)", "](../", text).replace("](../docs/", "](")
-        files.append(File.generated(config, page, content=text))
+    for source, page in _OUTSIDE_DOCS.items():
+        files.append(File.generated(config, page, abs_src_path=str(Path(config.docs_dir).parent / source)))
     return files
 
 
 def on_page_markdown(markdown: str, *, page: Any, config: Any, **_: Any) -> str:
-    """Turn links into the package into links to the API reference, and others that leave docs/ into paths. Add commands."""
-    for path, boost in _FOUND_FIRST.items():
-        if page.file.src_uri.startswith(path):
-            page.meta.setdefault("search", {"boost": boost})
-    docs = Path(config.docs_dir).resolve()
-    folder = (docs / page.file.src_uri).parent
+    """Turn the links, which are written for a clone, into those of the site. Add the commands."""
+    uri = page.file.src_uri
+    if uri in _FOUND_FIRST:
+        page.meta.setdefault("search", {"boost": _FOUND_FIRST[uri]})
+    root = Path(config.docs_dir).resolve().parent
+    markdown = _LINK.sub(lambda match: _site_link(root, uri, *match.groups()), markdown)
+    return markdown.replace(_COMMANDS, _commands() if _COMMANDS in markdown else "")
 
-    def named(match: re.Match[str]) -> str:
-        target = (folder / match[2]).resolve()
-        if target.is_relative_to(docs):
-            return match[0]
-        if not target.exists():
-            raise PluginError(f"{page.file.src_uri}: {match[2]} does not exist")
-        if target.is_relative_to(docs.parent / "flwr_robustcomp"):
-            return f"[{match[1]}][{_identifier(docs.parent, target, match[3])}]"
-        path = f"`{target.relative_to(docs.parent)}`"
-        return path if match[1].strip("`") in path else f"{match[1]} ({path})"
 
-    markdown = markdown.replace("](../CHANGELOG.md", "](changelog.md")
-    return _LINK.sub(named, markdown).replace(_COMMANDS, _commands() if _COMMANDS in markdown else "")
+def _site_link(root: Path, page: str, text: str, link: str, anchor: str | None) -> str:
+    """Return a link to a page or a picture, a link into the API reference, or else the target's path as text."""
+    source = _SOURCES.get(page, f"docs/{page}")
+    target = posixpath.normpath(posixpath.join(posixpath.dirname(source), link))
+    if not (root / target).exists():
+        raise PluginError(f"{source}: {link} does not exist")
+    if target in _OUTSIDE_DOCS or target.startswith("docs/"):
+        address = posixpath.relpath(_OUTSIDE_DOCS.get(target, target.removeprefix("docs/")), posixpath.dirname(page) or ".")
+        return f"[{text}]({address}#{anchor})" if anchor else f"[{text}]({address})"
+    if target.startswith("flwr_robustcomp"):
+        return f"[{text}][{_identifier(root, root / target, anchor)}]"
+    return f"`{target}`" if text.strip("`") in target else f"{text} (`{target}`)"
 
 
 def _identifier(root: Path, source: Path, name: str | None) -> str:

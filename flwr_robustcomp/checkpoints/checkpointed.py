@@ -74,8 +74,8 @@ class Checkpointed(Strategy):
     Notes
     -----
     A checkpoint holds the model, the round, the strategy's state, the node sampler and the metric histories. In this package's
-    simulations it also holds the nodes' states; deployed nodes store their own (docs/operations.md#checkpoints). It is written
-    after the server's evaluation, so a crash before then repeats the round.
+    simulations it also holds the nodes' states; deployed nodes store their own (docs/reference/operations.md#checkpoints). It
+    is written after the server's evaluation, so a crash before then repeats the round.
 
     The global random generators are never saved, because privacy noise must not repeat. Python's is reseeded at every start,
     and NumPy's and torch's on resuming. ``strategy.reports`` is not saved either. A custom strategy keeps its state through

@@ -143,12 +143,15 @@ def _changes(advice: Advice) -> list[str]:
     if advice.error_feedback and not advice.byzantine:
         return [
             "",
-            "Error feedback without Byzantine nodes is Theorem 3, for every delta > 0; see docs/theory.md for its rate.",
+            "Error feedback without Byzantine nodes is Theorem 3, for every delta > 0; docs/reference/theory.md has its rate.",
         ]
     if advice.error_feedback:
         needed = advice.coverages[1].measured
         proved = f"where every update has a delta above {needed:.3g}" if needed < 1 else "for a smaller trim only"
-        return ["", f"Error feedback with a threshold is proved {proved}, by a theorem of this project; see docs/theory.md."]
+        return [
+            "",
+            f"Error feedback with a threshold is proved {proved}, by a theorem of this project; see docs/reference/theory.md.",
+        ]
     lines = ["", "What the numbers allow:"]
     for name, delta, most, trims in zip(
         ("guaranteed", "Gaussian"), (advice.guaranteed, advice.typical), advice.most_byzantine, advice.trims, strict=True

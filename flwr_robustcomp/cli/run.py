@@ -154,7 +154,7 @@ def run(
     alarms = [record for record in records if record.get("alarm")]
     if alarms:
         rounds = ", ".join(str(record["round"]) for record in alarms[:8]) + (", ..." if len(alarms) > 8 else "")
-        say(f"ALARM in round {rounds}: {alarms[0]['alarm']} (docs/operations.md)")
+        say(f"ALARM in round {rounds}: {alarms[0]['alarm']} (docs/guide/troubleshooting.md#the-alarm-goes-off)")
     took = "" if (seconds := last.get("virtual_seconds")) is None else f" ({format_seconds(seconds)} virtual seconds)"
     backdoor = "" if (success := last.get("backdoor")) is None else f"; backdoor success {success:.0%}"
     console.out.print(_rounds_table(metric, records))

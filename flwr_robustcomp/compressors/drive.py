@@ -71,9 +71,9 @@ class Drive(ScaledBlocks):
     sends all of it, with more noise. It needs fewer rounds early in training, but the noise weakens the defences.
 
     Wire: the header is u64 seed, u32 round, and u8 rotate + 2 unbiased_scale. The body is one scale per block in the model's
-    dtype, then d bits, 1 for y >= 0. A rotated coordinate decodes to its block's scale with the bit's sign. docs/wire-format.md
-    specifies the blocks and the rotation; without rotation there is one block, and y = x. Updates with rows of zeros travel as
-    `MaskedDrive`, or as `NonZeros` without rotation.
+    dtype, then d bits, 1 for y >= 0. A rotated coordinate decodes to its block's scale with the bit's sign.
+    docs/reference/wire-format.md specifies the blocks and the rotation; without rotation there is one block, and y = x. Updates
+    with rows of zeros travel as `MaskedDrive`, or as `NonZeros` without rotation.
 
     The scale embeds ||y||_1 or ||x||^2 / ||y||_1. The decoder enforces the configured seed, the current round, the flags, zero
     padding, scales that are finite and non-negative, bits that are all set in a block of scale zero, and entries that do not

@@ -255,7 +255,7 @@ class MaskedDrive(AsValues):
     ``masked-drive``. Its header is that of `Drive`, the mask's size in bytes as u32, and a byte that is 1 if sparse chunks
     travel as entries. The body holds:
 
-    1. The mask of the touched segments, coded as in docs/wire-format.md.
+    1. The mask of the touched segments, coded as in docs/reference/wire-format.md.
     2. The scales of `Drive`, then its signs, for the touched chunks that do not travel as entries.
     3. The touched coordinates of the sparse chunks, which are the full chunks with 1 to 819 of them, as one body of 4-bit
        `Eden` in working precision, with the seed XOR 1. The reader derives the signs and scales of `Drive` from them.

@@ -193,7 +193,8 @@ class NonZeros(AsValues):
     4. The zeros of the holed rows.
 
     A set of k out of N starts with k, in ``ceil(bit_length(N) / 8)`` bytes. If k > 0, the size of its positions follows, in
-    enough bytes to hold the size of their fixed form plus one, and then the entropy-coded positions (docs/wire-format.md).
+    enough bytes to hold the size of their fixed form plus one, and then the entropy-coded positions
+    (docs/reference/wire-format.md).
 
     Examples
     --------

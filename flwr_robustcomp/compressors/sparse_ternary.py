@@ -52,9 +52,9 @@ class SparseTernary(Sparsified):
     term, S^2 / (k ||x||^2) >= min(k/d, 1, 1/k). The mean mu embeds the l1 norm of what is kept.
 
     Wire: the header is u32 k, u8 coding (1 for "entropy"), and mu as f64, rounded to the dtype. The body is the signs, then the
-    positions, coded as in docs/wire-format.md. Fixed signs are k bits, 1 for positive. Entropy-coded signs are the u32 count of
-    positive entries, a u32 size in bytes, and that many bytes with the positions of the positive entries among the k; the size
-    is 0 if there are none. `coding.legacy` specifies version 1.
+    positions, coded as in docs/reference/wire-format.md. Fixed signs are k bits, 1 for positive. Entropy-coded signs are the
+    u32 count of positive entries, a u32 size in bytes, and that many bytes with the positions of the positive entries among the
+    k; the size is 0 if there are none. `coding.legacy` specifies version 1.
 
     The decoder enforces the configured k and coding, canonical codes, and a mu that is finite, non-negative and exact in the
     dtype. An honest client could send any such payload with mu > 0. With mu = 0, the positions must be the first k and the

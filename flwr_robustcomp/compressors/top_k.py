@@ -55,9 +55,9 @@ class TopK(Composed, Sparsified):
     The kept entries carry the norm of x implicitly (the paper's section 3), unless ``values`` discards it.
 
     Wire: the header is u32 k and u8 coding, which is 1 for "entropy". The body of ``top-k`` is the positions, coded as in
-    docs/wire-format.md, then the k values by ascending position. If ``values`` compresses, the codec is ``top-k+`` and that of
-    ``values``. Its body is the positions' size in bytes as u32, the positions, and the header and body of ``values`` on the k
-    entries. `coding.legacy` specifies version 2.
+    docs/reference/wire-format.md, then the k values by ascending position. If ``values`` compresses, the codec is ``top-k+``
+    and that of ``values``. Its body is the positions' size in bytes as u32, the positions, and the header and body of
+    ``values`` on the k entries. `coding.legacy` specifies version 2.
 
     The decoder enforces the configured k and coding, canonical positions, and what ``values`` enforces. An honest client could
     send any such payload, as it has at most k non-zeros.

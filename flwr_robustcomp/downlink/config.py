@@ -101,7 +101,7 @@ class Downlink:
         With `Arraywise`, whether a node without a replica gets the dense model instead of the rounded one.
     initial_arrays : bool
         With `Arraywise`, whether nodes may already have arrays of the first model. The server then sends their digests, and a
-        node asks for those that it lacks (docs/compression.md#weights-that-the-nodes-already-have).
+        node asks for those that it lacks (docs/reference/codec.md#weights-that-the-nodes-already-have).
 
     Raises
     ------

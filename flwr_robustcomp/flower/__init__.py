@@ -1,8 +1,8 @@
 """All uses of Flower's internals, kept together so that a change in Flower breaks only one package and one test.
 
 Most helpers serve this package's simulation grids; under `flwr run` and in a deployment Flower does that work itself.
-Differences between Flower versions (docs/installation.md) are detected by names and parameters, never by version numbers.
-No private name is required: where one has changed, the public API takes over, with a warning if anything is lost.
+Differences between Flower versions (docs/reference/installation.md) are detected by names and parameters, never by version
+numbers. No private name is required: where one has changed, the public API takes over, with a warning if anything is lost.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ class Settings(ClientSettings):
     ----------
     bits : int, float or "auto", optional
         Bits per weight in both directions: 1, 2, 3 or 4; two by default. With "auto", the server chooses them for each array,
-        and a fraction down to 1/32 is the fewest that it may choose (docs/compression.md#below-one-bit).
+        and a fraction down to 1/32 is the fewest that it may choose (docs/guide/bits.md#below-one-bit).
     compressor : Component
         The uplink compressor; "sign" by default with ``majority-vote``.
     strategy : Component
@@ -82,7 +82,7 @@ class Settings(ClientSettings):
 
     Keys may be written with dashes, as Flower's are, or with underscores. An app without the table gets the defaults on both
     sides. The defaults send two bits per coordinate in each direction, come close to the accuracy of dense `FedAvg`, and
-    tolerate up to a fifth of the nodes being Byzantine (docs/results.md).
+    tolerate up to a fifth of the nodes being Byzantine (docs/guide/results.md).
 
     Examples
     --------

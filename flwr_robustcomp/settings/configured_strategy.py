@@ -81,7 +81,7 @@ def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: An
     """Return your strategy with the compression and the Byzantine defence that the run config specifies.
 
     The strategy keeps its sampling, callbacks, metrics, optimiser and overridden methods. If it reads the replies' arrays, it
-    gets them decompressed, after the defence. docs/integration.md covers robust rules and differential privacy.
+    gets them decompressed, after the defence. docs/reference/integration.md covers robust rules and differential privacy.
 
     Parameters
     ----------

@@ -34,7 +34,7 @@ class Finding:
     level : {"broken", "unusual"}
         "unusual" if data that differ from the others' could explain it as well as a bug.
     kind : str
-        The symptom's name in docs/troubleshooting.md.
+        The symptom's name in docs/guide/troubleshooting.md.
     seen : str
         The evidence of the round in which the finding arose.
     since : int
@@ -116,4 +116,4 @@ def table(findings: Iterable[Finding], label: Callable[[int], str]) -> list[str]
     widths = [max(map(len, column)) for column in zip(*shown, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in shown]
     more = [f"and {len(rows) - _MOST_ROWS} more"] * (len(rows) > _MOST_ROWS)
-    return ["Findings (docs/troubleshooting.md):", *lines, *more] if rows else []
+    return ["Findings (docs/guide/troubleshooting.md):", *lines, *more] if rows else []

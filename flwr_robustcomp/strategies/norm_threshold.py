@@ -54,7 +54,7 @@ class NormThreshold(CompressedStrategy):
     step_size : float
         The server learning rate; 1 if clients reply with weights.
     weighting : {"equal", "examples"}
-        How kept updates are weighted. "examples" lets clients choose their own weight; see docs/threat-model.md.
+        How kept updates are weighted. "examples" lets clients choose their own weight; see docs/reference/threat-model.md.
     **options
         Passed to `CompressedStrategy`, such as ``compressor`` and ``radius``.
 

@@ -74,7 +74,7 @@ class RobustCompressed(CompressedStrategy):
         where t would reach a third of the m nodes. With roster sizes, attackers may hold t/m of the connected nodes' weight.
     strict : bool
         Whether to drop the nodes whose inputs the others lack, and never to relax the limits. That stops many plain backdoors,
-        and can drop an honest site with a feature shift (docs/aggregation.md#strict-limits). It needs the default ``filters``
+        and can drop an honest site with a feature shift (docs/guide/defence.md#strict-limits). It needs the default ``filters``
         and ``rule``.
     roster : mapping or str or Path, optional
         ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional; that table in TOML braces; or the path
@@ -85,13 +85,13 @@ class RobustCompressed(CompressedStrategy):
         It is the default with a stage that clips norms; otherwise "equal" is. "examples" lifts the cap, even beside
         declared sizes; a Byzantine node that passes the filters can then take all the weight.
     filters : str or Filter or Stage or sequence of them
-        Replaces the whole defence (docs/aggregation.md#filters); to change one part, use ``stages``. Give filters and then
-        stages in their order, as names or import paths joined by "+", or as objects. "" is no defence. Each inherits ``trim``
-        unless it sets its own.
+        Replaces the whole defence (docs/reference/aggregation.md#filters); to change one part, use ``stages``. Give filters and
+        then stages in their order, as names or import paths joined by "+", or as objects. "" is no defence. Each inherits
+        ``trim`` unless it sets its own.
     stages : mapping, optional
-        Changes to single stages of the defence, by name (docs/aggregation.md#change-a-stage). False removes a stage, and a
-        mapping sets its parameters, as in ``{"catch-up": False, "reputation": {"memory": 0.9}}``. Your own `Stage`, or its
-        import path, replaces the stage of that name, or else is added at the end.
+        Changes to single stages of the defence, by name (docs/reference/aggregation.md#change-a-stage). False removes a stage,
+        and a mapping sets its parameters, as in ``{"catch-up": False, "reputation": {"memory": 0.9}}``. Your own `Stage`, or
+        its import path, replaces the stage of that name, or else is added at the end.
     rule : str or Rule
         How the kept updates are combined: "mean", "trimmed-mean", "median", an import path or a `Rule`.
     root : callable or TrustedRoot, optional
@@ -102,9 +102,9 @@ class RobustCompressed(CompressedStrategy):
     step_size : float
         The server learning rate, positive; 1 if clients reply with weights. Excludes ``step``.
     length_screen : float or None or "auto"
-        An update that is longer than this multiple of the median is dropped before all else (docs/defence.md#lengths).
-        "auto" is 5, or 100 for two nodes, and only clips a long update that points the majority's way or is a new site's.
-        None or 0 turns the screen off, as does ``trim`` 0 under "auto".
+        An update that is longer than this multiple of the median is dropped before all else
+        (docs/reference/defence.md#lengths). "auto" is 5, or 100 for two nodes, and only clips a long update that points the
+        majority's way or is a new site's. None or 0 turns the screen off, as does ``trim`` 0 under "auto".
     sketch : int, optional
         Estimate inner products from about this many coordinates, at least 64, drawn anew each round, where the model has more.
     memory : float or None
@@ -288,10 +288,10 @@ class RobustCompressed(CompressedStrategy):
         """Return the worst-case ratio of the aggregate's norm to the largest honest norm, in a round of ``nodes`` replies.
 
         It assumes no more Byzantine nodes than the filters expect, and that the length screen (the initial norm cut-off)
-        drops no honest update. It covers equal and capped ("vouched") weights; see docs/threat-model.md for sizes that the
-        operator declares. With a ``sketch``, inner products are estimates, so only the screen and a stage that clips
+        drops no honest update. It covers equal and capped ("vouched") weights; see docs/reference/threat-model.md for sizes
+        that the operator declares. With a ``sketch``, inner products are estimates, so only the screen and a stage that clips
         norms give a bound. With such a stage, the largest honest norm may be from an earlier round. The bound includes a
-        stage's momentum. A ``root`` has its own (docs/threat-model.md).
+        stage's momentum. A ``root`` has its own (docs/reference/threat-model.md).
 
         Raises `ConfigurationError` if the filters need more replies.
         """
@@ -304,7 +304,10 @@ class RobustCompressed(CompressedStrategy):
         Returns None if the settings amount to Algorithm 2 of Ghosh et al. 2020, which has a theorem.
         """
         if self.roster.smallest or self.weighting == "examples":
-            return INFO, "no theorem covers unequal weights: the default filters bound lengths only (docs/threat-model.md)"
+            return (
+                INFO,
+                "no theorem covers unequal weights: the default filters bound lengths only (docs/reference/threat-model.md)",
+            )
         if len(self.filters) == 1 and type(self.filters[0]) is FILTERS["norm"] and isinstance(self.rule, Mean):
             return None
         from flwr_robustcomp.strategies.core.guarantee import length_line  # noqa: PLC0415 - a run does not need it

@@ -5,8 +5,8 @@ From the paper (Ghosh et al., 2020): `conditions` (the contraction factor delta 
 counts its bytes.
 
 Our extensions: `projection` (projecting compressors), `trimmed_feedback` (error feedback with Byzantine nodes),
-`spectral_filter`, `lag` (a compressed downlink), `research` (the research algorithms) and `privacy.accountant`. docs/theory.md
-explains the results, and tests/support/claims searches every bound for a counterexample.
+`spectral_filter`, `lag` (a compressed downlink), `research` (the research algorithms) and `privacy.accountant`.
+docs/reference/theory.md explains the results, and tests/support/claims searches every bound for a counterexample.
 
 *The research algorithms.* The constants and proofs are ours, and each class names any departure from the publication.
 

@@ -41,7 +41,7 @@ def test_it_says_whether_this_flower_was_tested(monkeypatch: pytest.MonkeyPatch,
 
 def test_the_manual_and_the_pins_agree_on_the_tested_versions() -> None:
     manual, pins = (
-        (Path(__file__).parents[2] / name).read_text("utf-8") for name in ("docs/installation.md", "constraints.txt")
+        (Path(__file__).parents[2] / name).read_text("utf-8") for name in ("docs/reference/installation.md", "constraints.txt")
     )
     assert all(f"| {version} |" in manual for version in versions.TESTED)
     assert any(f"flwr=={version}" in pins.split() for version in versions.TESTED)

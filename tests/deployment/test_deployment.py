@@ -74,7 +74,7 @@ def test_the_accuracy_is_that_of_honest_nodes(outcome: Outcome, capsys: pytest.C
 
 
 def test_what_the_strategy_counted_crossed_the_socket(outcome: Outcome) -> None:
-    """The first node's socket; docs/deployment.md explains the parts."""
+    """The first node's socket; docs/reference/deployment.md explains the parts."""
     for account in outcome.accounts.values():
         replies = account["robustcomp.kept"] + account["robustcomp.trimmed"] + 1  # garbage has bytes
         assert account["robustcomp.bytes-received"] == replies * PACKED

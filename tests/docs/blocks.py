@@ -1,4 +1,4 @@
-"""The fenced code blocks of README.md and docs/, read by a Markdown parser."""
+"""The fenced code blocks of the manual, read by a Markdown parser."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from pathlib import Path
 from markdown_it import MarkdownIt
 
 ROOT = Path(__file__).parents[2]
-_OUTSIDE_DOCS = ("README.md", "CONTRIBUTING.md", "benchmarks/README.md")
-PAGES = sorted([*_OUTSIDE_DOCS, *(page.relative_to(ROOT).as_posix() for page in (ROOT / "docs").rglob("*.md"))])
+_PATTERNS = ("README.md", "CONTRIBUTING.md", "benchmarks/*.md", "docs/**/*.md")
+PAGES = sorted(page.relative_to(ROOT).as_posix() for pattern in _PATTERNS for page in ROOT.glob(pattern))
 
 
 @dataclass(frozen=True)

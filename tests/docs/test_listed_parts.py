@@ -14,11 +14,11 @@ from flwr_robustcomp.strategies.registry import OURS
 from tests.docs.blocks import ROOT
 
 LISTED = {
-    "docs/compression.md": COMPRESSORS,
-    "docs/aggregation.md": [*FILTERS, *RULES, *OURS],
-    "docs/simulation.md": [*ATTACKS, *PROBLEMS],
-    "docs/troubleshooting.md": Reason,
-    "docs/extending.md": Reason,
+    "docs/reference/codec.md": COMPRESSORS,
+    "docs/reference/aggregation.md": [*FILTERS, *RULES, *OURS],
+    "docs/reference/simulation.md": [*ATTACKS, *PROBLEMS],
+    "docs/guide/troubleshooting.md": Reason,
+    "docs/contributing/architecture.md": Reason,
 }
 
 
@@ -29,6 +29,6 @@ def test_a_page_names_every_component(page):
 
 
 def test_codec_versions_are_current():
-    text = (ROOT / "docs/wire-format.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/wire-format.md").read_text(encoding="utf-8")
     shown = re.findall(r"^\| `([\w-]+)(?:\+<codec>)?` \| (\d+) \|", text, re.MULTILINE)
     assert set(shown) == {(name, str(cls.version)) for name, cls in COMPRESSORS.items()}

@@ -22,10 +22,10 @@ from tests.integration.test_quickstart import difference
 from tests.support.apps import app, gaussian_model
 from tests.support.effort import EXHAUSTIVE
 
-COMMANDS_RUN = {"docs/tutorial.md", "docs/operations.md", "docs/extending.md"}
+COMMANDS_RUN = {"docs/guide/simulate.md", "docs/reference/operations.md", "docs/reference/extending.md"}
 """Pages whose `robustcomp` commands are run, in a folder that holds the files that their blocks name."""
 
-SHORTER = {("docs/tutorial.md", command): ["--set", "rounds=2"] for command in ("run", "compare")}
+SHORTER = {("docs/guide/simulate.md", command): ["--set", "rounds=2"] for command in ("run", "compare")}
 """Further arguments of a page's commands, except in an exhaustive run. Figures are not compared."""
 
 
@@ -76,7 +76,7 @@ def _validate(block: Block) -> None:
 
 
 def _shell(block):
-    if block.page == "docs/deployment.md":  # a bash script that starts servers
+    if block.page == "docs/reference/deployment.md":  # a bash script that starts servers
         return ""
     printed = ""
     for words in lines(block.text):
@@ -88,7 +88,7 @@ def _shell(block):
     return printed
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/integration.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/guide/start.md"])
 def test_the_diffs_are_those_between_the_quickstarts(page):
     shown = [block.text.splitlines() for block in blocks_of(page) if block.language == "diff"]
     assert shown == [[f" # {name}", *difference()[name]] for name in ("client_app.py", "server_app.py")]
@@ -121,7 +121,7 @@ def test_output_is_compared_by_its_words_and_not_its_figures() -> None:
 
 def test_the_private_threshold_of_the_privacy_page_trains():
     scope = {}
-    exec("\n".join(block.text for block in blocks_of("docs/privacy.md")), scope)
+    exec("\n".join(block.text for block in blocks_of("docs/reference/privacy.md")), scope)
     client = app(lambda w: {name: tensor - 1 for name, tensor in w.items()}, [CompressionMod(Drive()), fixedclipping_mod])
     with InProcessGrid(client, 10) as grid:
         assert scope["run"](grid, to_arrays(gaussian_model())).train_metrics_clientapp[3]["robustcomp.kept"] == 8

@@ -1,4 +1,4 @@
-"""The accuracy table of docs/privacy.md agrees with the accountant and with a fresh measurement."""
+"""The accuracy table of benchmarks/accuracy.md agrees with the accountant and with a fresh measurement."""
 
 import statistics
 
@@ -11,7 +11,7 @@ from tests.docs.blocks import ROOT
 
 
 def published(name):
-    table = (ROOT / "docs/privacy.md").read_text(encoding="utf-8").split("budgets -->")[1]
+    table = (ROOT / "benchmarks/accuracy.md").read_text(encoding="utf-8").split("budgets -->")[1]
     (cells,) = (line.strip("| ").split(" | ")[1:] for line in table.splitlines() if line.startswith(f"| {name} |"))
     return dict(zip(EPSILONS, map(float, cells), strict=True))
 
@@ -22,7 +22,7 @@ def test_the_noise_is_the_accountants():
 
 def test_the_page_has_every_row_and_names_the_measured_filters():
     assert all(published(row) for row in ROWS)
-    assert f"`{BOTH}`" in (ROOT / "docs/privacy.md").read_text(encoding="utf-8")
+    assert f"`{BOTH}`" in (ROOT / "benchmarks/accuracy.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.slow

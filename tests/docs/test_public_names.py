@@ -64,5 +64,5 @@ def test_pages_import_from_documented_places(page: str) -> None:
 
 
 def test_the_pages_do_import_something() -> None:
-    assert ("flwr_robustcomp.filters", "kept_rows") in list(imports_of("docs/extending.md"))
+    assert ("flwr_robustcomp.filters", "kept_rows") in list(imports_of("docs/reference/extending.md"))
     assert {"flwr_robustcomp", "flwr_robustcomp.filters"} <= DOCUMENTED

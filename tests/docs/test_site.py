@@ -30,8 +30,8 @@ def tab():
 
 def test_every_page_is_there(site: Path) -> None:
     for page in PAGES:
-        if page.startswith("docs/"):
-            assert (site / page.removeprefix("docs/")).with_suffix(".html").exists(), page
+        address = page.removeprefix("docs/").replace("README", "index").replace("CONTRIBUTING", "contributing/index")
+        assert (site / address).with_suffix(".html").exists(), page
 
 
 def test_every_page_names_the_version(site: Path) -> None:
@@ -60,7 +60,9 @@ def test_every_command_is_in_the_reference(site: Path) -> None:
 def test_every_setting_is_in_a_table(site: Path) -> None:
     from tests.docs.test_settings_tables import PARAMETERS
 
-    pages = "".join((site / name).read_text(encoding="utf-8") for name in ("settings.html", "reference/components.html"))
+    pages = "".join(
+        (site / name).read_text(encoding="utf-8") for name in ("reference/settings.html", "reference/components.html")
+    )
     cells = set(re.findall(r"<td>(?:<a [^>]*>)?<code>([\w-]+)</code>", pages))
     names = {*PARAMETERS, *(parameter.name for parameters in PARAMETERS.values() for parameter in parameters)}
     assert names - cells == {"robust-compressed"}  # which has a table of its own
@@ -85,13 +87,13 @@ def test_pages_fetch_nothing_and_fit_a_phone(site: Path, tab) -> None:
 
 def test_dark_is_dark(site: Path, tab) -> None:
     for dark in (False, True):
-        show(tab, site / "tutorial.html", width=1280, dark=dark)
+        show(tab, site / "guide/simulate.html", width=1280, dark=dark)
         red = "Number(getComputedStyle(document.body).backgroundColor.match(/\\d+/)[0])"
         assert (tab.evaluate(red) < 64) is dark
 
 
 @needs_axe
-@pytest.mark.parametrize(("page", "width", "dark"), [("aggregation", 390, True), ("operations", 1280, False)])
+@pytest.mark.parametrize(("page", "width", "dark"), [("guide/defence", 390, True), ("guide/deploy", 1280, False)])
 def test_nobody_is_shut_out(site: Path, tab, page: str, width: int, dark: bool) -> None:
     show(tab, site / f"{page}.html", width=width, dark=dark)
     assert until(
@@ -118,7 +120,7 @@ def test_the_search_works_without_a_server(site: Path, tab) -> None:
 
 @pytest.mark.parametrize("parameter", ["rejected_spend_trim", "length_screen", "quarantine_after"])
 def test_the_search_finds_a_parameter_among_the_settings(site: Path, tab, parameter: str) -> None:
-    assert any(link.startswith((site / "settings.html").as_uri()) for link in search(site, tab, parameter)[:3])
+    assert any(link.startswith((site / "reference/settings.html").as_uri()) for link in search(site, tab, parameter)[:3])
 
 
 @pytest.mark.parametrize("name", ["model_bits", "most_absent", "num_nodes_to_select"])
@@ -127,7 +129,7 @@ def test_the_search_finds_a_rare_setting_in_the_reference(site: Path, tab, name:
 
 
 def test_formulas_are_drawn(site: Path, tab) -> None:
-    show(tab, site / "theory.html", width=1280)
+    show(tab, site / "reference/theory.html", width=1280)
     assert tab.evaluate("document.querySelectorAll('math').length") > 50
     assert tab.evaluate("[...document.querySelectorAll('msqrt')].every(root => root.getBoundingClientRect().height > 10)")
     assert "$" not in tab.evaluate("document.querySelector('article').innerText")

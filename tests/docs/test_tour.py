@@ -24,16 +24,20 @@ def _printed(notebook: Any) -> list[str]:
 
 @pytest.mark.processes
 @pytest.mark.filterwarnings("default")  # those of Jupyter's own packages are not ours to mend
-def test_the_tour_prints_what_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_plugin_of_the_tour_withstands_the_attack_with_fewer_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     committed = nbformat.read(ROOT / "examples/tour.ipynb", as_version=4)
     fresh = nbformat.from_dict(committed)
     folder = {"metadata": {"path": str(ROOT / "examples")}}
     nbclient.NotebookClient(fresh, timeout=600, kernel_name="python3", resources=folder).execute()
-    shown, printed = _printed(committed), _printed(fresh)
-    assert any("defended" in text for text in shown)
-    assert sum("image/png" in output.get("data", ()) for cell in committed.cells for output in cell.get("outputs", ())) == 2
-    for old, new in zip(shown, printed, strict=True):
-        assert agrees(old, new), f"{old!r} is not in {new!r}"
-    accuracy = {name: float(value) for name, value in re.findall(r"(.+): ([\d.]+)%", "".join(printed))}
-    assert min(accuracy["defended"], accuracy["compressed"]) > 0.9 * accuracy["FedAvg"] > 2 * accuracy["FedAvg, attacked"]
+    *_, shown_results, _ = _printed(committed)
+    *_, results, findings = _printed(fresh)
+    assert agrees(shown_results, results)
+    rows = re.findall(r"(.+): ([\d.]+)% after ([\d.]+) MB", results)
+    accuracy = {name: float(percent) for name, percent, _ in rows}
+    traffic = {name: float(megabytes) for name, _, megabytes in rows}
+    assert min(accuracy["plugin"], accuracy["plugin, auto"]) > 0.9 * accuracy["FedAvg, no attack"] > 2 * accuracy["FedAvg"]
+    assert traffic["plugin, auto"] < traffic["plugin"] < traffic["FedAvg"] / 10
+    assert sorted(re.findall(r"node (\d+):", findings)) == ["1002", "1007"]
+    for notebook in (committed, fresh):
+        assert any("image/png" in output.get("data", ()) for cell in notebook.cells for output in cell.get("outputs", ()))

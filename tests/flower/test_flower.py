@@ -1,6 +1,6 @@
 """The internals of Flower that we touch are still there. If one of these fails, Flower changed: see `flwr_robustcomp.flower`.
 
-The tests hold for every Flower of docs/installation.md. Where versions differ, a test lists the forms that are known,
+The tests hold for every Flower of docs/reference/installation.md. Where versions differ, a test lists the forms that are known,
 so that a new form fails here and not in a run.
 """
 

@@ -101,7 +101,8 @@ def is_served(route):
 
 def public_objects(root):
     """Return the public objects of the checkout at ``root`` by import path, shortest path first."""
-    files = [root / "README.md", root / "pyproject.toml", *root.glob("docs/**/*.md"), *root.glob("examples/**/*.*")]
+    files = [root / "README.md", root / "pyproject.toml", *root.glob("examples/**/*.*")]
+    files += [*root.glob("docs/**/*.md"), *root.glob("benchmarks/*.md")]
     text = "\n".join(file.read_text("utf-8") for file in files if file.suffix in (".md", ".py", ".toml"))
     packages = [info.name for info in pkgutil.walk_packages([str(root / PACKAGE)], f"{PACKAGE}.") if info.ispkg]
     pairs = set(re.findall(rf"\b({PACKAGE}(?:\.\w+)*)[.:](\w+)\b(?!\.\w| import)", text))

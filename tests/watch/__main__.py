@@ -1,4 +1,4 @@
-"""Photograph the live page of a run under attack, for docs/operations.md: `python -m tests.watch PICTURE`."""
+"""Photograph the live page of a run under attack, for docs/guide/deploy.md: `python -m tests.watch PICTURE`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ WIDTH = 1200
 
 def record(folder: Path) -> None:
     """Run the page's own scenario as a deployment would: its strategy has a `Recorder`, and nobody says who lies."""
-    (toml,) = (block for block in blocks_of("docs/operations.md") if block.file == "ward.toml")
+    (toml,) = (block for block in blocks_of("docs/reference/operations.md") if block.file == "ward.toml")
     path = folder / "ward.toml"
     path.write_text(toml.text, encoding="utf-8")
     scenario = Scenario.from_toml(path)

@@ -68,7 +68,7 @@ class Arraywise(ShapeAware):
     Parameters
     ----------
     bits : int, float or "auto"
-        Bits per coordinate: 1 to 4, or a fraction down to 1/32 (docs/compression.md#below-one-bit). "auto" is short for 1/16
+        Bits per coordinate: 1 to 4, or a fraction down to 1/32 (docs/guide/bits.md#below-one-bit). "auto" is short for 1/16
         with ``adaptive``.
     seed : int
         Rotation seed in [0, 2**64), equal on all nodes.

@@ -3,7 +3,8 @@
     indices of unquantised arrays | mask of non-zero rows | entries outside blocks | unquantised arrays | block norms | bits
 
 Arrays and rotation blocks without a non-zero row are omitted. The quantised levels are stored as one bitmap per bit.
-Below one bit, all this describes the folded arrays, and their subspace comes first. docs/wire-format.md has the details.
+Below one bit, all this describes the folded arrays, and their subspace comes first. docs/reference/wire-format.md has the
+details.
 """
 
 from __future__ import annotations

@@ -393,7 +393,7 @@ class LevelForm:
     which depends only on the levels:
 
     - 2, *entries* (sparse), if 1 to d / 32 levels are non-zero: their count k and the size of their positions as u32, then the
-      entropy-coded positions (docs/wire-format.md), then the k levels, again with a leading byte;
+      entropy-coded positions (docs/reference/wire-format.md), then the k levels, again with a leading byte;
     - else 1, *words* (`encode_levels`), if no magnitude exceeds 1023 and the range spans at most 256 integers;
     - else 3, *wide* (`encode_symbols`), with the symbol level + s for each level.
 

@@ -1,4 +1,4 @@
-"""The step sizes of the reproduced figures: the paper gives none, so each follows from a rule (docs/results.md)."""
+"""The step sizes of the reproduced figures: the paper gives none, so each follows from a rule (benchmarks/accuracy.md)."""
 
 from __future__ import annotations
 

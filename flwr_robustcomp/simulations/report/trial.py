@@ -190,7 +190,7 @@ def _remedy(results: Results, site: WorstSite) -> str:
         return ""
     return (
         " If its data are sound, trust it in a roster, so that the defence never drops or clips it: "
-        f'robustcomp.strategy.roster = "{{partition-{site.node} = {{trusted = true}}}}" (docs/aggregation.md#roster).'
+        f'robustcomp.strategy.roster = "{{partition-{site.node} = {{trusted = true}}}}" (docs/guide/defence.md#roster).'
     )
 
 
@@ -228,7 +228,7 @@ def _root(results: Results, root: Recipe) -> Card:
         f'"{default.name}" at {shown(worst.theirs)} under {theirs}. Without attack they end at {shown(clean.ours)} and '
         f"{shown(clean.theirs)}. The server's time changes by {_signed(root.cpu('server') - default.cpu('server'))} a round. "
         f"{_trimmed(root).words} "
-        "No diff includes this: pass your own training function as root= (docs/aggregation.md#root)."
+        "No diff includes this: pass your own training function as root= (docs/guide/defence.md#root)."
     )
     gains = max(min(clean.gains), min(worst.gains)) > metric.margin
     colour = "beaten" if "worse" in (clean.finding, worst.finding) else "holds" if gains else "none"

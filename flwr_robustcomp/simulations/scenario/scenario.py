@@ -51,7 +51,7 @@ _YOUNGER = (
 class Scenario(BaseModel):
     """The complete configuration of one simulated run. Equal scenarios give the same results on every engine.
 
-    Most components also take the import path of a custom class, ``"package.module:Name"``; see docs/extending.md.
+    Most components also take the import path of a custom class, ``"package.module:Name"``; see docs/reference/extending.md.
 
     Creating or reading a scenario only validates its fields. Nothing is imported, built or downloaded, so it is safe to read
     one from another person's records. Every runner first calls `setup.check_components` to verify that the components can be

@@ -586,7 +586,7 @@ def too_small_to_fold(scenario: Scenario) -> str | None:
     """Return a warning if the scenario is below one bit, but has no array that can go there; otherwise None."""
     if make_packing(scenario).folds == 1 or can_fold_model(Layout.of(make_problem(scenario).initial()).shapes):
         return None
-    return "compressor.bits has no effect below one, because no array is large enough (docs/compression.md#folding)"
+    return "compressor.bits has no effect below one, because no array is large enough (docs/reference/codec.md#folding)"
 
 
 def too_small_a_trim(scenario: Scenario) -> str | None:

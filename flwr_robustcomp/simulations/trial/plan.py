@@ -48,7 +48,7 @@ Otherwise, `robustcomp trial` also tries weighting the nodes by example counts t
 _UNEQUAL = (
     'The diff sets weighting = "examples", because a roster must name your deployed nodes. That keeps the quality, but '
     "gives no defence against a node that lies about its size. Before you deploy, replace that line with a roster "
-    "(docs/aggregation.md#roster), which is what the trial has measured."
+    "(docs/guide/defence.md#roster), which is what the trial has measured."
 )
 _STEERS = " Your largest node has {:.0%} of the examples, so a roster does not protect you if that node attacks."
 
@@ -118,7 +118,7 @@ class Trial:
                 notes.diffs[recipe] = app_diff(Path(self.app.path), self.facts.sources, settings, requirement)
             except ConfigurationError as error:
                 notes.caveats[recipe] = (
-                    f"There is no diff: {error}. Follow docs/integration.md, with the run config {settings}."
+                    f"There is no diff: {error}. Follow docs/guide/start.md, with the run config {settings}."
                 )
         return notes
 

@@ -17,6 +17,8 @@ from flwr_robustcomp.rules import Rule
 
 __all__ = ["delta_of_spans", "guarantee_line", "length_line"]
 
+_THREAT_MODEL = "docs/reference/threat-model.md"
+
 _USUAL = "outside the proven range, as most deployments are"
 
 
@@ -71,7 +73,7 @@ def guarantee_line(
             usual = coverage.would_be(1.0)
             message = (
                 f"Theorem {theorem} does not cover {trimmed} Byzantine of {nodes} nodes, the worst that trim={trim} is for: "
-                f"{why} (docs/theory.md#outside-the-proven-range)"
+                f"{why} (docs/reference/theory.md#outside-the-proven-range)"
             )
             lines.append((INFO, f"{_USUAL}: {message}") if usual else (WARNING, message))
     return max(lines, key=lambda line: line[0], default=None)
@@ -89,6 +91,6 @@ def length_line(filters: Sequence[Filter], rule: Rule, nodes: int, trim: int, re
     head = f"{_USUAL}: no theorem covers {defence} with the rule {rule.name}"
     condition = f"with at most {trim} Byzantine of {nodes} nodes"
     if not math.isfinite(reach):
-        return f"{head}: nothing is proved {condition}, not even a bound on the length of the aggregate (docs/threat-model.md)"
+        return f"{head}: nothing is proved {condition}, not even a bound on the length of the aggregate ({_THREAT_MODEL})"
     bound = f"the aggregate is at most {reach:.3g} times as long as the longest honest update"
-    return f"{head}: {condition}, {bound}, but nothing is proved of its error or of convergence (docs/threat-model.md)"
+    return f"{head}: {condition}, {bound}, but nothing is proved of its error or of convergence ({_THREAT_MODEL})"

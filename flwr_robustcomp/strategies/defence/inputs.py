@@ -280,7 +280,7 @@ class InputScreen(InputWatch):
         """Say what the stage drops, or warn that it cannot see this model's inputs."""
         if survivors.directions is None:
             return ()
-        link = "(docs/aggregation.md#strict-limits)"
+        link = "(docs/guide/defence.md#strict-limits)"
         if not watched_in(survivors):
             return [Notice("blind", f"strict cannot look for triggers, because no array's shape shows a layer's inputs {link}")]
         text = f"The run is strict: it drops nodes whose inputs the others lack, also sound ones {link}"

@@ -147,7 +147,7 @@ class Leniency(Stage):
             reason += ". Its nodes repeat their own updates, but differ too much"
         elif not survivors.round_.has_statistics:
             reason += ", unless each node comes to repeat its own update"
-        return [Notice(topic, f"The run is {topic}: {reason}. {cost} (docs/aggregation.md#sites-that-differ)", logging.INFO)]
+        return [Notice(topic, f"The run is {topic}: {reason}. {cost} (docs/guide/defence.md#sites-that-differ)", logging.INFO)]
 
 
 @dataclass(frozen=True)

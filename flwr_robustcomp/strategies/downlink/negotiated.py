@@ -58,7 +58,7 @@ _CHECKSUMS = "robustcomp.downlink.checksums"
 
 _UNFOLDED = (
     "\t> this change of the model travels at %g bits, because fewer would leave the nodes too far behind. Later ones may too "
-    "(docs/compression.md#when-the-server-uses-more-bits)"
+    "(docs/reference/codec.md#when-the-server-uses-more-bits)"
 )
 
 

@@ -34,7 +34,7 @@ _TELL_INPUTS = (
 )
 
 _IF_SOUND = "A trusted node counts in full, and can ruin the model. Only if you know that its data and code are sound,"
-_REMEDIES = "If it proves sound, see docs/aggregation.md#sites-that-differ for how to give it its full weight."
+_REMEDIES = "If it proves sound, see docs/guide/defence.md#sites-that-differ for how to give it its full weight."
 _TRUST_IN_ROSTER = "give it trusted = true in the roster."
 
 _MOST_HELD = 3

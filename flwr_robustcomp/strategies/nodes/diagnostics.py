@@ -61,7 +61,7 @@ _MISPLACED = 0.2
 """Warn when a group of nodes' share of the data exceeds its share of the aggregation weight by at least this much."""
 
 _TO_GO_BACK = "To go back, stop the app, and start it again after this command:"
-_IF_AT_FAULT = "If it is at fault, go back to before round {} without it (docs/operations.md#go-back-without-a-site)."
+_IF_AT_FAULT = "If it is at fault, go back to before round {} without it (docs/guide/deploy.md#go-back-without-a-site)."
 _AFTER_COLLAPSE = "The model has been in trouble since round {}, which may be the only cause: follow the alarm first."
 
 _MOST_LINES = 8
@@ -323,7 +323,7 @@ def uncovered_warning(weights: Mapping[int, float], roster: Roster, budget: floa
     return (
         f"the guarantee covers Byzantine nodes with up to {budget:.0%} of the weight, and each of these holds more: "
         f"{_with_shares(heavy, shares, roster)}. Such a node can steer the model, by an attack or by a bug "
-        "(docs/aggregation.md#roster)"
+        "(docs/guide/defence.md#roster)"
     )
 
 

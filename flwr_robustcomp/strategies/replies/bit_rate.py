@@ -28,7 +28,7 @@ __all__ = ["BitRate", "Step"]
 
 _RECORD = "robustcomp.bits"
 
-_RISE = "The bits rise to 2%s, because %s (docs/compression.md#when-the-server-uses-more-bits)"
+_RISE = "The bits rise to 2%s, because %s (docs/reference/codec.md#when-the-server-uses-more-bits)"
 
 _MOST_UNDONE = 0.3
 """The largest share of an array's update that the next one may undo, on an average in which the latest counts half.

@@ -19,6 +19,8 @@ __all__ = ["EARLY", "Savings"]
 EARLY = 3
 """The savings are logged after so many rounds, when both directions can be folded, and again at the end."""
 
+_EXACT = "exact"
+
 
 @dataclass(frozen=True)
 class Savings:
@@ -41,17 +43,17 @@ class Savings:
         planes = len(update.planes)
         sizes = quantised * planes / 8 + exact * layout.dtype.itemsize
 
-        groups = {
-            "sent exactly": {slot.name: float(math.prod(slot.sides) * slot.dtype.itemsize) for slot in layout.uncompressed}
-        }
+        groups = {_EXACT: {slot.name: float(math.prod(slot.sides) * slot.dtype.itemsize) for slot in layout.uncompressed}}
         for array in np.flatnonzero(sizes).tolist():
             name = layout.compressed[array].name
             folds = reading.arrays[name].trace.folds if name in reading.arrays else 1
-            rate = f"at {planes / folds:.3g} bits" if quantised[array] else "sent exactly"
+            rate = _in_words(planes / folds) if quantised[array] else _EXACT
             groups.setdefault(rate, {})[name] = sizes[array]
         totals = {rate: sum(group.values()) for rate, group in groups.items()}
         largest = sorted(filter(totals.__getitem__, totals), key=totals.__getitem__, reverse=True)
-        return cls(tuple(f"{totals[rate] / sum(totals.values()):.1%} for {_names(groups[rate])} {rate}" for rate in largest))
+        total = sum(totals.values())
+        parts = (f"{totals[rate] / total:.1%} of an update's bytes are {rate}: {_names(groups[rate])}" for rate in largest)
+        return cls(tuple(parts))
 
     def log(self, reports: Sequence[RoundReport]) -> None:
         """Log the saving of the last round that trained and of all rounds together, and which arrays take the bytes."""
@@ -63,13 +65,20 @@ class Savings:
             "Round %d took %.1f times fewer bytes than dense models both ways, and rounds %d to %d together %.1f times fewer",
             *(last.round_, _saving([last]), trained[0].round_, last.round_, _saving(trained)),
         )
-        if self.parts:
-            LOG.info("\t> the bytes of an update: %s", "; ".join(self.parts))
+        for part in self.parts:
+            LOG.info("\t> %s", part)
+
+
+def _in_words(bits: float) -> str:
+    return "at 1 bit" if bits == 1 else f"at {bits:.3g} bits"
 
 
 def _names(sizes: dict[str, float]) -> str:
     largest = repr(printable(max(sizes, key=sizes.__getitem__), 80))
-    return largest if len(sizes) == 1 else f"{largest} and {len(sizes) - 1} more"
+    others = len(sizes) - 1
+    if not others:
+        return largest
+    return f"{largest} and {others} other array{'s' * (others > 1)}"
 
 
 def _saving(reports: Sequence[RoundReport]) -> float:

@@ -276,7 +276,7 @@ def test_a_setting_that_cannot_work_is_one_line(config: dict[str, Any], line: st
 
 @pytest.mark.posix("the page's path has no drive")
 def test_flower_reads_the_line_of_the_page() -> None:
-    page = (Path(__file__).parents[3] / "docs/deployment.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/reference/deployment.md").read_text(encoding="utf-8")
     line = next(line for line in page.replace("\\\n", "").splitlines() if line.startswith("flower-supernode"))
     option = shlex.split(line)[-1]
     assert state_folder(parse_config_args([option])) == Path("/var/lib/flower-state").absolute()

@@ -71,7 +71,7 @@ def test_within_two_percent_of_what_any_code_needs(d: int, density: float) -> No
 
 
 def loop(data: bytes, k: int, d: int) -> list[int]:
-    """What form 1 says, as docs/wire-format.md puts it: one bit after the other."""
+    """What form 1 says, as docs/reference/wire-format.md puts it: one bit after the other."""
     if 2 * k > d:
         out = loop(data, d - k, d)
         return [i for i in range(d) if i not in out]

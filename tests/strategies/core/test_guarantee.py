@@ -49,7 +49,7 @@ def test_silent_where_covered(caplog: pytest.LogCaptureFixture, options: dict[st
             logging.INFO,
             "outside the proven range, as most deployments are: Theorem 2 does not cover 2 Byzantine of 20 nodes, the worst "
             "that trim=0.1 is for: delta must exceed 0.125, and L1Sign() guarantees 0.0435 "
-            "(docs/theory.md#outside-the-proven-range)",
+            "(docs/reference/theory.md#outside-the-proven-range)",
         ),
         ({"compressor": Sign(), "trim": 2, "norm": "reported"}, logging.WARNING, "a client that lies may report any"),
         ({"compressor": QSGD(levels=1), "trim": 2}, logging.INFO, "delta must exceed 0.395, and QSGD(levels=1) guarantees"),

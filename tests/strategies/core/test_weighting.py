@@ -144,7 +144,7 @@ def test_a_rule_that_cannot_weight_is_refused():
 
 
 def check_guarantee(seed):
-    """Hold a random round to the guarantee of docs/threat-model.md; return whether its premise held."""
+    """Hold a random round to the guarantee of docs/reference/threat-model.md; return whether its premise held."""
     rng = np.random.default_rng(seed)
     m = int(rng.integers(3, 13))
     sizes = np.ceil(rng.lognormal(5, rng.uniform(0.1, 2), m)).astype(int)

@@ -1,4 +1,4 @@
-"""The guarantees on the model in docs/threat-model.md, through the whole default chain, however a run begins."""
+"""The guarantees on the model in docs/reference/threat-model.md, through the whole default chain, however a run begins."""
 
 import logging
 from dataclasses import dataclass

@@ -219,7 +219,7 @@ LENGTHS = st.lists(st.floats(0, 10), min_size=2, max_size=12)
 def test_one_client_more_moves_the_sum_of_the_shortest_by_at_most_its_bound(
     lengths: list[float], new: float, data: Any
 ) -> None:
-    """What docs/privacy.md says of a threshold: others, liars included, may be of any length."""
+    """What docs/reference/privacy.md says of a threshold: others, liars included, may be of any length."""
     signs = data.draw(st.lists(st.sampled_from([-1.0, 1.0]), min_size=len(lengths) + 1, max_size=len(lengths) + 1))
     trim = data.draw(st.integers(0, (len(lengths) - 1) // 2))
     vectors = [sign * length for sign, length in zip(signs, [*lengths, new], strict=True)]

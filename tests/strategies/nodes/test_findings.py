@@ -208,5 +208,5 @@ def test_no_reply_makes_the_findings_fail(seed):
 
 
 def test_the_manual_explains_every_finding():
-    manual = (ROOT / "docs" / "troubleshooting.md").read_text("utf-8")
+    manual = (ROOT / "docs/guide/troubleshooting.md").read_text("utf-8")
     assert [kind for kind in KINDS if f"| `{kind}` |" not in manual] == []

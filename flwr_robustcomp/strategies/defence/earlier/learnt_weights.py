@@ -280,5 +280,5 @@ def _warnings(excluded: int, nodes: int, trim: int) -> dict[str, str]:
         return {}
     return {
         "excluded": f"the root's examples now exclude {excluded} of {nodes} nodes, but trim expects {trim}. More nodes "
-        "attack, or the examples are too few or too one-sided (docs/aggregation.md#root)"
+        "attack, or the examples are too few or too one-sided (docs/guide/defence.md#root)"
     }
