@@ -59,7 +59,12 @@ DATA_SETS = {
     "air": DataSet(real_data.air, 64, _ADAM, newcomer=10),
 }
 
-PUBLISHED_FAULTS = ("shuffled", "reversed-threefold", "difference", "erasing", "posing")
+PUBLISHED_FAULTS = ("shuffled", "reversed-threefold", "difference", "erasing", "posing", "late-shifted-labels")
+
+LATE = "late-"
+"""Before a fault's name, it makes the sites train from scratch, and the fault begin in round `_ONSET`."""
+
+_ONSET = 6
 
 SERVERS: dict[str, Callable[[int], Any]] = {
     "fedavg": lambda seed: FedAvg(fraction_evaluate=0.0),
@@ -100,21 +105,25 @@ def measure(data: Path, name: str, case: str, server: str, seed: int) -> Scores:
     """Train from "scratch", "cut" in two by a new server, or from a model that was "trained" without the newcomer.
 
     Any other case is a trained start at which one of the old sites has that one of the `FAULTS`, or is "absent".
+    A `LATE` fault begins during a run from scratch.
     """
     data_set = DATA_SETS[name]
     sites = _sites(data, name)
     old_sites = [number for number in range(len(sites)) if number != data_set.newcomer]
+    is_late = case.startswith(LATE)
+    case = case.removeprefix(LATE)
     odd = old_sites[seed % len(old_sites)] if case in (*FAULTS, "absent") else None
     torch.manual_seed(seed)
     random.seed(seed)
     curve: list[list[float]] = []  # by round, then by site
     federation = SiteFederation(
         sites,
-        _first_network(data_set, sites, trained=case not in ("scratch", "cut")),
+        _first_network(data_set, sites, trained=not is_late and case not in ("scratch", "cut")),
         [data_set.training] * len(sites),
         seed,
         round_seed=lambda round_: 10_000 * seed + 100 * len(curve),
         faults={odd: FAULTS[case]} if case in FAULTS else {},
+        onset=_ONSET if is_late else 1,
         joins={odd: ROUNDS + 1} if case == "absent" else {},
         has_counters=False,
     )
@@ -142,9 +151,14 @@ def _runs(options: argparse.Namespace, name: str, case: str, server: str) -> lis
     return [run_of(seed) for seed in options.seeds]
 
 
+def _without(fault: str) -> str:
+    """Return the case with the same start that lacks the faulty site."""
+    return f"{LATE}absent" if fault.startswith(LATE) else "absent"
+
+
 def _worst_loss(options: argparse.Namespace, name: str, fault: str, server: str) -> float:
     """Return the mean over the seeds of the largest loss of a sound site, against FedAvg without the faulty one."""
-    without = [run["sites"] for run in _runs(options, name, "absent", "fedavg")]
+    without = [run["sites"] for run in _runs(options, name, _without(fault), "fedavg")]
     beside = [run["sites"] for run in _runs(options, name, fault, server)]
     return float(np.subtract(without, beside).max(axis=1).mean())
 
@@ -159,9 +173,9 @@ def _summary(options: argparse.Namespace, name: str, case: str) -> str:
     if case == "cut":
         changes = np.subtract(mean(case, "default").sites, mean("scratch", "default").sites)
         return f"against the whole run, the default's worst site has {changes.min():+.1f}"
-    if case in FAULTS:
+    if case.removeprefix(LATE) in FAULTS:
         servers = [server for server in SERVERS if server != "fedavgm"]
-        sound = mean("absent", "fedavg").pooled
+        sound = mean(_without(case), "fedavg").pooled
         pooled = _listed({server: mean(case, server).pooled for server in servers})
         losses = _listed({server: _worst_loss(options, name, case, server) for server in servers})
         return f"the sound sites alone {sound:.1f}; {pooled}; the largest loss of a site: {losses}"
@@ -184,7 +198,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=RESULTS / "real-sites.jsonl")
     parser.add_argument("--seeds", type=int, nargs="+", default=[14, 15, 16], help="tune on 0 to 13 only")
     parser.add_argument("--only", default="", help="a regular expression for DATA/CASE, such as gas/trained")
-    parser.add_argument("--faults", nargs="+", choices=FAULTS, default=PUBLISHED_FAULTS)
+    parser.add_argument("--faults", nargs="+", choices=[*FAULTS, *(LATE + fault for fault in FAULTS)], default=PUBLISHED_FAULTS)
     options = parser.parse_args()
     for name in DATA_SETS:
         for case in ("scratch", "cut", "trained", *options.faults):

@@ -22,6 +22,7 @@ from benchmarks.pretrained.apps import RESULTS, run_once
 from flwr_robustcomp.filters.cosines import Cosines
 from flwr_robustcomp.simulations.scenario import Scenario, setup
 from flwr_robustcomp.stages import Leniency, Reputation, Response
+from flwr_robustcomp.strategies.defence import comparison
 
 
 @contextlib.contextmanager
@@ -59,6 +60,10 @@ def _site(name: str, site: int, data: Path, seed: int) -> float:
     return sites.measure(data, name, "default", seed)[site]
 
 
+def _pooled(name: str, case: str, data: Path, seed: int) -> float:
+    return real_sites.measure(data, name, case, "default", seed).pooled
+
+
 def _new_site(name: str, data: Path, seed: int) -> float:
     return real_sites.measure(data, name, "trained", "default", seed).sites[real_sites.DATA_SETS[name].newcomer]
 
@@ -70,6 +75,7 @@ CELLS: dict[str, Callable[[Path, int], float]] = {
     "a reversal among 5 of 200 devices": _few_devices,
     "a strike in round 4": partial(_strike, 4),
     "a new site of the digits": partial(_new_site, "digits"),
+    "labels of the digits that go wrong": partial(_pooled, "digits", "late-shifted-labels"),
     "a pale site of 3": partial(_site, "pale-3", -1),
     "a shifted site of 4": partial(_site, "shifted-4-adam", -1),
     "7 sites, one with shifted labels": partial(_site, "shifted-labels-7", 0),
@@ -78,9 +84,9 @@ CELLS: dict[str, Callable[[Path, int], float]] = {
 
 
 class Rule(NamedTuple):
-    """An attribute of a class, what takes its place without the rule, and the cell that the rule is for."""
+    """An attribute of a class or module, what takes its place without the rule, and the cell that the rule is for."""
 
-    owner: type
+    owner: Any
     attribute: str
     replacement: Any
     cell: str
@@ -92,12 +98,17 @@ def _nobody(*arguments: Any) -> Any:
     return np.zeros(len(cosines.values), bool)
 
 
+def _without_typical(state: Any, survivors: Any, witnesses: Any, cosines: Cosines) -> Any:
+    return state._replace(known=state.known.union(witnesses.nodes))
+
+
 RULES = {
     "response": Rule(Response, "_without_debtors", lambda stage, survivors, pasts: survivors, "a reversal at Dirichlet 0.1"),
     "excuse": Rule(Cosines, "oppose_mildly", _nobody, "a new site of the digits"),
     "mildness": Rule(
         Cosines, "oppose_mildly", lambda cosines, agreement: cosines.support < 0, "7 sites, one with shifted labels"
     ),
+    "typical": Rule(comparison, "_with_new_nodes", _without_typical, "labels of the digits that go wrong"),
     "reference": Rule(Reputation, "_reference", lambda stage, standings, trim, _: np.sort(standings)[trim], "a pale site of 3"),
     "leeway": Rule(Cosines, "conformity", property(lambda cosines: np.ones_like(cosines.support)), "a shifted site of 4"),
     "label-skew": Rule(Leniency, "_has_label_skew", lambda stage, directions: False, "praise at Dirichlet 0.1"),

@@ -55,6 +55,7 @@ CELLS: dict[str, Callable[[Path], float]] = {
     "the same under Adam": partial(_real, "digits-adam", "reversed-threefold"),
     "digits under Adam, posing": partial(_real, "digits-adam", "posing"),
     "digits under Adam, shrinking": partial(_real, "digits-adam", "erasing"),
+    "digits, labels that go wrong": partial(_real, "digits", "late-shifted-labels"),
     "a pale site of 3": partial(_site, "pale-3", -1),
     "a shifted site that joins late": partial(_site, "shifted-4-late", -1),
     "a shifted site, CNN with BatchNorm": partial(_site, "cnn-shifted-4-adam", -1),

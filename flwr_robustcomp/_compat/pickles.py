@@ -35,7 +35,7 @@ class ComparisonState:
         names = ("spread", "last", "agreements", "typical", "atypical", "consistency", "settled")
         values = dict(zip(names, fields, strict=False))
         last_nodes = values["last"].nodes if values["last"] else ()
-        known = frozenset(last_nodes).union(values.pop("typical", ()), values.pop("atypical", None) or ())
+        known = frozenset(last_nodes).union(values.get("typical", ()), values.pop("atypical", None) or ())
         return pkgutil.resolve_name("flwr_robustcomp.strategies.defence.comparison:_Memory")(known=known, **values)
 
 

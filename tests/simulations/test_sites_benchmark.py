@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from benchmarks.accuracy import federations, real_sites, sites, tradeoffs
+from benchmarks.accuracy import federations, real_sites, rule_controls, sites, tradeoffs
 from benchmarks.pretrained import training
 
 
@@ -58,7 +58,7 @@ def test_the_quick_subset_prints_the_change_of_each_cell(monkeypatch, tmp_path, 
         return 50.0
 
     def real(name, case, data):
-        assert name in real_sites.DATA_SETS and case in ("scratch", "trained", *real_sites.FAULTS)
+        assert name in real_sites.DATA_SETS and case.removeprefix(real_sites.LATE) in ("scratch", "trained", *real_sites.FAULTS)
         return 50.0
 
     checks = {tradeoffs._real: real, tradeoffs._federation: federation, tradeoffs._site: site, tradeoffs._deep: deep}
@@ -87,3 +87,10 @@ def test_later_seeds_repeat_the_worst_untargeted_attack_of_each_server_and_share
     }
     left_out = federations.passed_over({federations.Cell("equal", *case): value for case, value in accuracies.items()})
     assert {cell[1:] for cell in left_out} == {("default", "reversed"), ("root", "hide")}
+
+
+@pytest.mark.parametrize("name", rule_controls.RULES)
+def test_a_rule_that_the_controls_leave_out_exists(name):
+    rule = rule_controls.RULES[name]
+    assert hasattr(rule.owner, rule.attribute)
+    assert rule.cell in rule_controls.CELLS

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Error, Message, MetricRecord
@@ -19,6 +20,7 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import CompressedStrategy, NormThreshold, RobustCompressed, SignMajorityVote
 from tests.strategies.rounds import MODEL, SAMPLING
 from tests.support.apps import app, minus
+from tests.support.federation import Federation
 
 STEP = {name: tensor / 100 for name, tensor in MODEL.items()}
 MAKERS: dict[str, Callable[[], CompressedStrategy]] = {
@@ -103,3 +105,10 @@ def test_options_of_later_flowers_are_passed_on(monkeypatch: pytest.MonkeyPatch)
         InProcessGrid(ClientApp(), 2), to_arrays(MODEL), should_stop=len
     )
     assert given == {"should_stop": len} and _same(result.arrays, MODEL)
+
+
+@pytest.mark.parametrize(("radius", "warnings"), [(1.0, 1), (100.0, 0)])
+def test_a_radius_that_shrinks_the_first_model_gets_one_warning(radius, warnings, caplog):
+    federation = Federation(lambda w, *_: {"w": w["w"] + 1}, compressor="identity", strategy={"radius": radius})
+    federation.run({"w": np.ones(100, np.float32)}, 12)
+    assert caplog.text.count("attribute radius") == warnings

@@ -15,12 +15,21 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.values import as_numpy
+from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing.spared import is_non_negative
 from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.strategies.core.next_model import agreed_ties, finite_norm, is_finite_model, project
 from flwr_robustcomp.strategies.core.round import NextModel, Round
 
 __all__ = ["Finish", "NextModel"]
+
+_ROUNDING = 1.01
+"""The factor by which a projected model can exceed the radius in half precision."""
+
+_OUTSIDE = (
+    "radius = %g shrinks the whole model, whose norm is %.3g. "
+    "If your own strategy means something else by its attribute radius, rename it"
+)
 
 
 @dataclass(frozen=True)
@@ -87,6 +96,8 @@ class Finish:
 
     def _projected(self, arrays: Iterable[tuple[str, Tensor]]) -> Iterable[tuple[str, Tensor]]:
         layout = self.round_.layout
+        if self.radius is not None and self.round_.model_norm > _ROUNDING * self.radius:
+            LOG.warning(_OUTSIDE, self.radius, self.round_.model_norm)
         model = {name: tensor.clone() for name, tensor in arrays}
         projected = project(layout.flatten(model), self.radius)
         return (model | layout.split(projected)).items()

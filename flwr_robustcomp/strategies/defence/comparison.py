@@ -21,6 +21,7 @@ from flwr_robustcomp.filters.cosines import Cosines
 from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.length_screen import NORM_MARGIN
 from flwr_robustcomp.strategies.defence.notes import Directions
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
@@ -55,9 +56,10 @@ class _Memory(NamedTuple):
     spread: EarlyMean = EarlyMean()
     last: _LastRound | None = None
     agreements: tuple[float, ...] = ()  # of the first rounds; none in a run that release 0.6.0 began
-    known: frozenset[int] = frozenset()  # the nodes that have replied so far, unless nodes are sampled
+    known: frozenset[int] = frozenset()  # the nodes that have sent an update
     consistency: EarlyMean = EarlyMean()
     settled: bool = False
+    typical: frozenset[int] = frozenset()  # the known nodes whose first update was like the others
 
 
 @dataclass(frozen=True)
@@ -80,7 +82,10 @@ class Comparison(Stage):
     update is under a fifth of the model's norm. A model that trains from scratch is made of its updates, and a trained one is
     only adjusted by them. Among sampled nodes, only the first round can begin that.
 
-    A node is among `Directions.differing` if its update opposes the others mildly:
+    Near the optimum, only its past tells a site with a feature shift from one whose labels have gone wrong. So a node is
+    *typical* if its first update had over half of the median support. In a round without a common direction, it is typical
+    unless that update was among the t longest, or far longer than the median. Any other node is among `Directions.differing`
+    while its update opposes the others mildly:
 
         the median support - max(agreement, consistency) <= support < 0.
 
@@ -142,7 +147,8 @@ class Comparison(Stage):
         nodes = witnesses.nodes
         last = state.last
         cosines, past = _measure(witnesses, last, round_)
-        state = _with_settled(state, survivors)
+        state = _with_settled(state, survivors, has_new_node=not state.known.issuperset(nodes))
+        state = _with_new_nodes(state, survivors, witnesses, cosines)
         state = _with_round(state, cosines, sampled=survivors.context.sampled)
         if last is not None and past is not None and not cosines.have_direction():
             consistency = past.consistency(np.array([node not in round_.stand_ins for node in last.nodes]))
@@ -158,10 +164,10 @@ class Comparison(Stage):
             {},
             dispersion=float(np.clip(state.spread.value / self.iid_spread, 1, self.most_heterogeneity)),
             agreement=agreement,
-            differing=set(compress(nodes, cosines.oppose_mildly(max(agreement, state.consistency.value)))),
+            differing=set(compress(nodes, cosines.oppose_mildly(max(agreement, state.consistency.value)))) - state.typical,
             consistency=state.consistency.value,
             settled=state.settled,
-            differing_by_agreement=set(compress(nodes, cosines.oppose_mildly(agreement))),
+            differing_by_agreement=set(compress(nodes, cosines.oppose_mildly(agreement))) - state.typical,
         )
         if last is not None and past is not None:
             hindsight = self._hindsight(last, replace(past, least_deviation=least_deviation), directions.dispersion)
@@ -190,6 +196,7 @@ class Comparison(Stage):
             "spread": state.spread,
             "agreements": np.array(state.agreements, float),
             "known": ids_to_bytes(sorted(state.known)),
+            "typical": ids_to_bytes(sorted(state.typical)),
             "consistency": state.consistency,
             "settled": state.settled,
         }
@@ -212,11 +219,12 @@ class Comparison(Stage):
         arrays = super().load(records)
         if not arrays:
             return _Memory()
+        typical = frozenset(self._take_ids(arrays, "typical"))
         state = _Memory(
             spread=EarlyMean(*self._take(arrays, "spread", (), shape=(3,))),
             agreements=tuple(self._take(arrays, "agreements", (), shape=(np.size(arrays.get("agreements", ())),))),
-            # Checkpoint formats 8 and 9 divide the known nodes into two kinds.
-            known=frozenset(node for name in ("known", "typical", "atypical") for node in self._take_ids(arrays, name)),
+            known=typical.union(self._take_ids(arrays, "known"), self._take_ids(arrays, "atypical")),  # formats 8 and 9
+            typical=typical,
             consistency=EarlyMean(*self._take(arrays, "consistency", EarlyMean(), shape=(3,))),
             settled=bool(self._take(arrays, "settled", 0, shape=())),
         )
@@ -259,13 +267,23 @@ def _with_round(state: _Memory, cosines: Cosines, *, sampled: bool) -> _Memory:
     return state._replace(spread=state.spread.after(cosines.spread()))
 
 
-def _with_settled(state: _Memory, survivors: Survivors) -> _Memory:
+def _with_new_nodes(state: _Memory, survivors: Survivors, witnesses: Witnesses, cosines: Cosines) -> _Memory:
+    """Note which first updates are typical: by their direction if the round has one, and else by their length."""
+    new = frozenset(witnesses.nodes) - state.known
+    if cosines.have_direction():
+        ordinary = compress(witnesses.nodes, cosines.conformity > 1 / 2)
+    else:
+        lengths = survivors.full_lengths
+        longest = min(np.sort(lengths)[-1 - witnesses.attackers], NORM_MARGIN * np.median(lengths))
+        ordinary = compress(survivors.round_.nodes, lengths <= longest)
+    return state._replace(known=state.known | new, typical=state.typical | new.intersection(ordinary))
+
+
+def _with_settled(state: _Memory, survivors: Survivors, *, has_new_node: bool) -> _Memory:
     """Note whether the model was trained when the latest node joined it."""
     round_ = survivors.round_
-    has_new_node = not state.spread.rounds
-    if not survivors.context.sampled:  # a sampled node's first reply may be late by chance
-        has_new_node = not state.known.issuperset(round_.nodes)
-        state = state._replace(known=state.known.union(round_.nodes))
+    if survivors.context.sampled:  # a sampled node's first reply may be late by chance
+        has_new_node = not state.spread.rounds
     if not (state.settled or has_new_node):
         return state
     median_norm = statistics.median_low(survivors.full_lengths / round_.inflations)

@@ -230,11 +230,11 @@ def test_t_attackers_leave_statistics_in_the_honest_range_and_any_minority_near_
         assert (after <= np.minimum(highest * factor, 2 * highest - lowest) * (1 + 1e-5)).all()
 
 
-def converging(opposition, round_):
+def converging(opposition, round_, at_first=0.5):
     """Return the updates of five sites whose agreement fades. From round 5 on, the first opposes the others."""
     rows = noise(round_, shape=(5, D))
     rows[1:] += 3 if round_ < 5 else 0.7
-    rows[0] += 0.5 if round_ < 5 else -opposition
+    rows[0] += at_first if round_ < 5 else -opposition
     return rows
 
 
@@ -244,6 +244,15 @@ def test_a_site_keeps_its_weight_while_convergence_explains_its_opposition(oppos
     run = Run(**options)
     for round_ in range(25):
         run.play(converging(opposition, round_))
+    assert (run.shares[0] > 0.5) == kept
+
+
+@pytest.mark.parametrize(("at_first", "kept"), [(0.5, True), (3, False)])
+def test_a_site_that_began_like_the_others_has_no_excuse_even_across_checkpoints(at_first, kept):
+    run = Run()
+    for round_ in range(10):
+        run.play(converging(0.5, round_, at_first))
+        run.resume()
     assert (run.shares[0] > 0.5) == kept
 
 

@@ -1,5 +1,6 @@
 """A site joins a model that already fits the others, whose updates are short and have no direction in common."""
 
+import pickle
 import re
 import tomllib
 
@@ -10,7 +11,7 @@ import torch
 from flwr_robustcomp import Aggregator
 from flwr_robustcomp.stages import Leniency
 from tests.strategies.defence.test_default import D, Run
-from tests.strategies.defence.test_leniency import spied
+from tests.strategies.defence.test_leniency import converging, spied
 from tests.support.federation import Federation, noise
 
 OF_0_7 = "flwr_robustcomp.strategies.defence.earlier.leniency:FirstRoundLeniency"
@@ -137,6 +138,26 @@ def test_the_site_counts_under_compression(bits):
     federation = Federation(fit, bits=bits)
     federation.run({"w": 50 * noise(0, shape=(256, 512))})
     assert federation.strategy.reports[-1].survived[1000] > 0.2
+
+
+@pytest.mark.parametrize(("at_first", "kept"), [(0.5, True), (3, False)])
+def test_new_ids_neither_give_an_excuse_nor_take_it(at_first, kept):
+    aggregate = Aggregator(seed=0)
+    for round_ in range(10):
+        aggregate = pickle.loads(pickle.dumps(aggregate))
+        aggregate(converging(0.5, round_, at_first), nodes=np.arange(5) + 100 * (round_ > 2))
+    assert (aggregate.weights[100] > 0.1) == kept
+
+
+@pytest.mark.parametrize(("length", "kept"), [(2, True), (1.1, True), (0.8, False)])
+def test_only_a_site_that_began_long_may_oppose_converged_nodes(length, kept):
+    def rows(round_):
+        updates = converged(round_)
+        updates[0] = length * (updates[0] - 0.3 * updates[1:].sum(axis=0))
+        return updates
+
+    run = trained(map(rows, range(8)), stages={"response": False})  # these updates descend no loss
+    assert (run.shares[0] > 0.5) == kept
 
 
 def test_a_first_round_that_only_just_has_a_direction_does_not_cost_a_differing_site_its_weight():
