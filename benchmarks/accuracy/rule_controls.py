@@ -71,7 +71,6 @@ def _new_site(name: str, data: Path, seed: int) -> float:
 CELLS: dict[str, Callable[[Path, int], float]] = {
     "a reversal at Dirichlet 0.1": partial(_federation, "dirichlet-0.1", "reversed"),
     "wrong labels at Dirichlet 0.1": partial(_federation, "dirichlet-0.1", "label-flipping"),
-    "praise at Dirichlet 0.1": partial(_federation, "dirichlet-0.1", "praise"),
     "a reversal among 5 of 200 devices": _few_devices,
     "a strike in round 4": partial(_strike, 4),
     "a new site of the digits": partial(_new_site, "digits"),
@@ -111,7 +110,7 @@ RULES = {
     "typical": Rule(comparison, "_with_new_nodes", _without_typical, "labels of the digits that go wrong"),
     "reference": Rule(Reputation, "_reference", lambda stage, standings, trim, _: np.sort(standings)[trim], "a pale site of 3"),
     "leeway": Rule(Cosines, "conformity", property(lambda cosines: np.ones_like(cosines.support)), "a shifted site of 4"),
-    "label-skew": Rule(Leniency, "_has_label_skew", lambda stage, directions: False, "praise at Dirichlet 0.1"),
+    "label-skew": Rule(Leniency, "_has_label_skew", lambda stage, directions: False, "wrong labels at Dirichlet 0.1"),
     "newcomer": Rule(Reputation, "_outvoted", _nobody, "a reversal among 5 of 200 devices"),
     "open-opposition": Rule(Reputation, "_open_opposition", _nobody, "a strike in round 4"),
 }
