@@ -223,7 +223,8 @@ class Comparison(Stage):
         state = _Memory(
             spread=EarlyMean(*self._take(arrays, "spread", (), shape=(3,))),
             agreements=tuple(self._take(arrays, "agreements", (), shape=(np.size(arrays.get("agreements", ())),))),
-            known=typical.union(self._take_ids(arrays, "known"), self._take_ids(arrays, "atypical")),  # formats 8 and 9
+            # Checkpoint formats 8 and 9 list the atypical nodes in the place of all known ones.
+            known=typical.union(self._take_ids(arrays, "known"), self._take_ids(arrays, "atypical")),
             typical=typical,
             consistency=EarlyMean(*self._take(arrays, "consistency", EarlyMean(), shape=(3,))),
             settled=bool(self._take(arrays, "settled", 0, shape=())),

@@ -38,6 +38,9 @@ _CHANCE = 3.0
 _JUMP = 1.25
 """An update that grows by more than this factor at once has had more steps. One that climbs grows slowly."""
 
+_IDLING = 0.25
+"""A node whose update is below this share of the (t + 1)-th longest has no say in the median response."""
+
 
 class _Pasts(NamedTuple):
     """What is remembered of N nodes, in n sampled coordinates. The nodes that replied last come last."""
@@ -112,8 +115,8 @@ class Response(Stage):
     longer than the node's last, the mean is first stretched to match. And if a dropped node's update turns against its mean, as
     after a repair, its means begin anew.
 
-    A node is dropped once its response is below -``tolerance`` and beyond chance, while the median of over 2t responses is
-    above ``tolerance``. On a plateau, or while a learning rate warms up, it is lower. The node returns when its later
+    A node is dropped once its response is below -``tolerance`` and beyond chance, while the median of over 2t nodes that still
+    train is above ``tolerance``. On a plateau, or while a learning rate warms up, it is lower. The node returns when its later
     responses have paid back its *debt*, which decays by ``memory``, or when the median is no longer positive. That affects at
     most t nodes. A sound node can be dropped for a round or two by chance, so only a debt of over twice the tolerance counts
     towards the finding "climbs".
@@ -171,7 +174,7 @@ class Response(Stage):
         present, responses, errors = past.after(sample.of_updates(round_, fresh), sample.of_model(round_), self.memory)
 
         has_past = past.replies > 0
-        usual = np.median(responses[has_past]) if np.count_nonzero(has_past) > 2 * attackers else 0.0
+        usual = _usual_response(responses[has_past], present.norms[has_past], attackers)
         is_climbing = has_past & (usual > self.tolerance) & (responses < -np.maximum(self.tolerance, _CHANCE * errors))
         is_indebted = is_climbing | ((past.debts > 0) & (usual > 0))
         debts = np.where(is_indebted, self.memory * past.debts - responses, 0).clip(min=0)
@@ -217,6 +220,19 @@ class Response(Stage):
         nodes = np.array(ids_from_bytes(arrays["nodes"]), np.uint64)
         pasts = _Pasts(nodes, arrays["replies"], arrays["debts"], arrays["norms"], arrays["updates"], arrays["models"])
         return _State(int(arrays["round"]), sample, pasts)
+
+
+def _usual_response(responses: Floats, norms: Floats, attackers: int) -> float:
+    """Return the median response of the nodes that train on, or 0 if attackers could set it.
+
+    A node that cuts its learning rate gets a high response, even where those that train on have a negative one.
+    """
+    if len(norms) <= 2 * attackers:
+        return 0.0
+    trains_on = norms >= _IDLING * np.sort(norms)[-1 - attackers]
+    if np.count_nonzero(trains_on) <= 2 * attackers:
+        return 0.0
+    return float(np.median(responses[trains_on]))
 
 
 def _goes_on(state: _State, round_: Round) -> bool:

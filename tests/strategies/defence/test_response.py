@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp import Aggregator, Checkpointed, TopK
-from flwr_robustcomp.stages import Response
+from flwr_robustcomp.stages import NormLimit, Response
 from flwr_robustcomp.strategies.defence import response
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAINS_OF_0_8
 from tests.strategies.defence.test_default import D, Run
@@ -69,6 +69,13 @@ SCHEDULES = {
 def test_no_node_that_descends_is_dropped(schedule, d):
     for seed in range(effort(1, 20)):
         assert not any(dropped_by_round(SCHEDULES[schedule], rounds=12, d=d, seed=seed))
+
+
+def test_nodes_that_have_nearly_stopped_do_not_outvote_those_whose_updates_grow():
+    def factor(node, round_):
+        return 1.2**round_ / 5 if node < 4 or round_ < 4 else 0.02
+
+    assert not any(dropped_by_round(factor, filters=[NormLimit(), Response()]))
 
 
 def test_at_most_t_nodes_are_dropped_and_none_if_most_climb():
