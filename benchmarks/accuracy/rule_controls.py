@@ -17,7 +17,8 @@ from unittest import mock
 
 import numpy as np
 
-from benchmarks.accuracy import federations, real_sites, sites
+from benchmarks.accuracy import federations
+from benchmarks.accuracy.tradeoffs import real_accuracy, site_accuracy
 from benchmarks.pretrained.apps import RESULTS, run_once
 from flwr_robustcomp.filters.cosines import Cosines
 from flwr_robustcomp.simulations.scenario import Scenario, setup
@@ -56,28 +57,16 @@ def _few_devices(data: Path, seed: int) -> float:
         return float(str(federations.measure(Scenario.parse(fields))[federations.MEASURES.index("end")]))
 
 
-def _site(name: str, site: int, data: Path, seed: int) -> float:
-    return sites.measure(data, name, "default", seed)[site]
-
-
-def _pooled(name: str, case: str, data: Path, seed: int) -> float:
-    return real_sites.measure(data, name, case, "default", seed).pooled
-
-
-def _new_site(name: str, data: Path, seed: int) -> float:
-    return real_sites.measure(data, name, "trained", "default", seed).sites[real_sites.DATA_SETS[name].newcomer]
-
-
 CELLS: dict[str, Callable[[Path, int], float]] = {
     "a reversal at Dirichlet 0.1": partial(_federation, "dirichlet-0.1", "reversed"),
     "wrong labels at Dirichlet 0.1": partial(_federation, "dirichlet-0.1", "label-flipping"),
     "a reversal among 5 of 200 devices": _few_devices,
     "a strike in round 4": partial(_strike, 4),
-    "a new site of the digits": partial(_new_site, "digits"),
-    "labels of the digits that go wrong": partial(_pooled, "digits", "late-shifted-labels"),
-    "a pale site of 3": partial(_site, "pale-3", -1),
-    "a shifted site of 4": partial(_site, "shifted-4-adam", -1),
-    "7 sites, one with shifted labels": partial(_site, "shifted-labels-7", 0),
+    "a new site of the digits": partial(real_accuracy, "digits", "trained"),
+    "labels of the digits that go wrong": partial(real_accuracy, "digits", "late-shifted-labels"),
+    "a pale site of 3": partial(site_accuracy, "pale-3", -1),
+    "a shifted site of 4": partial(site_accuracy, "shifted-4-adam", -1),
+    "7 sites, one with shifted labels": partial(site_accuracy, "shifted-labels-7", 0),
 }
 """The accuracies in percent, as functions of the data folder and the seed."""
 

@@ -20,12 +20,14 @@ SEED = 0
 FOLDERS = ("fashion-mnist", "heart", "shakespeare", "mnist", *sorted({real.folder for real in real_sites.DATA_SETS.values()}))
 
 
-def _site(name: str, site: int, data: Path) -> float:
-    return sites.measure(data, name, "default", SEED)[site]
+def site_accuracy(name: str, site: int, data: Path, seed: int = SEED) -> float:
+    """Return the default's accuracy at one site of a federation of `sites`."""
+    return sites.measure(data, name, "default", seed)[site]
 
 
-def _real(name: str, case: str, data: Path) -> float:
-    scores = real_sites.measure(data, name, case, "default", SEED)
+def real_accuracy(name: str, case: str, data: Path, seed: int = SEED) -> float:
+    """Return the default's accuracy at the worst real site from scratch, at the new one, or else at all sound ones."""
+    scores = real_sites.measure(data, name, case, "default", seed)
     if case == "scratch":
         return min(scores.sites)
     if case == "trained":
@@ -49,18 +51,18 @@ def _accuracy(federation: str, attack: str = "none") -> Callable[[Path], float]:
 
 
 CELLS: dict[str, Callable[[Path], float]] = {
-    **{f"{name}, the worst site": partial(_real, name, "scratch") for name in real_sites.DATA_SETS},
-    **{f"{name}, a new site": partial(_real, name, "trained") for name in real_sites.DATA_SETS},
-    "digits, a new site and a reversal": partial(_real, "digits", "reversed-threefold"),
-    "the same under Adam": partial(_real, "digits-adam", "reversed-threefold"),
-    "digits under Adam, posing": partial(_real, "digits-adam", "posing"),
-    "digits under Adam, shrinking": partial(_real, "digits-adam", "erasing"),
-    "digits, labels that go wrong": partial(_real, "digits", "late-shifted-labels"),
-    "a pale site of 3": partial(_site, "pale-3", -1),
-    "a shifted site that joins late": partial(_site, "shifted-4-late", -1),
-    "a shifted site, CNN with BatchNorm": partial(_site, "cnn-shifted-4-adam", -1),
-    "3 sites, one reversed": partial(_site, "reversed-3", 0),
-    "7 sites, one with shifted labels": partial(_site, "shifted-labels-7", 0),
+    **{f"{name}, the worst site": partial(real_accuracy, name, "scratch") for name in real_sites.DATA_SETS},
+    **{f"{name}, a new site": partial(real_accuracy, name, "trained") for name in real_sites.DATA_SETS},
+    "digits, a new site and a reversal": partial(real_accuracy, "digits", "reversed-threefold"),
+    "the same under Adam": partial(real_accuracy, "digits-adam", "reversed-threefold"),
+    "digits under Adam, posing": partial(real_accuracy, "digits-adam", "posing"),
+    "digits under Adam, shrinking": partial(real_accuracy, "digits-adam", "erasing"),
+    "digits, labels that go wrong": partial(real_accuracy, "digits", "late-shifted-labels"),
+    "a pale site of 3": partial(site_accuracy, "pale-3", -1),
+    "a shifted site that joins late": partial(site_accuracy, "shifted-4-late", -1),
+    "a shifted site, CNN with BatchNorm": partial(site_accuracy, "cnn-shifted-4-adam", -1),
+    "3 sites, one reversed": partial(site_accuracy, "reversed-3", 0),
+    "7 sites, one with shifted labels": partial(site_accuracy, "shifted-labels-7", 0),
     "Dirichlet 0.1, no attack": _accuracy("dirichlet-0.1"),
     "log-normal sizes, no attack": _accuracy("log-normal"),
     "Dirichlet 0.1, a reversal": _accuracy("dirichlet-0.1", "reversed"),

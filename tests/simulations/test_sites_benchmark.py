@@ -61,7 +61,12 @@ def test_the_quick_subset_prints_the_change_of_each_cell(monkeypatch, tmp_path, 
         assert name in real_sites.DATA_SETS and case.removeprefix(real_sites.LATE) in ("scratch", "trained", *real_sites.FAULTS)
         return 50.0
 
-    checks = {tradeoffs._real: real, tradeoffs._federation: federation, tradeoffs._site: site, tradeoffs._deep: deep}
+    checks = {
+        tradeoffs.real_accuracy: real,
+        tradeoffs._federation: federation,
+        tradeoffs.site_accuracy: site,
+        tradeoffs._deep: deep,
+    }
     for name, cell in tradeoffs.CELLS.items():
         monkeypatch.setitem(tradeoffs.CELLS, name, lambda data, cell=cell: checks[cell.func](*cell.args, data))
     for folder in tradeoffs.FOLDERS:
