@@ -91,7 +91,7 @@ def _without_typical(state: Any, survivors: Any, witnesses: Any, cosines: Cosine
 
 
 RULES = {
-    "response": Rule(Response, "_without_debtors", lambda stage, survivors, pasts: survivors, "a reversal at Dirichlet 0.1"),
+    "response": Rule(Response, "_without_debtors", lambda stage, survivors, *_: survivors, "a reversal at Dirichlet 0.1"),
     "excuse": Rule(Cosines, "oppose_mildly", _nobody, "a new site of the digits"),
     "mildness": Rule(
         Cosines, "oppose_mildly", lambda cosines, agreement: cosines.support < 0, "7 sites, one with shifted labels"

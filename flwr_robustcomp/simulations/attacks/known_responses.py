@@ -9,7 +9,6 @@ from torch import Tensor
 
 from flwr_robustcomp.simulations.attacks.base import Seen
 from flwr_robustcomp.simulations.attacks.search import unit
-from flwr_robustcomp.strategies.defence.response import Response
 
 __all__ = ["KnownResponses"]
 
@@ -27,7 +26,7 @@ class KnownResponses(NamedTuple):
 
     def after(self, model: Tensor, sent: Tensor, victim: Tensor) -> Self:
         """Return the means with one more round."""
-        share = max(1 / (self.rounds + 1), 1 - Response.memory)
+        share = 1 / (self.rounds + 1)
         return type(self)(
             self.rounds + 1, self.model.lerp(model, share), self.own.lerp(sent, share), self.victim.lerp(victim, share)
         )

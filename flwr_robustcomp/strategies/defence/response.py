@@ -38,15 +38,12 @@ _CHANCE = 3.0
 _JUMP = 1.25
 """An update that grows by more than this factor at once has had more steps. One that climbs grows slowly."""
 
-_IDLING = 0.25
-"""A node whose update is below this share of the (t + 1)-th longest has no say in the median response."""
-
 
 class _Pasts(NamedTuple):
     """What is remembered of N nodes, in n sampled coordinates. The nodes that replied last come last."""
 
     nodes: npt.NDArray[np.uint64]  # (N,)
-    replies: Integers  # (N,)
+    replies: Integers  # (N,): how many the means hold
     debts: Floats  # (N,): minus the sum of a node's responses since it was dropped; 0 unless it is
     norms: Floats  # (N,): the norm of each node's last update
     updates: Floats  # (N, n): the mean of each node's updates
@@ -60,7 +57,7 @@ class _Pasts(NamedTuple):
         return cls(nodes, np.zeros(count, np.int64), debts=scalars, norms=scalars, updates=zeros, models=zeros)
 
     @np.errstate(all="ignore")  # a node without a past, or whose products overflow, has not grown
-    def after(self, updates: Floats, model: Floats, memory: float) -> tuple[Self, Floats, Floats]:
+    def after(self, updates: Floats, model: Floats) -> tuple[Self, Floats, Floats]:
         """Return the pasts with one more reply each, the responses of these ``updates``, and their standard errors."""
         norms = _norms(updates)
         along_mean = np.vecdot(updates, self.updates) / np.vecdot(self.updates, self.updates)
@@ -70,13 +67,14 @@ class _Pasts(NamedTuple):
         model_changes = model - self.models
         responses, errors = _cosines(update_changes, model_changes)
 
-        has_turned = (self.debts > 0) & (along_mean < 0)
+        has_turned = along_mean < 0
         replies = np.where(has_turned, 1, self.replies + 1)
-        shares = np.maximum(1 / replies, 1 - memory).astype(np.float32)[:, None]
+        shares = (1 / replies).astype(np.float32)[:, None]
         mean_updates += np.multiply(update_changes, shares, out=update_changes)
         mean_models = np.multiply(model_changes, shares, out=model_changes)
         mean_models += self.models
-        return self._replace(replies=replies, norms=norms, updates=mean_updates, models=mean_models), responses, errors
+        debts = np.where(has_turned, 0, self.debts)
+        return type(self)(self.nodes, replies, debts, norms, mean_updates, mean_models), responses, errors
 
     def take(self, rows: Mask | Integers | slice) -> Self:
         return type(self)._make(field[rows] for field in self)
@@ -112,14 +110,13 @@ class Response(Stage):
     (Zhang et al. 2022) has a related idea.
 
     A site that gains examples or epochs suddenly sends a longer update along its usual way. So if an update is over a quarter
-    longer than the node's last, the mean is first stretched to match. And if a dropped node's update turns against its mean, as
-    after a repair, its means begin anew.
+    longer than the node's last, the mean is first stretched to match. And if an update turns against the mean, as when a
+    node breaks or is repaired, the node begins anew.
 
-    A node is dropped once its response is below -``tolerance`` and beyond chance, while the median of over 2t nodes that still
-    train is above ``tolerance``. On a plateau, or while a learning rate warms up, it is lower. The node returns when its later
-    responses have paid back its *debt*, which decays by ``memory``, or when the median is no longer positive. That affects at
-    most t nodes. A sound node can be dropped for a round or two by chance, so only a debt of over twice the tolerance counts
-    towards the finding "climbs".
+    A node is dropped once its response is below -``tolerance`` and beyond chance, while the usual response is above
+    ``tolerance``. On a plateau, or while a learning rate warms up, that is lower. The node returns when its later responses
+    have paid back its *debt*, or when the usual one is no longer positive. That affects at most t nodes. A sound node can be
+    dropped for a round or two by chance, so a debt counts towards the finding "climbs" only if it exceeds the usual response.
 
     It reads the same secret sample of up to 32,768 coordinates in every round, and thins that out as more nodes reply. The
     means take at most 4 MiB, for up to 2,048 nodes, and a server also keeps those of the round before. A late reply has no
@@ -130,8 +127,6 @@ class Response(Stage):
     tolerance : float
         How far a response may be below zero. A site that the model does not serve stays near zero, so attackers could frame it
         under a stricter test.
-    memory : float
-        The factor by which a node's earlier replies decay in the means, once it has sent 1 / (1 - ``memory``).
 
     Examples
     --------
@@ -150,7 +145,6 @@ class Response(Stage):
     """
 
     tolerance: float = tuned(0.05, least=0, most=1)
-    memory: float = tuned(0.95, least=0, most=1)
 
     name: ClassVar[str] = "response"
 
@@ -171,18 +165,19 @@ class Response(Stage):
         nodes = np.array([update.node_id for update in fresh], np.uint64)
         sample, pasts = _within_memory(state, len(np.union1d(nodes, state.pasts.nodes)), rng)
         others, past = pasts.split(nodes)
-        present, responses, errors = past.after(sample.of_updates(round_, fresh), sample.of_model(round_), self.memory)
+        present, responses, errors = past.after(sample.of_updates(round_, fresh), sample.of_model(round_))
 
         has_past = past.replies > 0
         usual = _usual_response(responses[has_past], present.norms[has_past], attackers)
-        is_climbing = has_past & (usual > self.tolerance) & (responses < -np.maximum(self.tolerance, _CHANCE * errors))
-        is_indebted = is_climbing | ((past.debts > 0) & (usual > 0))
-        debts = np.where(is_indebted, self.memory * past.debts - responses, 0).clip(min=0)
+        is_negative = responses < -np.maximum(self.tolerance, _CHANCE * errors)
+        is_climbing = (present.replies > 1) & is_negative & (usual > self.tolerance)
+        is_indebted = is_climbing | ((present.debts > 0) & (usual > 0))
+        debts = np.where(is_indebted, present.debts - responses, 0).clip(min=0)
 
         pasts = others.joined(present._replace(debts=debts)).take(slice(-_MOST_NODES, None))
-        return self._without_debtors(survivors, pasts), _State(round_.number, sample, pasts)
+        return self._without_debtors(survivors, pasts, usual), _State(round_.number, sample, pasts)
 
-    def _without_debtors(self, survivors: Survivors, pasts: _Pasts) -> Survivors:
+    def _without_debtors(self, survivors: Survivors, pasts: _Pasts, usual: float) -> Survivors:
         """Drop the nodes with the largest debts, also if their stand-ins count, unless a root speaks for them."""
         cleared = (survivors.note(OutsideScores) or OutsideScores()).cleared
         by_node = zip(pasts.nodes.tolist(), pasts.debts.tolist(), strict=True)
@@ -190,7 +185,7 @@ class Response(Stage):
         if not debts:
             return survivors
         excused = survivors.note(ExcusedDrops) or ExcusedDrops()
-        excused = excused.including([node for node, debt in debts.items() if debt <= 2 * self.tolerance])
+        excused = excused.including([node for node, debt in debts.items() if debt <= usual])
         return survivors.weighted(dict.fromkeys(debts, 0.0), self.name).with_note(excused)
 
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
@@ -223,16 +218,16 @@ class Response(Stage):
 
 
 def _usual_response(responses: Floats, norms: Floats, attackers: int) -> float:
-    """Return the median response of the nodes that train on, or 0 if attackers could set it.
+    """Return the median response, in which each node counts by its clipped norm; 0 unless there are over 2t nodes.
 
     A node that cuts its learning rate gets a high response, even where those that train on have a negative one.
     """
     if len(norms) <= 2 * attackers:
         return 0.0
-    trains_on = norms >= _IDLING * np.sort(norms)[-1 - attackers]
-    if np.count_nonzero(trains_on) <= 2 * attackers:
+    weights = norms.clip(max=np.sort(norms)[-1 - attackers])
+    if not weights.any():
         return 0.0
-    return float(np.median(responses[trains_on]))
+    return float(np.quantile(responses, 1 / 2, weights=weights.astype(float), method="inverted_cdf"))
 
 
 def _goes_on(state: _State, round_: Round) -> bool:

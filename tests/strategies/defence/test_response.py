@@ -84,8 +84,12 @@ def test_at_most_t_nodes_are_dropped_and_none_if_most_climb():
 
 
 def test_a_node_that_is_mended_returns():
-    dropped = dropped_by_round(lambda node, round_: -1 if node == 0 and round_ < 4 else 1, rounds=25)
-    assert (dropped[2], dropped[-1]) == ({0}, set())
+    dropped = dropped_by_round(lambda node, round_: -1 if node == 0 and round_ < 12 else 1, rounds=14)
+    assert (dropped[10], dropped[11:]) == ({0}, [set()] * 3)
+
+
+def test_a_long_sound_past_does_not_hide_a_reversal():
+    assert dropped_by_round(reversing(start=16), rounds=19)[-1] == {0, 1}
 
 
 def test_sampled_nodes_are_compared_with_the_models_that_they_trained():
