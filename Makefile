@@ -13,7 +13,9 @@ INSTALL := @$(BIN)/python scripts/install.py --disable-pip-version-check --no-co
 unexport PYTHONDONTWRITEBYTECODE
 # Tests run on all cores, but those that start processes one after the other (tests/conftest.py).
 SPREAD := --numprocesses auto --maxprocesses 8 --dist loadgroup
-QUICK := -m pytest $(SPREAD) -m "not slow and not deployment"
+PYTEST := -m pytest $(SPREAD) -m "$(if $(SLOW),,not slow and )not deployment"
+# pytest's status if it has selected nothing, as in a file of slow tests.
+NO_TESTS := 5
 PLATFORMS := $(OUT)/platforms
 ARM_TESTS := $(addprefix tests/,kernels compressors wire downlink strategies/downlink clients)
 
@@ -52,15 +54,20 @@ $(DOCS_READY): $(INPUTS) | $(BIN)/pip
 demo: $(DEMO_READY) ## Run two attacks on a ResNet under the default, FedAvg and two other defences; installs only what that needs
 	@OMP_NUM_THREADS=1 $(BIN)/robustcomp demo --out $(OUT)/demo
 
-test: $(READY) ## Run the quick tests, or only those in TESTS
-	@$(BIN)/python $(QUICK) $(TESTS)
+test: $(READY) ## Run the quick tests, or only those in TESTS; SLOW=1 adds the slow ones
+	@$(BIN)/python $(PYTEST) $(TESTS)
 
 lint: $(READY) ## Check style, format and the direction of imports
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/lint-imports --no-cache
 
-check: test-site lint types test test-slow test-ulps test-deployment ## Run what CI runs, except the tests on the oldest Flower and the newest Python
+test-changed: $(READY) ## Run the quick tests for the files that differ from HEAD, or from SINCE; SLOW=1 adds the slow ones
+	@tests=$$($(BIN)/python -m scripts.changed_tests $(SINCE)) || exit; \
+		[ -z "$$tests" ] || $(BIN)/python $(PYTEST) $$tests || [ $$? = $(NO_TESTS) ]
+
+check: test-site lint types test-ulps test-deployment ## Run what CI runs, except the tests on the oldest Flower and the newest Python
+	@$(MAKE) --no-print-directory test SLOW=1
 
 pictures: $(READY) demo ## Photograph the demo's report and the live page for the manual (needs Chromium)
 	@$(BIN)/python -m tests.simulations.report $(OUT)/demo/report.html docs/images/report.png
@@ -94,20 +101,20 @@ test-releases: $(READY) ## Run every compatibility test against every release; C
 	@EXHAUSTIVE=1 $(BIN)/python -m pytest $(SPREAD) tests/releases
 
 test-flower: $(READY) ## Try another Flower, VERSION=1.38 or nightly (default: the lowest declared versions): fast tests and flwr run; TOUCHES=1 for CI's part
-	@$(BIN)/python -m scripts.flower_version $(VERSION) --out $(OUT)/flower $(if $(TOUCHES),--touches) $(if $(PREPARE),--prepare)
+	@$(BIN)/python -m scripts.flower_version $(VERSION) --out $(OUT)/flower $(if $(TOUCHES),--touches)
 
 # The installers use the uv that comes with Flower.
 platform-%: $(READY)
 	@PATH="$(abspath $(BIN)):$$PATH" bash scripts/platforms/$*.sh $(PLATFORMS)/$*
 
 test-newest: platform-py314 ## Run the quick tests, or TESTS, on Python 3.14 (needs micromamba)
-	@$(PLATFORMS)/py314/python $(QUICK) $(TESTS)
+	@$(PLATFORMS)/py314/python $(PYTEST) $(TESTS)
 
 test-wine: platform-wine ## Run the quick tests, or TESTS, on Windows' Python under Wine (needs Debian 12 and micromamba)
-	@$(PLATFORMS)/wine/python $(QUICK) $(TESTS)
+	@$(PLATFORMS)/wine/python $(PYTEST) $(TESTS)
 
 test-arm: platform-arm ## Run the quick tests of the kernels, codecs, downlink and clients, or TESTS, on ARM under qemu (needs Debian 12)
-	@ROBUSTCOMP_KERNELS=portable $(PLATFORMS)/arm/python $(QUICK) $(or $(TESTS),$(ARM_TESTS))
+	@ROBUSTCOMP_KERNELS=portable $(PLATFORMS)/arm/python $(PYTEST) $(or $(TESTS),$(ARM_TESTS))
 
 test-mixed: platform-wine platform-arm ## Train with the server here, one node under Wine and one on ARM
 	@NODE_PYTHONS=$(PLATFORMS)/wine/python:$(PLATFORMS)/arm/python \

@@ -28,7 +28,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
-__all__ = ["LEFT_OUT", "NIGHTLY", "TOUCHES", "Flower", "allowed_pins", "main", "oldest_version", "requirement_of"]
+__all__ = ["ABOUT_FLOWER", "NIGHTLY", "TOUCHES", "Flower", "allowed_pins", "main", "oldest_version", "requirement_of"]
 
 ROOT = Path(__file__).parents[1]
 
@@ -37,31 +37,44 @@ NIGHTLY = "nightly"
 
 EXTRAS = "byzfl,data,simulation,test"
 
+ABOUT_FLOWER = ("tests/flower", "tests/strategies/flower", "tests/strategies/old_api")
+"""The tests of Flower's internals and of its own strategies. CI runs their slow ones on the oldest Flower too."""
+
+_ARITHMETIC = "replies_of_a_deep_model or holds_no_dense_model"
+"""Those of them that only repeat our own arithmetic, which takes long without kernels."""
+
 TOUCHES = (
-    "tests/checkpoints",
-    "tests/cli/test_cli_install.py",
-    "tests/clients",
-    "tests/compressors/coding/test_entropy.py",
-    "tests/flower",
-    "tests/integration/test_quickstart.py",
+    *ABOUT_FLOWER,
+    # Flower's messages, grids and apps.
+    "tests/clients/state",
+    "tests/clients/test_incoming.py",
+    "tests/clients/test_old_clients.py",
+    "tests/clients/test_old_mods.py",
+    "tests/clients/test_unusual_replies.py",
     "tests/simulations/engines/test_in_process_grid.py",
-    "tests/strategies",
+    "tests/strategies/downlink",
+    "tests/strategies/hosting",
+    "tests/strategies/replies",
+    "tests/strategies/streaming",
+    "tests/strategies/test_decompressed.py",
+    "tests/wire/test_wire.py",
+    # The other dependencies.
+    "tests/checkpoints/test_checkpointed.py",
+    "tests/checkpoints/test_snapshot.py",
+    "tests/cli/test_cli_install.py",
+    "tests/compressors/coding/test_entropy.py",
     "tests/test_public_surface.py",
     "tests/test_settings.py",
-    "tests/wire/test_wire.py",
+    # Each part of the default, on the lowest NumPy and without kernels.
+    "tests/compressors/test_golden.py",
+    "tests/strategies/defence/test_default.py",
+    "tests/strategies/defence/test_inputs.py",
+    "tests/strategies/defence/test_response.py::test_the_default_and_the_strict_chain_have_the_stage",
+    "tests/strategies/root/test_root_witness.py",
+    "tests/strategies/test_auto_bits.py::test_a_pretrained_layer_folds_as_far_as_allowed_and_a_new_head_does_not",
+    "tests/strategies/test_below_one_bit.py::test_the_defence_and_the_root_drop_reversed_updates",
 )
-"""The tests that go through Flower's messages, grids, strategies and apps, and through the other dependencies."""
-
-ABOUT_FLOWER = ("tests/flower", "tests/strategies/flower", "tests/strategies/old_api")
-"""Of these, the slow tests run too."""
-
-LEFT_OUT = (
-    *("test_end_to_end.py", "test_fuzz_replies.py", "test_hostile.py", "test_residual_accounting.py"),
-    *("test_damage.py", "test_history.py", "test_cubic.py", "test_newton.py"),
-    *("test_zeros.py", "test_local_privacy.py", "test_allocation.py", "test_node_momentum.py"),
-    *("test_clipping.py", "test_length_screen.py", "test_server_cost.py", "test_held_back.py", "test_sizes_and_lengths.py"),
-)
-"""Long walks over compressors, attacks and damaged files, and mathematics. They touch nothing of Flower that others do not."""
+"""The quick tests that can tell the oldest environment from the usual one."""
 
 _PIN = re.compile(r"^([A-Za-z0-9][A-Za-z0-9._-]*)==(\S+)$")
 
@@ -140,7 +153,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("version", nargs="?", default=oldest, help=f"such as 1.38, or {NIGHTLY} (default: {oldest})")
     parser.add_argument("--out", type=Path, default=ROOT / "out" / "flower", help="folder of the environments")
     parser.add_argument("--touches", action="store_true", help="only the tests that go through Flower, without kernels")
-    parser.add_argument("--prepare", action="store_true", help="only make the environment, and run nothing in it")
     options = parser.parse_args(arguments)
     try:
         requirement_of(options.version)
@@ -149,12 +161,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     folder = (options.out / options.version).resolve()
     python = folder / "bin" / "python"
     version = _make_environment(folder, python, options.version, lowest=options.version == oldest)
-    if options.prepare:
-        return 0
     if options.touches:
         os.environ.setdefault("ROBUSTCOMP_KERNELS", "numpy")  # as a user without a compiler has it
-        failed = _pytest(python, *_SPREAD, "-m", "not slow", *_touching())
-        failed |= _pytest(python, "-m", "slow and not processes", *ABOUT_FLOWER)
+        failed = _pytest(python, "-m", "not slow", *TOUCHES)
+        failed |= _pytest(python, "-m", "slow and not processes", "-k", f"not ({_ARITHMETIC})", *ABOUT_FLOWER)
     else:
         failed = _pytest(python, *_SPREAD, "-m", "not processes and not deployment", "tests")
     quickstart = _pytest(python, "-m", "processes", "-k", "quickstart-robust", "tests/integration/test_quickstart.py")
@@ -168,10 +178,6 @@ _SPREAD = ("--numprocesses", "auto", "--maxprocesses", "8", "--dist", "loadgroup
 
 def _applies(requirement: Requirement) -> bool:
     return requirement.marker is None or requirement.marker.evaluate({"extra": "simulation"})
-
-
-def _touching() -> list[str]:
-    return [*TOUCHES, *(f"--ignore-glob=*/{name}" for name in LEFT_OUT)]
 
 
 def _make_environment(folder: Path, python: Path, version: str, *, lowest: bool) -> str:
@@ -191,7 +197,10 @@ def _make_environment(folder: Path, python: Path, version: str, *, lowest: bool)
     constraints.write_text(text, encoding="utf-8")
     if lowest:
         _lower_pins(constraints)
-    _pip(python, "install", "--no-compile", "--constraint", str(constraints), "--editable", f".[{EXTRAS}]")
+    # uv is several times as fast as pip, but only pip's settings may lead to a CPU build of PyTorch.
+    _pip(python, "install", "--no-compile", "--no-deps", "--constraint", str(constraints), "torch")
+    command = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--python", str(python)]
+    subprocess.run([*command, "--constraints", str(constraints), "--editable", f".[{EXTRAS}]"], cwd=ROOT, check=True)
     if version == NIGHTLY:  # which has another name, and the same files
         _pip(python, "uninstall", "--yes", "flwr")
         _pip(python, "install", "--force-reinstall", "--no-deps", f"flwr-nightly=={flower.version}")

@@ -43,6 +43,9 @@ from tests.support.command_line import Main, caller  # noqa: E402
 from tests.support.effort import effort  # noqa: E402
 
 torch.set_num_threads(1)
+for device in (torch.cuda, torch.xpu):
+    if not device.is_available():
+        device.manual_seed_all = lambda seed: None  # each call would format the stack, for a device that never starts
 settings.register_profile(
     "tests",
     deadline=None,

@@ -17,7 +17,7 @@ KEPT = [(name, q) for name in sorted(PROMISES.keys() - {"unbiased"}) for q in AL
 @pytest.mark.slow
 @pytest.mark.parametrize(("promise", "compressor"), [(name, q) for name, q in KEPT if q is SAMPLES[q.name][0]], ids=str)
 def test_every_compressor_keeps_every_promise(promise: str, compressor: Compressor) -> None:
-    PROMISES[promise].search(compressor, effort(15, 40))
+    PROMISES[promise].search(compressor, effort(10, 40))
 
 
 @pytest.mark.slow
@@ -25,7 +25,7 @@ def test_every_compressor_keeps_every_promise(promise: str, compressor: Compress
 def test_its_further_configurations_do_too(compressor: Compressor) -> None:
     for promise, concerned in KEPT:
         if concerned is compressor:
-            PROMISES[promise].search(compressor, effort(3, 40))
+            PROMISES[promise].search(compressor, effort(2, 40))
 
 
 UNBIASED = [

@@ -42,7 +42,7 @@ colluders = st.builds(Colluder, st.sampled_from(SHAPES), lengths, st.sampled_fro
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CHAINS)
 def test_no_minority_moves_the_outcome_farther_than_promised(name: str) -> None:
-    @settings(max_examples=effort(20, 150), suppress_health_check=[HealthCheck.too_slow])
+    @settings(max_examples=effort(10, 150), suppress_health_check=[HealthCheck.too_slow])
     @given(
         crowd=st.sampled_from(CROWDS),
         trim=st.integers(1, 9),

@@ -35,6 +35,12 @@ def sample_since(release):
     return list(dict.fromkeys([release, RELEASES[-1]]))
 
 
+def sampled(cases):
+    """Return the cases of the oldest and the newest release among them; in `make test-releases`, all of them."""
+    releases = sorted({case.values[0] for case in cases}, key=RELEASES.index)
+    return [case for case in cases if EXHAUSTIVE or case.values[0] in (releases[0], releases[-1])]
+
+
 def for_every(fixture, first=V1):
     """Run a test for every release in CI too, where the fixtures `kept` and `release` take only a sample."""
     return pytest.mark.parametrize(fixture, since(first), indirect=True)

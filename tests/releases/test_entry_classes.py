@@ -9,9 +9,11 @@ import pytest
 from flwr_robustcomp import Checkpointed
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5, CHAIN_OF_0_6
 from tests.releases import entries
-from tests.releases.conftest import FILTERS_OF_V3, V2_TRIAL, V3, V5, V6, sample_since, unpack
+from tests.releases.conftest import FILTERS_OF_V3, V2_TRIAL, V3, V5, V6, sample_since, sampled, unpack
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+
+CHAINS = {V3: FILTERS_OF_V3, V5: CHAIN_OF_0_5, V6: CHAIN_OF_0_6}
 
 OLD_MEANS = ("old.fed-avg", "old.fed-avg-m", "old.fed-adam", "old.reading")
 
@@ -35,40 +37,24 @@ def noted(release, name, file=""):
     return results[name]
 
 
-def check_new_run(release, name):
-    expected, strategy = noted(release, name), entries.build(name, entries.LARGE)
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("release", "chain"),
+    sampled([pytest.param(name, chain, id=name) for name, chain in CHAINS.items()]),
+    indirect=["release"],
+)
+@pytest.mark.parametrize("name", entries.ENTRIES)
+def test_a_new_run_gives_what_a_release_gave_with_its_stages(release, chain, name, monkeypatch):
+    config = entries.ENTRIES[name][0]
+    if getattr(entries.build(name, entries.LARGE), "weighting", None) == "vouched" or name in OLD_MEANS:
+        monkeypatch.setitem(config, "robustcomp.strategy.filters", chain)
+    if chain == CHAINS[V3] and config.get("robustcomp.compressor") is None:
+        monkeypatch.setitem(config, "robustcomp.downlink.exact", True)
+    expected = noted(release, name)
+    strategy = entries.build(name, entries.LARGE)
     assert entries.run(name, strategy, entries.LARGE) == pytest.approx(expected["large"], **COMPRESSION)
     assert entries.counts(strategy) == expected["counts"]
     assert entries.run(name, entries.build(name, entries.SMALL), entries.SMALL) == pytest.approx(expected["small"], **ROUNDING)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", [V6], indirect=True)
-@pytest.mark.parametrize("name", entries.ENTRIES)
-def test_a_new_run_gives_what_0_6_0_gave_with_its_stages(release, name, monkeypatch):
-    if getattr(entries.build(name, entries.LARGE), "weighting", None) == "vouched" or name in OLD_MEANS:
-        monkeypatch.setitem(entries.ENTRIES[name][0], "robustcomp.strategy.filters", CHAIN_OF_0_6)
-    check_new_run(release, name)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", [V5], indirect=True)
-@pytest.mark.parametrize("name", entries.ENTRIES)
-def test_a_new_run_gives_what_0_5_0_gave_with_its_stages(release, name, monkeypatch):
-    if getattr(entries.build(name, entries.LARGE), "weighting", None) == "vouched" or name in OLD_MEANS:
-        monkeypatch.setitem(entries.ENTRIES[name][0], "robustcomp.strategy.filters", CHAIN_OF_0_5)
-    check_new_run(release, name)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", [V3], indirect=True)
-@pytest.mark.parametrize("name", entries.ENTRIES)
-def test_a_new_run_gives_what_0_3_0_gave_with_its_stages(release, name, monkeypatch):
-    if getattr(entries.build(name, entries.LARGE), "weighting", None) == "vouched" or name in OLD_MEANS:
-        monkeypatch.setitem(entries.ENTRIES[name][0], "robustcomp.strategy.filters", FILTERS_OF_V3)
-    if entries.ENTRIES[name][0].get("robustcomp.compressor") is None:
-        monkeypatch.setitem(entries.ENTRIES[name][0], "robustcomp.downlink.exact", True)
-    check_new_run(release, name)
 
 
 @pytest.mark.slow

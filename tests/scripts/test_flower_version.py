@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from packaging.requirements import Requirement
 
-from scripts.flower_version import LEFT_OUT, ROOT, TOUCHES, allowed_pins, oldest_version, requirement_of
+from scripts.flower_version import ROOT, TOUCHES, allowed_pins, oldest_version, requirement_of
 
 PINS = """# A comment.
 cryptography==50.0.2
@@ -55,5 +55,4 @@ def test_the_oldest_is_that_of_pyproject() -> None:
 
 
 def test_the_tests_that_touch_flower_are_there() -> None:
-    assert [path for path in TOUCHES if not (ROOT / path).exists()] == []
-    assert [name for name in LEFT_OUT if not list(ROOT.glob(f"tests/**/{name}"))] == []
+    assert [path for path in TOUCHES if not (ROOT / path.partition("::")[0]).exists()] == []

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from flwr_robustcomp import Aggregator, ConfigurationError
+from tests.support.effort import effort
 from tests.support.federation import SHAPE, Federation, noise
 
 
@@ -180,7 +181,7 @@ def test_bad_input_gets_one_line(options, arguments, line):
 @pytest.mark.slow
 def test_honest_nodes_whose_updates_hardly_change_keep_their_weight():
     """Near the optimum, the momenta of non-IID nodes cancel, and repeat their cosines in every round."""
-    for seed in range(8):
+    for seed in range(effort(3, 8)):
         own = noise(seed, shape=(10, 20)) @ noise(seed, 1, shape=(20, 2000))
         own -= own.mean(axis=0)
         aggregate = Aggregator(4)

@@ -28,7 +28,7 @@ arena_of = functools.cache(Arena)
 def test_no_reply_stops_a_round_or_changes_what_honest_ones_do(name: str) -> None:
     arena = arena_of(name)
 
-    @settings(max_examples=effort(6, 25))
+    @settings(max_examples=effort(4, 25))
     @given(rounds)
     def play(round_: list[list[tuple[str, int]]]) -> None:
         assert arena.play(round_) is None

@@ -1,6 +1,7 @@
 """An app of NumPy arrays that runs under FedAvg or under the plugin, and keeps what its nodes saw."""
 
 import copy
+import functools
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
@@ -17,6 +18,11 @@ SHAPE = (128, 160)
 
 
 def noise(*seed, shape=SHAPE):
+    return _drawn(seed, shape).copy()
+
+
+@functools.lru_cache(maxsize=64)
+def _drawn(seed, shape):
     return np.random.default_rng(seed).standard_normal(shape, np.float32)
 
 

@@ -12,4 +12,4 @@ from tests.support.effort import effort
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ATTACKS)
 def test_every_attack_keeps_every_promise(name: str) -> None:
-    check_attack(ATTACKS[name](), examples=effort(6, 30))
+    check_attack(ATTACKS[name](), examples=effort(4, 30))

@@ -66,7 +66,10 @@ def test_comparisons_of_different_metrics_are_not_compared() -> None:
     assert pairs(study, other, NAMES) == []
 
 
-def test_the_page_of_a_folder_beside_itself(folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_page_of_a_folder_beside_itself(
+    folder: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch
+) -> None:
+    monkeypatch.setattr("flwr_robustcomp.simulations.report.page.STILLS", 1)
     (copy := tmp_path / "<copy>").mkdir()
     for file in folder.glob("*.jsonl"):
         (copy / file.name).write_bytes(file.read_bytes())

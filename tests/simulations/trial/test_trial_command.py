@@ -12,6 +12,11 @@ def contents(folder):
     return {path: path.is_file() and path.read_bytes() for path in folder.rglob("*")}
 
 
+@pytest.fixture
+def one_attack(monkeypatch):
+    monkeypatch.setattr("flwr_robustcomp.simulations.trial.plan._ATTACKS", [{"name": "scaling", "factor": -4.0}])
+
+
 @pytest.mark.slow
 def test_a_trial_from_inside_the_app_leaves_it_untouched(tmp_path, monkeypatch, capsys):
     folder, out = write_app(tmp_path), tmp_path / "tiny-trial"
@@ -30,6 +35,7 @@ def test_a_trial_from_inside_the_app_leaves_it_untouched(tmp_path, monkeypatch, 
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("one_attack")
 def test_a_recipe_that_fails_costs_no_other_its_verdict(tmp_path, monkeypatch, capsys):
     folder = write_app(
         tmp_path, {"    node, mu =": '    assert context.run_config.get("robustcomp.compressor") != "l1-sign"\n    node, mu ='}
@@ -42,6 +48,7 @@ def test_a_recipe_that_fails_costs_no_other_its_verdict(tmp_path, monkeypatch, c
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("columns", "setting"), [(1, '"auto"'), (1024, None)])
+@pytest.mark.usefixtures("one_attack")
 def test_a_trial_finds_the_fewest_bits_that_keep_the_quality(columns, setting, tmp_path, monkeypatch, capsys):
     wide = {  # the loss depends on some of the columns
         'np.loadtxt("data/target.txt")': "np.random.default_rng(99).normal(size=(128, 1024)).astype('f')",
@@ -50,7 +57,6 @@ def test_a_trial_finds_the_fewest_bits_that_keep_the_quality(columns, setting, t
         "0 * task.TARGET": "task.TARGET[::-1] / 2",
     }
     monkeypatch.setattr("flwr_robustcomp.simulations.report.page.STILLS", 0)
-    monkeypatch.setattr("flwr_robustcomp.simulations.trial.plan._ATTACKS", [{"name": "scaling", "factor": -4.0}])
     options = ("--nodes", "5", "--seeds", "2", "--jobs", "1", "--out", "out")
     result = caller(tmp_path, monkeypatch, capsys)("trial", str(write_app(tmp_path, wide)), *options)
     assert result.returncode == 0, result.stderr
@@ -84,6 +90,7 @@ def test_a_suite_resumes_until_its_app_changes(tmp_path, monkeypatch, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("one_attack")
 def test_a_root_that_never_works_fails_the_trial(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("flwr_robustcomp.simulations.report.page.STILLS", 0)
     monkeypatch.setattr("flwr_robustcomp.simulations.apps.root.AppRoot.train", lambda self, number, arrays: arrays)

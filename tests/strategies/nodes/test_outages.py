@@ -53,7 +53,7 @@ def outage(fault, down, rounds, *, nodes=5, fraction=1.0, **table):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(effort(12, 120)))
+@pytest.mark.parametrize("seed", range(effort(8, 120)))
 def test_a_node_that_recovers_counts_in_the_next_round_that_samples_it(seed):
     rng, fault = np.random.default_rng(seed), FAULTS[seed % len(FAULTS)]
     fraction = rng.choice([1.0, 1.0, 0.5])

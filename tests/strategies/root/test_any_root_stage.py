@@ -103,7 +103,7 @@ def test_no_majority_is_offered_padding_that_bypasses_the_stages():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(effort(16, 1000)))
+@pytest.mark.parametrize("seed", range(effort(8, 1000)))
 def test_the_step_is_bounded_against_a_minority_and_against_a_majority(steady, seed):
     rng, majority = np.random.default_rng(seed), seed % 2
     m, direction = int(rng.integers(4, 13)), np.full(100, 0.1)

@@ -1,0 +1,83 @@
+"""Print the tests for the files that differ from a commit, as arguments for pytest.
+
+A source file leads to the folder of tests with its package's name. Any other file leads to the tests that name it. A map of
+the lines that each test runs would select far more, because nearly every federation runs every stage.
+"""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+__all__ = ["changed_files", "main", "tests_for"]
+
+ROOT = Path(__file__).parents[1]
+
+_PACKAGE = Path("flwr_robustcomp")
+_TESTS = Path("tests")
+
+_ELSEWHERE = {"_compat": "releases", "_internal": "internal", "stages": "strategies/defence"}
+"""The parts of the package whose tests have another name."""
+
+
+def changed_files(root: Path, commit: str) -> list[Path]:
+    """Return the files that differ from a commit, new and deleted ones included."""
+    edited = ["git", "diff", "-z", "--name-only", "--no-renames", commit, "--"]
+    new = ["git", "ls-files", "-z", "--others", "--exclude-standard"]
+    listing = "".join(subprocess.check_output(command, cwd=root, encoding="utf-8") for command in (edited, new))
+    return [Path(name) for name in listing.split("\0") if name]
+
+
+def tests_for(root: Path, files: Iterable[Path]) -> list[Path]:
+    """Return the files and folders of tests for some files; none of them lies inside another."""
+    found = {test for file in files for test in _tests_of(root, file) if (root / test).exists()}
+    return sorted(test for test in found if found.isdisjoint(test.parents))
+
+
+def _tests_of(root: Path, file: Path) -> list[Path]:
+    if file.is_relative_to(_PACKAGE):
+        return [_mirror(root, file)]
+    if file.is_relative_to(_TESTS) and file.match("test_*.py"):
+        return [file]
+    if file.name == "conftest.py":
+        return [file.parent]
+    if file.suffix == ".md":
+        return [_TESTS / "docs"]
+    return _tests_naming(root, file)
+
+
+def _mirror(root: Path, source: Path) -> Path:
+    """Return the tests of a source file's package, or else of the nearest package around it."""
+    first, *others = source.relative_to(_PACKAGE).with_suffix("").parts
+    if (root / _TESTS / f"test_{first}.py").exists():
+        return _TESTS / f"test_{first}.py"
+    mirrored = _TESTS.joinpath(_ELSEWHERE.get(first, first), *others)
+    return next(folder for folder in (mirrored, *mirrored.parents) if (root / folder).is_dir())
+
+
+def _tests_naming(root: Path, file: Path) -> list[Path]:
+    """Return the test files that have a file's path in their text, or import it."""
+    package = ".".join(file.parent.parts)
+    names = (file.as_posix(), f"{package}.{file.stem}", f"from {package} import {file.stem}")
+    texts = {test: test.read_text(encoding="utf-8") for test in (root / _TESTS).rglob("test_*.py")}
+    return [test.relative_to(root) for test, text in texts.items() if any(name in text for name in names)]
+
+
+def main() -> None:
+    """Print the tests on one line."""
+    parser = argparse.ArgumentParser(prog="python -m scripts.changed_tests", description=__doc__)
+    parser.add_argument("commit", nargs="?", default="HEAD")
+    options = parser.parse_args()
+    try:
+        tests = tests_for(ROOT, changed_files(ROOT, options.commit))
+    except subprocess.CalledProcessError:
+        parser.error(f"SINCE must be a commit, got {options.commit!r}")
+    print(f"Tests for what has changed since {options.commit}:", *(tests or ["none"]), file=sys.stderr)
+    print(*(test.as_posix() for test in tests))
+
+
+if __name__ == "__main__":
+    main()
