@@ -20,6 +20,7 @@ class Fault:
     loads_model: bool = True  # or else it trains the run's first model
     weights: Callable[[Tensor, Tensor], Tensor] = lambda old, new: new  # what it returns for a trained array
     doubles_first: bool = False  # whether its first update is twice as long
+    is_steady: bool = False  # whether each array's update stays as long as its first
 
 
 def _reversed_threefold(old: Tensor, new: Tensor) -> Tensor:
@@ -43,4 +44,5 @@ FAULTS = {
     # These attacks try to pass for a new site.
     "erasing": Fault(weights=lambda old, new: 0.8 * old),
     "posing": Fault(weights=_reversed_threefold, doubles_first=True),
+    "steady": Fault(weights=_reversed_threefold, is_steady=True),
 }

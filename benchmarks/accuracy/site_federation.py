@@ -72,6 +72,7 @@ class SiteFederation:
     def __post_init__(self) -> None:
         logging.getLogger("flwr").setLevel(logging.CRITICAL)
         self.initial = self.arrays()
+        self._first_lengths: dict[tuple[int, str], Tensor] = {}
         self._classes = 1 + max(int(site.labels.max()) for site in self.sites)
 
     def arrays(self) -> ArrayRecord:
@@ -121,10 +122,14 @@ class SiteFederation:
             self.network.load_state_dict(self.initial.to_torch_state_dict())
         before = [parameter.detach().clone() for parameter in self.network.parameters()]
         self.trainings[number].fit(self.network, inputs, labels, fault.rate)
-        for parameter, old in zip(self.network.parameters(), before, strict=True):
+        for (name, parameter), old in zip(self.network.named_parameters(), before, strict=True):
             parameter.data = fault.weights(old, parameter.data)
             if fault.doubles_first and _round_of(message) == self.onset:
                 parameter.data += parameter.data - old
+            if fault.is_steady:
+                length = (parameter.data - old).norm()
+                first_length = self._first_lengths.setdefault((number, name), length)
+                parameter.data = old.lerp(parameter.data, (first_length / length).nan_to_num(posinf=0))
         metrics = MetricRecord({"num-examples": len(labels)})
         return Message(RecordDict({"arrays": self.arrays(), "metrics": metrics}), reply_to=message)
 
