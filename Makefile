@@ -64,7 +64,8 @@ lint: $(READY) ## Check style, format and the direction of imports
 
 test-changed: $(READY) ## Run the quick tests for the files that differ from HEAD, or from SINCE; SLOW=1 adds the slow ones
 	@tests=$$($(BIN)/python -m scripts.changed_tests $(SINCE)) || exit; \
-		[ -z "$$tests" ] || $(BIN)/python $(PYTEST) $$tests || [ $$? = $(NO_TESTS) ]
+		[ -z "$$tests" ] || $(BIN)/python $(PYTEST) $$tests || \
+		{ [ $$? = $(NO_TESTS) ] && $(MAKE) --no-print-directory test-slow TESTS="$$tests"; }
 
 check: test-site lint types test-ulps test-deployment ## Run what CI runs, except the tests on the oldest Flower and the newest Python
 	@$(MAKE) --no-print-directory test SLOW=1
