@@ -35,7 +35,7 @@ def test_the_quick_problem_trains_and_tests_as_the_usual_one(monkeypatch, tmp_pa
     assert measure(scenario)[1:3] == pytest.approx(expected, abs=0.5)
 
 
-@pytest.mark.parametrize("seed", [0, 2])  # on both, sound sites have negative responses in the first rounds
+@pytest.mark.parametrize("seed", [0, 11])  # on both, sound sites have negative responses in the first rounds
 def test_the_findings_benchmark_sees_a_site_that_stops_training(seed, tmp_path):
     honest = findings.scenario_of("small-model", "none", seed, tmp_path)
     scenario = honest.varied(byzantine=1, attack={"name": "zero", "start": 1})

@@ -117,7 +117,7 @@ class Response(Stage):
     ``tolerance``. On a plateau, or while a learning rate warms up, that is lower. The node returns when its later responses
     have paid back its *debt*, or when the usual one is no longer positive. That affects at most t nodes. A sound node can be
     dropped for a few rounds by chance, above all near a plateau. So a drop counts towards the finding "climbs" only while the
-    usual response is above ``tolerance``, and the debt above that.
+    usual response is above twice the tolerance, and the debt above that.
 
     It reads the same secret sample of up to 32,768 coordinates in every round, and thins that out as more nodes reply. The
     means take at most 4 MiB, for up to 2,048 nodes, and a server also keeps those of the round before. A late reply has no
@@ -186,7 +186,7 @@ class Response(Stage):
         if not debts:
             return survivors
         excused = survivors.note(ExcusedDrops) or ExcusedDrops()
-        excused = excused.including([node for node, debt in debts.items() if not self.tolerance < usual < debt])
+        excused = excused.including([node for node, debt in debts.items() if not 2 * self.tolerance < usual < debt])
         return survivors.weighted(dict.fromkeys(debts, 0.0), self.name).with_note(excused)
 
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
