@@ -6,7 +6,7 @@ import pytest
 from flwr_robustcomp import QuorumError
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_6
 from tests.releases import stored, uneven
-from tests.releases.conftest import BESIDE, FILTERS_OF_V3, HERE, V1, V2, V2_TRIAL, V3, V4, V5, V6, sample_since, sampled
+from tests.releases.conftest import BESIDE, FILTERS_OF_V3, HERE, V1, V2, V2_TRIAL, V3, V4, V5, V6, sample_since
 
 pytestmark = [*BESIDE, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -52,72 +52,72 @@ def distance(ours, theirs):
     return np.linalg.norm(ours - theirs) / np.linalg.norm(theirs)
 
 
-STEPS = [
-    case("stages", V6, [], [STAGES_OF_V6], faults=FAILING | LONG),
-    case("sampling", V6, [DENSE], [STAGES_OF_V6], strategy="Sampling"),
-    case("stages", V5, [], [STAGES_OF_V5], faults=FAILING | LONG),
-    case("sampling", V5, [DENSE], [STAGES_OF_V5], strategy="Sampling"),
-    case("root", V5, [], [ROOTED_STAGES_OF_V5], root=0.4, faults=FAILING | LONG),
-    case("sampling", V4, [DENSE], [STAGES_OF_V4], strategy="Sampling"),
-    case("root", V4, [], [FL_TRUST], root=0.4, faults=FAILING | LONG),
-    case("root and optimiser", V4, [DENSE], [FL_TRUST], root=0.4, strategy="FedAdam"),
-    case("stages", V3, [], [EXACT, STAGES], faults=FAILING),
-    case("six nodes", V3, [DENSE], [STAGES], nodes=6),
-    case("idle nodes", V3, [], [EXACT, STAGES], faults={"idle": [ALWAYS[2:], [2]]}),
-    case("roster", V3, [], [EXACT, STAGES], roster=DECLARED),
-    case("optimiser", V3, [], [EXACT, STAGES], strategy="FedAdam"),
-    case("own mean", V3, [DENSE], [STAGES], strategy="Reading"),
-    case("metrics function", V3, [IDENTITY], [STAGES], strategy="Damped"),
-    case("rounded zeros", V3, [QSGD, NAMED_STAGES], [STAGES]),
-    case("first model", V3, [], [EXACT], strategy="FedMedian"),
-    case("drive", V3, [DRIVE], [RECIPE], faults=FAILING),
-    case("top-k", V3, [TOP_K], [RECIPE], faults=FAILING),
-    case(
-        "quarantine",
-        V3,
-        [IDENTITY, RECIPE, TRIM],
-        ["policy.quarantine_after = 3"],
-        faults={"malformed": [[3], [1, 2, 3]]},
-        rounds=4,
-    ),
-    case("privacy", V3, [IDENTITY], ["policy.quorum = 1.0"], strategy="private", faults={"failing": [[3], [2]]}),
-    case("drive", V2_TRIAL, [TRIM], [RECIPE, DRIVE], faults=FAILING),
-    case("identity", V2_TRIAL, [IDENTITY], [RECIPE]),
-    case("median", V2_TRIAL, ['strategy.rule = "median"'], [DRIVE]),
-    case("zeros", V2, [], [RECIPE, NON_ZEROS]),
-    case("screen", V2, ["strategy.trim = 0"], [RECIPE, NON_ZEROS, "strategy.length_screen = 5"], faults=LONG),
-    case("feedback", V1, [THRESHOLD, 'compressor = { name = "top-k", k = 999 }'], [NO_FEEDBACK]),
-    case(
-        "filters",
-        V1,
-        [IDENTITY, 'strategy = "robust-compressed"'],
-        ['strategy = { trim = 0, filters = "spectral", length_screen = 0 }'],
-        faults=LONG,
-    ),
-    *(
+@pytest.mark.parametrize(
+    ("name", "lines", "steps", "options"),
+    [
+        case("stages", V6, [], [STAGES_OF_V6], faults=FAILING | LONG),
+        case("sampling", V6, [DENSE], [STAGES_OF_V6], strategy="Sampling"),
+        case("stages", V5, [], [STAGES_OF_V5], faults=FAILING | LONG),
+        case("sampling", V5, [DENSE], [STAGES_OF_V5], strategy="Sampling"),
+        case("root", V5, [], [ROOTED_STAGES_OF_V5], root=0.4, faults=FAILING | LONG),
+        case("sampling", V4, [DENSE], [STAGES_OF_V4], strategy="Sampling"),
+        case("root", V4, [], [FL_TRUST], root=0.4, faults=FAILING | LONG),
+        case("root and optimiser", V4, [DENSE], [FL_TRUST], root=0.4, strategy="FedAdam"),
+        case("stages", V3, [], [EXACT, STAGES], faults=FAILING),
+        case("six nodes", V3, [DENSE], [STAGES], nodes=6),
+        case("idle nodes", V3, [], [EXACT, STAGES], faults={"idle": [ALWAYS[2:], [2]]}),
+        case("roster", V3, [], [EXACT, STAGES], roster=DECLARED),
+        case("optimiser", V3, [], [EXACT, STAGES], strategy="FedAdam"),
+        case("own mean", V3, [DENSE], [STAGES], strategy="Reading"),
+        case("metrics function", V3, [IDENTITY], [STAGES], strategy="Damped"),
+        case("rounded zeros", V3, [QSGD, NAMED_STAGES], [STAGES]),
+        case("first model", V3, [], [EXACT], strategy="FedMedian"),
+        case("drive", V3, [DRIVE], [RECIPE], faults=FAILING),
+        case("top-k", V3, [TOP_K], [RECIPE], faults=FAILING),
         case(
-            name,
+            "quarantine",
+            V3,
+            [IDENTITY, RECIPE, TRIM],
+            ["policy.quarantine_after = 3"],
+            faults={"malformed": [[3], [1, 2, 3]]},
+            rounds=4,
+        ),
+        case("privacy", V3, [IDENTITY], ["policy.quorum = 1.0"], strategy="private", faults={"failing": [[3], [2]]}),
+        case("drive", V2_TRIAL, [TRIM], [RECIPE, DRIVE], faults=FAILING),
+        case("identity", V2_TRIAL, [IDENTITY], [RECIPE]),
+        case("median", V2_TRIAL, ['strategy.rule = "median"'], [DRIVE]),
+        case("zeros", V2, [], [RECIPE, NON_ZEROS]),
+        case("screen", V2, ["strategy.trim = 0"], [RECIPE, NON_ZEROS, "strategy.length_screen = 5"], faults=LONG),
+        case("feedback", V1, [THRESHOLD, 'compressor = { name = "top-k", k = 999 }'], [NO_FEEDBACK]),
+        case(
+            "filters",
             V1,
-            [THRESHOLD, f'compressor = "{name}"'],
-            [NO_FEEDBACK, f'compressor = {{ name = "{name}", {former} }}'],
-            faults=FAILING | {"headless": [ALWAYS, ALWAYS]},
-        )
-        for name, former in [
-            ("qsgd", "levels = 16, contraction = true, bucket = 0"),
-            ("tern-grad", "contraction = true, bucket = 0"),
-            ("l1-sign", "plus_zero = true"),
-        ]
-    ),
-    case(
-        "draws",
-        V1,
-        [THRESHOLD, 'compressor.name = "random-k"', "compressor.k = 999"],
-        [NO_FEEDBACK, "compressor.legacy_draws = true"],
-    ),
-]
-
-
-@pytest.mark.parametrize(("name", "lines", "steps", "options"), sampled(STEPS))
+            [IDENTITY, 'strategy = "robust-compressed"'],
+            ['strategy = { trim = 0, filters = "spectral", length_screen = 0 }'],
+            faults=LONG,
+        ),
+        *(
+            case(
+                name,
+                V1,
+                [THRESHOLD, f'compressor = "{name}"'],
+                [NO_FEEDBACK, f'compressor = {{ name = "{name}", {former} }}'],
+                faults=FAILING | {"headless": [ALWAYS, ALWAYS]},
+            )
+            for name, former in [
+                ("qsgd", "levels = 16, contraction = true, bucket = 0"),
+                ("tern-grad", "contraction = true, bucket = 0"),
+                ("l1-sign", "plus_zero = true"),
+            ]
+        ),
+        case(
+            "draws",
+            V1,
+            [THRESHOLD, 'compressor.name = "random-k"', "compressor.k = 999"],
+            [NO_FEEDBACK, "compressor.legacy_draws = true"],
+        ),
+    ],
+)
 def test_the_steps_give_the_former_model_and_the_last_is_needed(running, name, lines, steps, options):
     changelog = (HERE.parents[1] / "CHANGELOG.md").read_text("utf-8")
     assert all(f"`{step}`" in changelog for step in steps)
@@ -173,33 +173,33 @@ def test_a_private_run_outlasts_a_failing_node_unless_the_quorum_needs_it(runnin
         now([*lines, "policy.quorum = 1.0"], **options)
 
 
-CHECKPOINTS = [
-    *(case("default", name, [], faults=FAILING) for name in sample_since(V6)),
-    *(case("root", name, [], root=0.4) for name in sample_since(V6)),
-    case("default", V5, [], faults=FAILING),
-    case("sampling", V5, [DENSE], strategy="Sampling"),
-    case("sparse", V5, [DENSE, TOP_K]),
-    case("root", V5, [], root=0.4),
-    case("default", V4, [], faults=FAILING),
-    case("sampling", V4, [DENSE], strategy="Sampling"),
-    case("named stages", V4, [DENSE, NAMED_STAGES, EXAMPLES]),
-    case("own mean", V4, [], strategy="Reading"),
-    case("optimiser", V4, [], strategy="FedAdam"),
-    case("privacy", V4, [], strategy="private", faults=FAILING),
-    case("default", V3, []),
-    case("named stages", V3, [DENSE, NAMED_STAGES, EXAMPLES], faults=FAILING),
-    case("optimiser", V3, [DENSE], strategy="FedAdam", faults=FAILING | LONG),
-    case("own mean", V3, [], strategy="Reading"),
-    case("rule", V3, [], strategy="MultiKrum"),
-    case("privacy", V3, [], strategy="private"),
-    case("drive", V3, [DRIVE], faults=FAILING),
-    case("sizes", V2_TRIAL, [EXAMPLES, TRIM], faults=FAILING),
-    case("rule", V2_TRIAL, [], strategy="FedMedian"),
-    case("default", V2, []),
-]
-
-
-@pytest.mark.parametrize(("name", "lines", "options"), sampled(CHECKPOINTS))
+@pytest.mark.parametrize(
+    ("name", "lines", "options"),
+    [
+        *(case("default", name, [], faults=FAILING) for name in sample_since(V6)),
+        *(case("root", name, [], root=0.4) for name in sample_since(V6)),
+        case("default", V5, [], faults=FAILING),
+        case("sampling", V5, [DENSE], strategy="Sampling"),
+        case("sparse", V5, [DENSE, TOP_K]),
+        case("root", V5, [], root=0.4),
+        case("default", V4, [], faults=FAILING),
+        case("sampling", V4, [DENSE], strategy="Sampling"),
+        case("named stages", V4, [DENSE, NAMED_STAGES, EXAMPLES]),
+        case("own mean", V4, [], strategy="Reading"),
+        case("optimiser", V4, [], strategy="FedAdam"),
+        case("privacy", V4, [], strategy="private", faults=FAILING),
+        case("default", V3, []),
+        case("named stages", V3, [DENSE, NAMED_STAGES, EXAMPLES], faults=FAILING),
+        case("optimiser", V3, [DENSE], strategy="FedAdam", faults=FAILING | LONG),
+        case("own mean", V3, [], strategy="Reading"),
+        case("rule", V3, [], strategy="MultiKrum"),
+        case("privacy", V3, [], strategy="private"),
+        case("drive", V3, [DRIVE], faults=FAILING),
+        case("sizes", V2_TRIAL, [EXAMPLES, TRIM], faults=FAILING),
+        case("rule", V2_TRIAL, [], strategy="FedMedian"),
+        case("default", V2, []),
+    ],
+)
 def test_a_checkpoint_ends_where_the_release_ends_even_if_it_stops_again(running, name, lines, options, tmp_path):
     then(running(name), lines, rounds=1, checkpoint=str(tmp_path), **options)
     for rounds in (2, 3):
