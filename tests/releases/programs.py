@@ -634,3 +634,59 @@ def drawing_attack(*, own_generator=False):
     source = np.random.RandomState() if own_generator else np.random
     source.seed(5)
     return _attacked_by(lambda x: x * source.uniform(-1, 1))
+
+
+def fixed_rate(key="bits"):
+    """Return whether a layer that is made of its own steps still travels below one bit in the last round."""
+    table = f"{key} = 0.25"
+    model = {"w": _noise(0, shape=(256, 512)).astype(np.float32)}
+
+    def fit(model, node):
+        return {"w": (0.9 * model["w"] + 0.1 * _noise(2, node, shape=model["w"].shape)).astype(np.float32)}
+
+    strategy = _strategy(table)
+    strategy.start(_grid(table, _app(fit)), _record(model), 3)
+    return 8 * strategy.reports[-1].bytes_received < NODES * model["w"].size
+
+
+def reversing_site(table="", checkpoint=None, rounds=6):
+    """Return whether a site that reverses its update has weight at the end. Each site has an optimum of its own."""
+
+    def fit(model, node):
+        gradient = model["w"] - _noise(4, node, shape=model["w"].shape)
+        return {"w": model["w"] - (0.1 if node else -0.1) * gradient}
+
+    table = f'compressor = "identity"\nstrategy.seed = 0\n{table}'
+    strategy = _strategy(table)
+    runner = ours.Checkpointed(strategy, checkpoint) if checkpoint else strategy
+    runner.start(_grid(table, _app(fit)), _record({"w": np.zeros(2000)}), rounds)
+    return len(strategy.reports[-1].trimmed) == 0
+
+
+def aggregated_new_site(*, whole_models=False):
+    """Return the weight of a site with long updates on a trained model, where the other sites have label skew."""
+    angles = np.linspace(0, 2 * np.pi, 10, endpoint=False)
+    lasting = np.c_[np.cos(angles), np.sin(angles)] @ _noise(7, shape=(2, 2000)) + 2 * _noise(5, shape=(10, 2000))
+    model = np.full(2000, 1000.0)
+    aggregate = ours.Aggregator(seed=0)
+    for round_ in range(4):
+        updates = lasting + _noise(6, round_, shape=lasting.shape)
+        updates[0] *= 2
+        if whole_models:
+            aggregate(model - updates, model=model)
+        else:
+            aggregate(updates)
+    return aggregate.weights[0]
+
+
+def drawing_callback(*, seeds_itself=False):
+    drawn = []
+
+    def on_round(*arguments):
+        if seeds_itself:
+            random.seed(5)
+        drawn.append(random.random())
+
+    random.seed(5)
+    _train(MEAN, on_round=on_round)
+    return drawn

@@ -53,6 +53,15 @@ def test_new_nodes_fold_for_an_older_server(running, other):
 
 
 @pytest.mark.parametrize("remote", [peer.NODES, 2], ids=["other clients", "mixed clients"])
+@pytest.mark.parametrize("other", sample_since(V8))
+def test_older_nodes_keep_their_fraction_of_a_bit_in_the_config_of_a_new_server(running, other, remote):
+    run = running(other).serve("bits = 0.25", remote, 12)
+    assert len(run["faults"]) <= 1 and all("overshoots" in fault for fault in run["faults"])
+    assert run["server"] < 0.25
+    assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
+
+
+@pytest.mark.parametrize("remote", [peer.NODES, 2], ids=["other clients", "mixed clients"])
 @pytest.mark.parametrize("other", sample_since(V2_TRIAL))
 def test_older_nodes_train_with_a_server_below_one_bit(running, other, remote):
     run = running(other).serve("", remote, 12, only_on_server='bits = "auto"')

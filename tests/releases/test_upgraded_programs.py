@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from tests.releases import programs
-from tests.releases.conftest import BESIDE, V1, V2, V2_TRIAL, V3, V4, V5, V6, V7, sample_since
+from tests.releases.conftest import BESIDE, V1, V2, V2_TRIAL, V3, V4, V5, V6, V7, V8, sample_since
 from tests.releases.test_beside_releases import STAGES_OF_V4
 from tests.strategies.defence.test_new_site import OF_0_7
 
@@ -23,6 +23,10 @@ def case(release, program, step, **options):
 @pytest.mark.parametrize(
     ("name", "program", "options", "step"),
     [
+        case(V8, "fixed_rate", {"key": "compressor.bits"}),
+        case(V8, "reversing_site", {"table": "strategy.stages.response = false"}),
+        case(V8, "aggregated_new_site", {"whole_models": True}),
+        case(V8, "drawing_callback", {"seeds_itself": True}),
         case(V7, "new_site", {"table": f'strategy.stages.leniency = "{OF_0_7}"'}),
         case(V7, "silent_attack", {"nan": True}),
         case(V7, "drawing_attack", {"own_generator": True}),
@@ -102,9 +106,16 @@ def test_a_resumed_run_takes_the_step_for_frozen_arrays(running, step, tmp_path)
     assert programs.run("frozen_array", {"checkpoint": tmp_path} | step) is bool(step)
 
 
-def test_0_7_0_goes_on_from_a_copy_of_its_checkpoints_but_not_from_ours(running, tmp_path):
+@pytest.mark.parametrize("step", ["", 'strategy.stages.response = "response"'], ids=["as it was", "with the step"])
+def test_a_resumed_run_takes_the_step_for_the_response(running, step, tmp_path):
+    running(V8).call("run_program", "reversing_site", {"checkpoint": str(tmp_path), "rounds": 2})
+    assert programs.run("reversing_site", {"checkpoint": tmp_path, "table": step, "rounds": 8}) is not bool(step)
+
+
+@pytest.mark.parametrize("name", [V7, V8])
+def test_a_release_goes_on_from_a_copy_of_its_checkpoints_but_not_from_ours(running, name, tmp_path):
     def as_released(folder, **options):
-        return running(V7).call("run_program", "rooted", {"checkpoint": str(tmp_path / folder), **options})
+        return running(name).call("run_program", "rooted", {"checkpoint": str(tmp_path / folder), **options})
 
     as_released("run", rounds=1)
     shutil.copytree(tmp_path / "run", tmp_path / "copy")
