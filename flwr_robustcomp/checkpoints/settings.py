@@ -73,17 +73,33 @@ def differences(stored: Mapping[str, Any], current: Mapping[str, Any], prefix: s
     for key in sorted(stored.keys() & current.keys()):
         before = stored[key]
         now = current[key]
+        if _are_as_many_tables(before, now):
+            before, now = ({str(index): table for index, table in enumerate(tables)} for tables in (before, now))
         if isinstance(before, Mapping) and isinstance(now, Mapping):
             lines += differences(before, now, f"{prefix}{key}.")
         elif (before or None) != (now or None):  # 0 stands for None in TOML
-            lines.append(printable(f"{prefix}{key} = {before!r} (now {now!r})"))
+            lines.append(f"{printable(prefix + key)} = {printable(repr(before))} (now {printable(repr(now))})")
     return lines
+
+
+def _are_as_many_tables(first: object, second: object) -> bool:
+    if not (isinstance(first, list) and isinstance(second, list)):
+        return False
+    return len(first) == len(second) and all(isinstance(entry, Mapping) for entry in first + second)
+
+
+def _with_fixed_rate(stored: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the settings with ``compressor.adaptive``, which releases before 0.9.0 lack because their bits were fixed."""
+    compressor = stored.get("compressor")
+    if not isinstance(compressor, Mapping):
+        return stored
+    return {**stored, "compressor": {"adaptive": False, **compressor}}
 
 
 def warn_of_changes(stored: Mapping[str, Any] | Release, current: Mapping[str, Any]) -> None:
     """Warn of settings that differ from the checkpoint's. For old checkpoints, ``stored`` is the release that wrote them."""
     if not isinstance(stored, str):
-        changes = differences(stored, current)
+        changes = differences(_with_fixed_rate(stored), current)
         if changes:
             LOG.warning("The run resumes with other settings than its checkpoint's: %s", ", ".join(changes))
     elif "strategy" not in current["app"]:  # a scenario has taken over the former defaults

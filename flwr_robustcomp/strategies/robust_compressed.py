@@ -404,7 +404,8 @@ class RobustCompressed(CompressedStrategy):
         self._chain, self._states = self._chain.load(state, self._facts())
         self._before_round = None
         if self._chain.names != configured:
-            LOG.warning("The checkpoint's run began with the filters %s, and goes on with them", self._chain.names)
+            changed = " and with the changes in `stages`" if self._chain.stage_changes else ""
+            LOG.warning("The checkpoint's run began with the filters %s, and goes on with them%s", self._chain.names, changed)
         self.memory = memory
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:

@@ -663,6 +663,10 @@ def reversing_site(table="", checkpoint=None, rounds=6):
     return len(strategy.reports[-1].trimmed) == 0
 
 
+def resumable(table, checkpoint, rounds):
+    ours.Checkpointed(_strategy(table), checkpoint).start(_grid(table), _record(LARGE), rounds)
+
+
 def aggregated_new_site(*, whole_models=False):
     """Return the weight of a site with long updates on a trained model, where the other sites have label skew."""
     angles = np.linspace(0, 2 * np.pi, 10, endpoint=False)

@@ -112,6 +112,22 @@ def test_a_resumed_run_takes_the_step_for_the_response(running, step, tmp_path):
     assert programs.run("reversing_site", {"checkpoint": tmp_path, "table": step, "rounds": 8}) is not bool(step)
 
 
+@pytest.mark.parametrize(
+    ("name", "then", "now", "told"),
+    [
+        *((name, "", "", []) for name in sample_since(V6)),
+        (V8, "bits = 0.25", "compressor.bits = 0.25", []),
+        (V8, "bits = 0.25", "bits = 0.25", ["compressor.adaptive = False (now True)"]),
+        (V8, "", 'strategy.stages.response = "response"', ["+response')"]),
+    ],
+)
+def test_a_resumed_run_is_told_what_differs_and_nothing_else(running, name, then, now, told, tmp_path, caplog):
+    running(name).call("run_program", "resumable", {"table": then, "checkpoint": str(tmp_path), "rounds": 1})
+    programs.run("resumable", {"table": now, "checkpoint": tmp_path, "rounds": 2})
+    assert caplog.text.count("(now ") == len(told)
+    assert all(change in caplog.text for change in told)
+
+
 @pytest.mark.parametrize("name", [V7, V8])
 def test_a_release_goes_on_from_a_copy_of_its_checkpoints_but_not_from_ours(running, name, tmp_path):
     def as_released(folder, **options):

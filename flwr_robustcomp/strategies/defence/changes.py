@@ -42,7 +42,8 @@ def with_changes(stages: Sequence[Stage], changes: StageChanges) -> list[Stage]:
         elif isinstance(change, Mapping) and "name" in change:
             by_name[name] = _built(field, change)
         elif name not in by_name and name in _OF_DEFAULTS and isinstance(change, bool):
-            LOG.info("%s changes nothing, because this chain lacks that stage", field)
+            remedy = f'; set it to "{name}" to add it' if change else ""
+            LOG.info("%s changes nothing, because this chain lacks that stage%s", field, remedy)
         elif name not in by_name:
             known = ", ".join(by_name) or "none"
             raise UnknownKeyError(f"{field} is no stage of this chain, which has: {known}{did_you_mean(name, by_name)}")

@@ -204,3 +204,9 @@ def test_a_declared_default_stage_blocks_no_chain_that_lacks_it(declared, caplog
     assert "leniency" not in [stage.name for stage in strategy.clipping]
     Aggregator(stages={"catch-up": declared})
     assert "stages.leniency" in caplog.text and "stages.catch-up" in caplog.text
+    assert ('"leniency"' in caplog.text) == declared
+
+
+def test_a_stage_that_the_chain_lacks_is_added_by_its_name():
+    strategy = RobustCompressed(compressor=Arraywise(), strict=True, stages={"leniency": "leniency"})
+    assert "leniency" in [stage.name for stage in strategy.clipping]
