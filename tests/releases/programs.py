@@ -688,9 +688,9 @@ def drawing_callback(*, seeds_itself=False):
 
     def on_round(*arguments):
         if seeds_itself:
-            random.seed(5)
-        drawn.append(random.random())
+            torch.manual_seed(5)
+        drawn.append(torch.rand(1).item())
 
-    random.seed(5)
+    torch.manual_seed(5)
     _train(MEAN, on_round=on_round)
     return drawn
