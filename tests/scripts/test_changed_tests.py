@@ -1,5 +1,6 @@
 """Which tests `make test-changed` runs."""
 
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -40,6 +41,7 @@ def test_a_folder_stands_for_the_tests_inside_it():
     assert chosen("tests/wire/test_wire.py", "flwr_robustcomp/wire/packed.py") == ["tests/wire"]
 
 
+@pytest.mark.skipif(shutil.which("git") is None, reason="git is not installed")
 def test_edited_staged_deleted_and_new_files_count_and_ignored_ones_do_not(tmp_path):
     def git(*arguments):
         subprocess.run(["git", "-c", "user.name=T", "-c", "user.email=t@example.org", *arguments], cwd=tmp_path, check=True)
