@@ -1,11 +1,10 @@
 """Bytes and time of a whole deployed run of ResNet-18 below one bit, with and without the pretrained weights on the nodes.
 
-The deployment is that of links.py. Runs that --out already has are skipped, and --only selects by RECIPE/MBIT.
+The deployment is that of links.py. Runs that --out already has are skipped, and --only selects by recipe.
 """
 
 from __future__ import annotations
 
-import math
 import re
 from typing import Any
 
@@ -14,37 +13,28 @@ from benchmarks.pretrained.apps import append_run, parse_options, read_runs
 from benchmarks.pretrained.links import APP, SCHEDULE, measure
 from benchmarks.pretrained.training import FIRST_SEED
 
+_AUTO = {"robustcomp.bits": "auto"}
 _HELD = {"robustcomp.downlink.initial_arrays": "resnet_app.client_app:initial_arrays"}
 
-RECIPES: dict[str, dict[str, Any]] = {
-    "fedavg": {},
-    "two-bits": {},
-    "sent": {"robustcomp.compressor.bits": 0.125},
-    "held": {"robustcomp.compressor.bits": 0.125, **_HELD},
-    "held-sixteenth": {"robustcomp.compressor.bits": 0.0625, **_HELD},
-}
+RECIPES: dict[str, dict[str, Any]] = {"fedavg": {}, "two-bits": {}, "auto": _AUTO, "held-auto": _AUTO | _HELD}
 """FedAvg runs on flower-supernode, and the others on robustcomp supernode."""
 
-LINKS = {10: ("fedavg", "held", "sent"), 1: ("two-bits", "held", "sent", "held-sixteenth"), None: ("held",)}
-"""The recipes for each rate in Mbit/s, or for no limit."""
+MBIT, FEDAVG_MBIT = 1, 10
+"""FedAvg gives only its bytes and its accuracy, since it would take over an hour and a half on the slower link."""
 
 
 def main() -> None:
     """Measure the missing runs, and print them."""
     options = parse_options("whole_run", __doc__)
     config = APP.run_config(options.data) | SCHEDULE | {"seed": FIRST_SEED, "timed-rounds": SCHEDULE["num-server-rounds"]}
-    for mbit, recipes in LINKS.items():
-        for recipe in recipes:
-            name = f"{recipe}/{mbit or 'unlimited'}"
-            if not re.search(options.only, name):
-                continue
-            case = {"recipe": recipe, "mbit": mbit}
-            if not read_runs(options.out, **case):
-                supernode = "flower" if recipe == "fedavg" else "robustcomp"
-                measured = measure(config | RECIPES[recipe], recipe, supernode, mbit or math.inf)
-                append_run(options.out, case | {"machine": describe()} | measured)
-            for run in read_runs(options.out, **case):
-                _show(name, run)
+    for recipe, settings in RECIPES.items():
+        if not re.search(options.only, recipe):
+            continue
+        supernode, mbit = ("flower", FEDAVG_MBIT) if recipe == "fedavg" else ("robustcomp", MBIT)
+        case = {"recipe": recipe, "mbit": mbit}
+        if not read_runs(options.out, **case):
+            append_run(options.out, case | {"machine": describe()} | measure(config | settings, recipe, supernode, mbit))
+        _show(recipe, read_runs(options.out, **case)[0])
 
 
 def _show(name: str, run: dict[str, Any]) -> None:
