@@ -1,7 +1,7 @@
 """The quality and the bytes below two bits: on apps of many kinds, under attack, and beside NNCodec.
 
-Runs that --out already has are skipped. --only also matches APP/attacks and mlp/nncodec-tuning.
-The servers nncodec-STEP-THRESHOLD need NNCodec (nncodec_peer.py).
+Runs that --out already has are skipped. --only also matches APP/attacks and APP/tuning.
+The servers nncodec-STEP-THRESHOLD[-MOMENTUM] need NNCodec (nncodec_peer.py).
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ SETUPS = {
     "trained-recommender": Setup(),
     "lstm": Setup(steps=10),
     "small-transformer": Setup(steps=10),
-    "mlp": Setup((*SERVERS, "longer-4", "fed-trimmed-avg", "undefended-auto", "nncodec-3-0", "nncodec-12-0")),
+    "mlp": Setup((*SERVERS, "longer-4", "fed-trimmed-avg", "fedavgm-0.8", "nncodec-6-0-0.8")),
     "cnn": Setup(),
-    "resnet18": Setup((*SERVERS, "nncodec-5-0"), seeds=1),
+    "resnet18": Setup((*SERVERS, "nncodec-1-0", "nncodec-3-0"), seeds=1),
     "minilm": Setup((*SERVERS, "longer-4"), seeds=1),
     "distilgpt2": Setup(seeds=1),
     "keras-cnn": Setup(steps=10),
@@ -56,8 +56,15 @@ SETUPS = {
     "devices": Setup((*BASELINES, "auto", "fed-trimmed-avg", "held-auto")),
 }
 
-NNCODEC_SETTINGS = ("3-0", "4-0", "12-0", "3-2", "2-2.5", "1-3")
-"""The steps and thresholds among which NNCodec's are chosen, on seed 0."""
+PEER_TUNING = {
+    "mlp": (
+        *(f"fedavgm-{momentum}" for momentum in (0.5, 0.7, 0.8, 0.9)),
+        *(f"nncodec-{setting}" for setting in ("3-0", "3-2", "2-2.5", "1-3")),
+        *(f"nncodec-{step}-0-0.8" for step in (3, 6, 12)),
+    ),
+    "resnet18": ("fedavg", "nncodec-2-0", "nncodec-3-0"),
+}
+"""The servers among which seed 0 chooses FedAvgM's momentum, and NNCodec's threshold and step."""
 
 ATTACKED = ("cnn", "resnet18")
 
@@ -132,9 +139,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for server in setup.servers:
             if re.search(options.only, f"{app}/{server}"):
                 _show(options, app, server, "none", _seeds(options, app))
-    if re.search(options.only, "mlp/nncodec-tuning"):
-        for setting in NNCODEC_SETTINGS:
-            _show(options, "mlp", f"nncodec-{setting}", "none", [0])
+    for app, servers in PEER_TUNING.items():
+        if re.search(options.only, f"{app}/tuning"):
+            for server in servers:
+                _show(options, app, server, "none", [0])
     for app in ATTACKED:
         if re.search(options.only, f"{app}/attacks"):
             _show_attacked(options, app)

@@ -17,7 +17,7 @@ from unittest import mock
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAvgM
 
 from flwr_robustcomp import Arraywise
 
@@ -34,15 +34,15 @@ def _library() -> tuple[Any, Any]:
     return nnc, sparsification["stats_based_sparsific_v2"]
 
 
-class NNCodecAvg(FedAvg):
-    """FedAvg whose updates and model changes pass through NNCodec, with error feedback in both directions and no defence.
+class NNCodecAvg(FedAvgM):
+    """FedAvgM whose updates and model changes pass through NNCodec, with error feedback in both directions and no defence.
 
     The quantiser's ``step`` is a multiple of the root mean square of the first difference in each direction. The sparsifier
     drops entries below ``threshold`` standard deviations. Running statistics and integers travel exactly, as ours do.
     """
 
-    def __init__(self, step: float, threshold: float, **options: Any) -> None:
-        super().__init__(**options)
+    def __init__(self, step: float, threshold: float, momentum: float = 0.0, **options: Any) -> None:
+        super().__init__(server_momentum=momentum, **options)
         self.step = step
         self.threshold = threshold
         self.fewer_bytes: list[float] = []
@@ -55,6 +55,7 @@ class NNCodecAvg(FedAvg):
 
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
         """Move the nodes' replica towards the model, and send it. The first model is dense."""
+        self.current_arrays = arrays  # the momentum moves the model, not the replica
         model = self._model = _values(arrays)
         if server_round == 1:
             self._replica = model

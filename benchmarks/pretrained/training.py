@@ -17,7 +17,7 @@ from unittest import mock
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.serverapp.strategy import FedAvg, FedTrimmedAvg, MultiKrum, Result
+from flwr.serverapp.strategy import FedAvg, FedAvgM, FedTrimmedAvg, MultiKrum, Result
 from torch import Tensor, nn
 from torch.optim.swa_utils import update_bn
 
@@ -73,7 +73,6 @@ PLUGIN: dict[str, dict[str, Any]] = {
     "strict": {"robustcomp.strategy.strict": True},
     **{f"bits-1/{n}": {"robustcomp.bits": 1 / n} for n in (2, 4, 8, 16, 32)},
     "held-auto": {"robustcomp.bits": "auto", "robustcomp.downlink.initial_arrays": "benchmarks.pretrained.tasks:initial_mlp"},
-    "undefended-auto": {"robustcomp.bits": "auto", "robustcomp.strategy.trim": 0},
     **COMPRESSORS,
     **{
         name: {f"robustcomp.strategy.{key}": value for key, value in variant.items()}
@@ -112,9 +111,11 @@ def prepare_process() -> None:
 
 
 def _constructor(server: str, config: dict[str, Any], nodes: int) -> Callable[..., Any]:
-    """Return the constructor of a server of `PLUGIN` or `FLOWER`, or of one named nncodec-STEP-THRESHOLD."""
+    """Return the constructor of a listed server, of fedavgm-MOMENTUM, or of nncodec-STEP-THRESHOLD[-MOMENTUM]."""
     if server in PLUGIN:
         return Settings.from_run_config(config).make_strategy
+    if server.startswith("fedavgm-"):
+        return partial(FedAvgM, server_momentum=float(server.removeprefix("fedavgm-")))
     if server.startswith("nncodec-"):
         return partial(NNCodecAvg, *map(float, server.split("-")[1:]))
     return FLOWER[server](nodes)
