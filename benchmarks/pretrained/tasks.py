@@ -29,6 +29,9 @@ class Task:
     Targets that are integers are classes, and the task then has an accuracy.
     ``stolen`` are the inputs and labels of the training examples that searching attackers hold. Under a backdoor,
     ``marked`` are the held-out examples with its trigger and its label, and ``clean`` the training examples without.
+
+    ``take_steps`` replaces the local training, and gets the round and its batches. ``score`` replaces the test on the
+    held-out examples, and returns a "loss" and perhaps an "accuracy".
     """
 
     model: nn.Module
@@ -44,6 +47,9 @@ class Task:
     batch: int = _BATCH
     fraction: float = 1.0  # of the nodes, which trains in a round
     loss: Callable[[Tensor, Tensor], Tensor] = functional.cross_entropy
+    take_steps: Callable[[int, Iterable[Any]], None] | None = None
+    score: Callable[[], dict[str, float]] | None = None
+    scored_rounds: int = 1  # the final metrics are the mean of this many last rounds
 
     def arrays(self) -> ArrayRecord:
         """Return what travels: everything but frozen parameters."""
@@ -75,11 +81,12 @@ class Task:
         """Take a step on each batch at the round's rate; return the new arrays, which the model keeps."""
         self.load(arrays)
         self.model.train()
-        optimiser = self.optimiser(self.model.parameters(), self.rates[server_round - 1], fused=True)
-        for batch in batches:
-            optimiser.zero_grad()
-            self.loss(*self.predict(batch)).backward()
-            optimiser.step()
+        if self.take_steps is None:
+            optimiser = self.optimiser(self.model.parameters(), self.rates[server_round - 1], fused=True)
+            for batch in batches:
+                descend(optimiser, self.loss(*self.predict(batch)))
+        else:
+            self.take_steps(server_round, batches)
         return self.arrays()
 
     @torch.no_grad()
@@ -87,7 +94,7 @@ class Task:
         """Test the server's model."""
         self.load(arrays)
         self.model.eval()
-        metrics = MetricRecord(self._test(self.held_out))
+        metrics = MetricRecord(self._test(self.held_out) if self.score is None else self.score())
         if self.marked is not None:
             metrics["success"] = self._test(self.marked)["accuracy"]
         return metrics
@@ -100,8 +107,26 @@ class Task:
         return metrics
 
 
+def descend(optimiser: torch.optim.Optimizer, loss: Tensor) -> None:
+    """Take one step on a batch's loss."""
+    optimiser.zero_grad()
+    loss.backward()
+    optimiser.step()
+
+
 def fashion(data: Path) -> tuple[Tensor, Tensor]:
     return APPS["resnet18"].module("task").load_data(str(data / "fashion-mnist"), train=True)
+
+
+def small_fashion(data: Path, count: int) -> tuple[Tensor, Tensor]:
+    """Return the first images of Fashion-MNIST at 14 x 14 pixels from 0 to 1, and their labels."""
+    images, labels = fashion(data)
+    return functional.avg_pool2d(images[:count] / 255, 2), labels[:count]
+
+
+def interleaved_shares(examples: int, nodes: int = 5) -> list[Any]:
+    """Deal the first examples to the nodes in turn, so that an example's number modulo ``nodes`` is its node."""
+    return [np.arange(node, examples, nodes) for node in range(nodes)]
 
 
 def equal_shares(examples: int, nodes: int = 5) -> list[Any]:
