@@ -1,6 +1,7 @@
 """The quality and the bytes below two bits: on apps of many kinds, under attack, and beside NNCodec.
 
-Runs that --out already has are skipped. --only also matches APP/attacks and APP/tuning.
+Runs that --out already has are skipped. --only also matches APP/attacks, APP/tuning, and kinds/APP/SERVER or blind/APP/SERVER
+for the apps of the package `kinds`.
 The servers nncodec-STEP-THRESHOLD[-MOMENTUM] need NNCodec (nncodec_peer.py).
 """
 
@@ -16,15 +17,18 @@ from typing import NamedTuple
 from benchmarks.pretrained.apps import option_parser, read_runs
 from benchmarks.pretrained.attacks import worst_attack
 from benchmarks.pretrained.bits_table import HEADER, Run, is_ruined, row
+from benchmarks.pretrained.kinds import BLIND_KINDS, TUNING_KINDS
 from benchmarks.pretrained.set_aside_tasks import SET_ASIDE_TASKS
 from benchmarks.pretrained.training import FIRST_SEED, STEPS, prepare_process, recorded
 
 TEST_EXAMPLES = 3000
 
 BASELINES = ("default", "fedavg")
-"""Two bits come first, since the other rows are compared with them."""
+"""The servers with which the other rows are compared."""
 
 SERVERS = (*BASELINES, "auto", "bits-1/4")
+
+KIND_SERVERS = (*BASELINES, "auto")
 
 
 class Setup(NamedTuple):
@@ -54,6 +58,21 @@ SETUPS = {
     "long-run": Setup(steps=10),
     "from-scratch": Setup(("default", "auto"), seeds=1),
     "devices": Setup((*BASELINES, "auto", "fed-trimmed-avg", "held-auto")),
+    "experts": Setup(KIND_SERVERS, steps=15),
+    "site-heads": Setup(KIND_SERVERS, steps=15),
+    "switch": Setup(KIND_SERVERS, steps=15),
+    "gan": Setup(KIND_SERVERS, steps=10),
+    "codebook": Setup(KIND_SERVERS, steps=15),
+    "fine-tuning": Setup(KIND_SERVERS, steps=4),
+    "layers-in-turn": Setup(KIND_SERVERS, steps=20),
+    "dqn": Setup(KIND_SERVERS, steps=15),
+    "fourier": Setup(KIND_SERVERS, steps=8),
+    "detection": Setup(KIND_SERVERS, steps=8),
+    "whisper": Setup(KIND_SERVERS, steps=4),
+    "prompt-tuning": Setup(KIND_SERVERS, steps=2),
+    "distillation": Setup(KIND_SERVERS, steps=20),
+    "weight-norm": Setup(KIND_SERVERS, steps=8),
+    "sampled-gan": Setup(KIND_SERVERS, steps=8),
 }
 
 PEER_TUNING = {
@@ -81,7 +100,20 @@ def _seeds(options: argparse.Namespace, app: str) -> Sequence[int]:
 def _may_measure(options: argparse.Namespace, app: str, server: str) -> bool:
     if options.no_measure:
         return False
-    return options.set_aside or app not in SET_ASIDE_TASKS or server in BASELINES
+    if options.set_aside:
+        return True
+    if app in BLIND_KINDS:
+        return server == "fedavg"
+    return app not in SET_ASIDE_TASKS or server in BASELINES
+
+
+def _full_name(app: str) -> str:
+    """Return an app's name with its group, so that --only can select the group."""
+    if app in TUNING_KINDS:
+        return f"kinds/{app}"
+    if app in BLIND_KINDS:
+        return f"blind/{app}"
+    return app
 
 
 def _finished_runs(options: argparse.Namespace, app: str, server: str, attack: str, seeds: Sequence[int]) -> list[Run]:
@@ -107,8 +139,21 @@ def _show(options: argparse.Namespace, app: str, server: str, attack: str, seeds
     if server != "default":
         baseline_attack = "none" if attack == "none" else WORST_AT_TWO_BITS
         baselines = _finished_runs(options, app, "default", baseline_attack, seeds)
-    label = f"{app} (set aside)" if app in SET_ASIDE_TASKS else app
-    print(row(label, runs, baselines), flush=True)
+    fedavg_runs = []
+    if server != "fedavg":
+        fedavg_runs = _finished_runs(options, app, "fedavg", attack, seeds)
+    label = f"{app} (set aside)" if app in SET_ASIDE_TASKS | BLIND_KINDS else app
+    print(row(label, runs, baselines, fedavg_runs), flush=True)
+
+
+def _show_honest(options: argparse.Namespace, app: str) -> None:
+    """Print the rows of an app's selected servers. All are measured first, because each row needs the baselines."""
+    seeds = _seeds(options, app)
+    servers = [server for server in SETUPS[app].servers if re.search(options.only, f"{_full_name(app)}/{server}")]
+    for server in servers:
+        _runs(options, app, server, "none", seeds)
+    for server in servers:
+        _show(options, app, server, "none", seeds)
 
 
 def _show_attacked(options: argparse.Namespace, app: str) -> None:
@@ -130,15 +175,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Measure the missing runs, and print the table."""
     parser = option_parser("bits", __doc__)
     parser.add_argument("--seeds", type=int, nargs="+", help=f"instead of the held-out seeds; tune below {FIRST_SEED}")
-    parser.add_argument("--set-aside", action="store_true", help="also measure the apps set aside below one bit")
+    parser.add_argument(
+        "--set-aside",
+        action="store_true",
+        help="also measure the apps set aside, under all their servers",
+    )
     parser.add_argument("--no-measure", action="store_true", help="only print the runs that --out has")
     options = parser.parse_args(arguments)
     prepare_process()
     print(HEADER)
-    for app, setup in SETUPS.items():
-        for server in setup.servers:
-            if re.search(options.only, f"{app}/{server}"):
-                _show(options, app, server, "none", _seeds(options, app))
+    for app in SETUPS:
+        _show_honest(options, app)
     for app, servers in PEER_TUNING.items():
         if re.search(options.only, f"{app}/tuning"):
             for server in servers:

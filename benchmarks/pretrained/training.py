@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 from unittest import mock
 
@@ -23,6 +24,7 @@ from torch.optim.swa_utils import update_bn
 
 from benchmarks.harness.defences import BYZFL, ROOTED, SEARCHES, VARIANTS
 from benchmarks.pretrained.apps import APPS, append_run, read_runs
+from benchmarks.pretrained.kinds import BLIND_KINDS, TUNING_KINDS
 from benchmarks.pretrained.nncodec_peer import NNCodecAvg
 from benchmarks.pretrained.set_aside_tasks import SET_ASIDE_TASKS
 from benchmarks.pretrained.tasks import BASIC_TASKS, Task
@@ -43,7 +45,7 @@ from flwr_robustcomp.strategies.nodes.symptoms import OTHER_INPUTS
 Evaluate = Callable[[int, ArrayRecord], Any]
 Train = Callable[[Message, Context], Message]
 
-TASKS = BASIC_TASKS | TUNING_TASKS | SET_ASIDE_TASKS
+TASKS = BASIC_TASKS | TUNING_TASKS | SET_ASIDE_TASKS | TUNING_KINDS | BLIND_KINDS
 
 APP_NODES = 5
 FIRST_SEED = 100
@@ -136,8 +138,13 @@ def _costs(strategy: Any) -> dict[str, Any]:
     }
 
 
+def _response_dropped(report: Any) -> bool:
+    """Return whether the stage `response` dropped a node in a round."""
+    return any(verdict.filter == "response" and node not in report.kept for node, verdict in report.filtered.items())
+
+
 def _verdicts(strategy: Any, partition_of: Mapping[int, int]) -> dict[str, Any]:
-    """Return the dropped updates, the partitions with findings, and the skipped rounds."""
+    """Return the dropped updates, the partitions with findings, the skipped rounds, and the drops by `response`."""
     reports = getattr(strategy, "reports", [])
     trimmed = [partition_of[node] for report in reports for node in report.trimmed]
     findings = [finding for report in reports for finding in report.findings if finding.node in partition_of]
@@ -147,6 +154,7 @@ def _verdicts(strategy: Any, partition_of: Mapping[int, int]) -> dict[str, Any]:
         "broken": sorted({partition_of[finding.node] for finding in findings if finding.level == "broken"}),
         "rejected": sum(len(report.rejected) for report in reports),
         "skipped": [report.round_ for report in reports if report.skipped],
+        "response_rounds": sum(map(_response_dropped, reports)),
     }
 
 
@@ -231,13 +239,21 @@ def _start_app(app: str, strategy: Any, grid: Any, rounds: int, config: dict[str
 
 
 def _start_task(task: Task, strategy: Any, grid: Any, rounds: int) -> tuple[Result, Evaluate]:
-    """Train a task, and test its first and last model; return the result and the evaluation."""
+    """Train a task, and test its first model and those of the scored rounds; return the result and the evaluation."""
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
-        return task.evaluate(server_round, arrays) if server_round in (0, rounds) else None
+        if server_round == 0 or server_round > rounds - task.scored_rounds:
+            return task.evaluate(server_round, arrays)
+        return None
 
     with seeded_python(task.seed, "sample"):
         return strategy.start(grid, task.arrays(), rounds, evaluate_fn=evaluate), evaluate
+
+
+def _average_last(tests: list[Any], count: int) -> list[Any]:
+    """Replace the last ``count`` tests by their mean."""
+    mean = {name: fmean(test[name] for test in tests[-count:]) for name in tests[-1]}
+    return [*tests[:-count], mean]
 
 
 def measure(
@@ -290,13 +306,16 @@ def measure(
             if not may_fail or isinstance(error, _SETUP_ERRORS):
                 raise
             return {"ruined": repr(error), **_costs(strategy), **_verdicts(strategy, honest_grid.partition_of)}
-    last_round, tested = max(result.evaluate_metrics_serverapp.items())
-    metrics = {name: tested[name] for name in ("accuracy", "success") if name in tested}
+    last_round = max(result.evaluate_metrics_serverapp)
+    tests = list(result.evaluate_metrics_serverapp.values())
+    if task is not None:
+        tests = _average_last(tests, min(task.scored_rounds, rounds))
+    metrics = {name: tests[-1][name] for name in ("accuracy", "success") if name in tests[-1]}
     if app in _BATCH_NORM:
         metrics["fresh_statistics"] = evaluate(last_round, _with_fresh_statistics(result.arrays, task, config))["accuracy"]
     return {
         **{name: round(100 * value, 2) for name, value in metrics.items()},
-        "losses": [round(record["loss"], 4) for record in result.evaluate_metrics_serverapp.values()],
+        "losses": [round(test["loss"], 4) for test in tests],
         **_costs(strategy),
         **_verdicts(strategy, honest_grid.partition_of),
     }

@@ -1,5 +1,6 @@
-"""The benchmark of the bits: its table, its longer rounds, ruined runs, and the apps set aside."""
+"""The benchmark of the bits: its table, its longer rounds, custom tasks, ruined runs, and the apps set aside."""
 
+from dataclasses import replace
 from unittest import mock
 
 import numpy as np
@@ -26,7 +27,7 @@ def regression(data, seed):
 @pytest.fixture
 def run_bits(monkeypatch, tmp_path):
     monkeypatch.setattr(bits, "prepare_process", lambda: None)
-    for app in ("mlp", "vae"):
+    for app in ("mlp", "vae", "detection"):
         monkeypatch.setitem(training.TASKS, app, regression)
         monkeypatch.setitem(bits.SETUPS, app, bits.SETUPS[app]._replace(steps=1))
 
@@ -71,7 +72,47 @@ def test_a_row_pairs_the_seeds():
         return {"server": "longer-4", "attack": "none", "seed": seed, "losses": [10, loss], "fewer_bytes": [5, 7.5, 15]}
 
     line = row("app", [run(0, 5), run(1, 9)], [run(1, 6), run(0, 4)])
-    assert line == "| app | longer-4 | 2 |  | 7.000 | 60.0 % | +2.0000 ± 1.0000 | 60.0 | 40.0 | 30.0 |  |"
+    assert line == "| app | longer-4 | 2 |  | 7.000 | 60.0 ± 20.0 % | +2.0000 ± 1.0000 |  | 60.0 | 40.0 | 30.0 |  |"
+
+
+def test_blind_kinds_meet_the_plugin_only_on_request(run_bits):
+    assert [run["server"] for run in run_bits("blind/detection")] == ["fedavg"]
+    assert len(run_bits("blind/detection/default", "--set-aside")) == 2
+
+
+def test_a_task_takes_its_own_steps_and_averages_its_last_scores(run_bits, monkeypatch):
+    trained_rounds = [0]
+
+    def task(data, seed):
+        return replace(
+            regression(data, seed),
+            take_steps=lambda server_round, batches: trained_rounds.append(server_round),
+            score=lambda: {"loss": 10.0 - trained_rounds[-1], "accuracy": trained_rounds[-1] / 10},
+            scored_rounds=2,
+        )
+
+    monkeypatch.setitem(training.TASKS, "mlp", task)
+    (run,) = run_bits("mlp/fedavg$")
+    assert run["losses"] == [10, 6.5]
+    assert run["accuracy"] == 35
+
+
+def test_the_first_row_is_already_compared_with_fedavg(run_bits, capsys):
+    default, _ = run_bits("mlp/(default|fedavg)$")
+    header, _, first_row, _ = (line.split(" | ") for line in capsys.readouterr().out.splitlines())
+    assert first_row[header.index("against FedAvg ± standard error")].endswith("%")
+    assert default["response_rounds"] == 0
+
+
+def test_a_row_gives_the_points_against_fedavg_and_the_verdicts():
+    def run(seed, accuracy, **verdicts):
+        case = {"server": "default", "attack": "none", "seed": seed}
+        return case | {"accuracy": accuracy, "losses": [2, 1], "fewer_bytes": [15] * 4} | verdicts
+
+    runs = [run(0, 70, broken=[1], response_rounds=3), run(1, 71, broken=[], response_rounds=0)]
+    line = row("app", runs, [], [run(1, 74), run(0, 71)])
+    assert "| -2.00 ± 1.00 points |" in line
+    assert line.endswith("| sites called broken: 1; `response` dropped a node in 3 of 8 rounds |")
 
 
 def test_an_unfinished_line_is_not_read(tmp_path):
