@@ -103,6 +103,7 @@ class Clipping:
     strict: bool = False
     draw: int = 0  # chooses the sample on which a margin is tested first
     stage: str = "coordinate-clipping"  # the name in reports
+    exempt: frozenset[int] = frozenset()  # the indices of the arrays that are summed as they are
 
     def allows(self, shares: Doubles, margin: float) -> bool:
         """Whether clipping was mild enough: at most ``trim`` updates lost over ``tolerance`` / margin^2 of their l1 norm.
@@ -232,6 +233,8 @@ def _write_array(
 
     Returns shape (2, m): the fraction of each update's l1 norm that is left, then its relative l2 clipping error.
     """
+    if array in clipping.exempt:
+        clipping = replace(clipping, trim=0)
     margins = [clipping.margin * 2.0**doubling for doubling in range(DOUBLINGS + 1)]
     fraction = 0.0 if clipping.strict else FLOOR
     floor = fraction * median(windows.quantised[:, array].tolist())

@@ -14,11 +14,12 @@ from flwr.app import RecordDict
 from flwr_robustcomp.compressors.by_array import Clipping
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
+from flwr_robustcomp.filters.own_arrays import vouched_own_norms
 from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.length_screen import NORM_MARGIN, overlong
-from flwr_robustcomp.strategies.defence.notes import RelaxedLimits
+from flwr_robustcomp.strategies.defence.notes import OwnArrays, RelaxedLimits
 from flwr_robustcomp.strategies.defence.stage import Stage, tuned
 from flwr_robustcomp.strategies.defence.summation import clip_arrays
 from flwr_robustcomp.strategies.defence.survivors import Survivors
@@ -102,6 +103,11 @@ class ArrayLimit(Stage):
 
     So the radius is wider where the nodes' norms differ. An array that at most t nodes move stays as it is in the model.
 
+    Experts and a head for each site are exceptions. An array is a node's *own* if it has over eight times as large a share of
+    that node's update as of the median node's. If more than t nodes have own arrays among its counterparts, r is at least
+    ``widest`` times the (t + 1)-th largest of their norms. *Counterparts* have the same shape, and names that differ in one
+    part. Within a container, as in ``heads.paris.weight`` and ``heads.rome.weight``, their first axes may differ.
+
     Parameters
     ----------
     widest : float
@@ -138,8 +144,11 @@ class ArrayLimit(Stage):
             radii = vouched * self.small_model_margin
         else:
             radii = vouched / np.maximum(shortening(vouched, median) ** 2, 1 / self.widest)
-        survivors, radii = clip_arrays(survivors, radii, state.get("radii"), self)
-        return survivors, {"radii": radii}
+        shapes = survivors.round_.layout.shapes
+        own_norms = vouched_own_norms(survivors.array_norms, survivors.array_names, shapes, survivors.expected(self.trim))
+        survivors, radii = clip_arrays(survivors, radii, state.get("radii"), self, least_radii=self.widest * own_norms)
+        own_arrays = OwnArrays(frozenset(np.flatnonzero(own_norms).tolist()))
+        return survivors.with_note(own_arrays), {"radii": radii}
 
     def load(self, records: RecordDict) -> Any:
         """Load and validate the last radii."""
@@ -185,8 +194,8 @@ class CoordinateLimit(Stage):
         [min(0, low - w), max(0, high + w)],  where w = (h - 1) max(|low|, |high|).
 
     Among non-IID nodes, an extreme value may be all that is known of a class. So h is the `Directions.dispersion`, which is
-    1 for IID nodes. A coordinate that half of the nodes leave at zero is not clipped. The stage does nothing in a small model
-    (see `ArrayLimit`) or under `RelaxedLimits`. Its only parameter is ``trim``.
+    1 for IID nodes. A coordinate that half of the nodes leave at zero is not clipped, and nor are the own arrays that
+    `ArrayLimit` has admitted. The stage does nothing in a small model or under `RelaxedLimits`. Its only parameter is ``trim``.
 
     Examples
     --------
@@ -212,5 +221,6 @@ class CoordinateLimit(Stage):
         else:
             margin = survivors.directions.dispersion
         rng = generator(survivors.context.seed, self.name, round_=survivors.round_.number)
-        clipping = Clipping(trim, margin, draw=int(rng.integers(1 << 16)), stage=self.name)
+        own_arrays = survivors.note(OwnArrays) or OwnArrays()
+        clipping = Clipping(trim, margin, draw=int(rng.integers(1 << 16)), stage=self.name, exempt=own_arrays.indices)
         return replace(survivors, coordinate_clipping=clipping), state

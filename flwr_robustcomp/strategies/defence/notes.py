@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from flwr_robustcomp._compat.renamed import renamed_field
 from flwr_robustcomp.filters.cosines import Cosines
 
-__all__ = ["Directions", "ExcusedDrops", "LoneArrays", "OutsideScores", "RelaxedLimits"]
+__all__ = ["Directions", "ExcusedDrops", "LoneArrays", "OutsideScores", "OwnArrays", "RelaxedLimits"]
 
 
 @renamed_field("heterogeneity", "dispersion")
@@ -45,6 +45,13 @@ class LoneArrays:
     """The arrays that stay unchanged, because too few nodes have trained them."""
 
     trainers: Mapping[str, list[int]]  # by array name, the ids of these nodes
+
+
+@dataclass(frozen=True)
+class OwnArrays:
+    """The arrays that a few nodes may train by themselves, so that the majority's values in them are no standard."""
+
+    indices: frozenset[int] = frozenset()  # into `Survivors.array_names`
 
 
 @dataclass(frozen=True)

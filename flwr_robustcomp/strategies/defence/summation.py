@@ -23,14 +23,17 @@ from flwr_robustcomp.strategies.replies.common import Update
 __all__ = ["clip_arrays", "clipped_sum", "clipped_terms", "masked", "with_momentum"]
 
 
-def clip_arrays(survivors: Survivors, radii: Matrix, last_radii: Matrix | None, stage: Stage) -> tuple[Survivors, Matrix]:
+def clip_arrays(
+    survivors: Survivors, radii: Matrix, last_radii: Matrix | None, stage: Stage, least_radii: Matrix | float = 0.0
+) -> tuple[Survivors, Matrix]:
     """Clip each array to its radius in the sum; return the survivors, and the radii that were used.
 
-    An array that at most t nodes move stays as it is. If at most t nodes move at all, the ``last_radii`` apply.
+    An array that at most t nodes move gets only its ``least_radii``. If at most t nodes move at all, the ``last_radii`` apply.
     """
     norms = survivors.array_norms
     trim = survivors.expected(stage.trim)  # even if a screen has spent it on a long honest update
     radii = np.where(np.count_nonzero(norms, axis=0) > trim, radii, 0.0)
+    radii = np.maximum(radii, least_radii)
     if np.count_nonzero(survivors.updates.norms) <= trim and last_radii is not None and last_radii.shape == radii.shape:
         radii = last_radii
     if not survivors.array_factors:

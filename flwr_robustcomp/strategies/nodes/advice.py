@@ -20,7 +20,6 @@ _CHECKS = {
     "model not loaded": "loads the received model before training",
     "no training": "steps its optimiser and returns the trained weights",
     "reversed update": "minimises its loss, and returns its trained weights without changing the sign of the update",
-    "frozen layers": "freezes the same layers as the others",
     "false size": "reports its number of training examples",
     "root function": "trains the model that it gets, and returns all of its arrays",
     "used examples": "has examples that the first model was not trained on",
@@ -31,6 +30,11 @@ _CHECKS = {
 _TELL_INPUTS = (
     "The first round is an estimate. Look at its examples: a trigger is on some that share one label, a watermark on those of "
     "any label, and another device changes them all. A trigger, or harm to the model, is a reason to go back."
+)
+
+_FOR_LONE_ARRAY = (
+    "Check that it freezes the same layers as the others. If only this node is meant to train that array, and you accept that "
+    "attackers can then move frozen layers, put this in the run config: robustcomp.strategy.stages.array-limit = false"
 )
 
 _IF_SOUND = "A trusted node counts in full, and can ruin the model. Only if you know that its data and code are sound,"
@@ -75,6 +79,8 @@ class Remedies:
     def _checks(self, finding: Finding, trustable: Collection[int]) -> str:
         if finding.kind == OTHER_INPUTS:
             return self._for_inputs()
+        if finding.kind == "lone array":
+            return _FOR_LONE_ARRAY
         checks = [_CHECKS[cause] for cause in finding.causes]
         if len(checks) > 1:
             checks[-1] = f"and {checks[-1]}"
@@ -86,7 +92,7 @@ class Remedies:
             if finding.level == "broken":
                 check += " Remove its trust from the roster until it is mended."
             return check
-        if finding.level == "broken" or finding.kind in ("size", "lone array", "short", "pair"):
+        if finding.level == "broken" or finding.kind in ("size", "short", "pair"):
             return check
         check += " Its data may also just differ"
         if self.has_root:

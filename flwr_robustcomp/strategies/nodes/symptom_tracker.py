@@ -51,7 +51,9 @@ KINDS = {
     "short": _Kind("unusual", _LENGTH, (_RATE, _SCALE, "no training")),
     "pair": _Kind("unusual", "its reply is {ratio} times the only other node's, and either may be wrong", (_SCALE, _RATE)),
     "size": _Kind("unusual", "it reports {ratio} times the others' examples, with an ordinary update", ("false size",)),
-    "lone array": _Kind("unusual", "too few others train {array}, which stays unchanged", ("frozen layers",)),
+    "lone array": _Kind(
+        "unusual", "too few others train {array}, which stays unchanged", ("frozen layers", "an expert or head of its own")
+    ),
     OTHER_INPUTS: _Kind(
         "unusual",
         "its updates of {array} show inputs that the other nodes lack",

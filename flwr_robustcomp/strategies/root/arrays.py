@@ -16,6 +16,7 @@ from torch import Tensor
 from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
+from flwr_robustcomp.filters.own_arrays import vouched_own_norms
 from flwr_robustcomp.packing.buffers import statistics_of
 from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.strategies.core.round import Round
@@ -53,7 +54,8 @@ def _clip_to_middle_third(of_root: Tensor, of_nodes: list[Tensor]) -> Tensor:
 def array_factors(round_: Round, update: Tensor, trim: int) -> Matrix:
     """Return factors, shape (m, arrays), that keep the nodes out of frozen arrays, and from concentrating on any other.
 
-    ``update`` is the root's. Its share of each array counts up to the (``trim`` + 1)-th largest of the nodes'.
+    ``update`` is the root's. Its share of each array counts up to the (``trim`` + 1)-th largest of the nodes', or of their
+    shares in own counterparts of it.
     """
     norms = round_.array_norms()
     shares = _shares(norms)
@@ -62,7 +64,9 @@ def array_factors(round_: Round, update: Tensor, trim: int) -> Matrix:
     moving_nodes = np.count_nonzero(norms.any(axis=1))
     if moving_nodes > trim:
         lower_tercile, _ = middle_third(shares)
-        vouched_shares = np.sort(shares, axis=0)[-1 - trim]
+        names = [slot.name for slot in round_.layout.compressed]
+        own_shares = vouched_own_norms(shares, names, round_.layout.shapes, trim)
+        vouched_shares = np.maximum(np.sort(shares, axis=0)[-1 - trim], own_shares)
         usual_shares = np.minimum(np.maximum(usual_shares, lower_tercile), vouched_shares)
     if is_small_model(round_.layout.shapes):  # only its frozen arrays are protected
         return shortening(shares, np.where(usual_shares > 0, 1.0, 0.0))
