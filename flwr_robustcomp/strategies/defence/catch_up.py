@@ -15,9 +15,11 @@ from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.filters.cosines import AGREEING
 from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.defence.notes import Directions
 from flwr_robustcomp.strategies.defence.stage import Notice, Stage, tuned
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, with_momentum
 from flwr_robustcomp.strategies.defence.survivors import Survivors
@@ -45,11 +47,14 @@ class CatchUp(Stage):
     """Regain by momentum the pace that the limits cost non-IID nodes and large nodes. That gives attackers no larger share.
 
     The *lag* is the (t + 1)-th largest size or norm over the median, whichever ratio is smaller. It is squared if nodes are
-    sampled, because a sample seldom holds enough large nodes to vouch for each other. With h the `Directions.dispersion`,
+    sampled, because a sample seldom holds enough large nodes to vouch for each other. Then
 
         step = sqrt(max(lag, shortfall)) mean + (1 - 1 / gain) (the last step),  where gain = max(h, lag^exponent, shortfall).
 
-    So equal IID nodes get the plain mean. The mean is stretched, because high momentum takes many rounds to build up. The step
+    Here h is the `Directions.dispersion`, but at most 0.2 over the round's median `Cosines.support`. So it only makes up for
+    updates that cancel. Where they agree, their mean is no shorter than they are, and a GAN would go in circles.
+
+    Equal IID nodes get the plain mean. The mean is stretched, because high momentum takes many rounds to build up. The step
     is at most the lag times the longest clipped update.
 
     The *shortfall* is how many times less a new site on a trained model counts than its size says, although it has regained
@@ -99,7 +104,7 @@ class CatchUp(Stage):
         if survivors.context.sampled:
             lag = min(lag**2, self.most_lag)
         shortfall = min(_shortfall(survivors), self.most_lag)
-        gain = max(survivors.directions.dispersion, lag**self.exponent, shortfall)
+        gain = max(_cancellation(survivors.directions), lag**self.exponent, shortfall)
         if gain <= 1 or not survivors.weights.any():
             return survivors, _State(skew)
 
@@ -158,6 +163,14 @@ class CatchUp(Stage):
         self.finite(state, signed=_LastStep._fields, skew=(3,), vector=(state["vector"].size,), end=(), progress=(), opposed=())
         last = _LastStep(state["vector"], float(state["end"]), float(state["progress"]), int(state["opposed"]))
         return _State(EarlyMean(*state["skew"].tolist()), last)
+
+
+def _cancellation(directions: Directions) -> float:
+    """Return the dispersion, as far as the round's updates cancel. Their cosines tell that for any number of nodes."""
+    support = float(np.median(directions.cosines.support))
+    if support * directions.dispersion <= AGREEING:
+        return directions.dispersion
+    return AGREEING / support
 
 
 def _skew(survivors: Survivors, trim: int) -> float:

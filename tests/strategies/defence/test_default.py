@@ -77,6 +77,12 @@ def non_iid(round_, m=10):
     return iid(round_, m) + noise(7, 7, shape=(m, 4)) @ noise(8, 8, shape=(4, D))
 
 
+def cancelling(round_, m=10):
+    """Return `non_iid` updates that have little in common."""
+    rows = non_iid(round_, m)
+    return rows - 0.7 * rows.mean(axis=0)
+
+
 def undone(rounds, m=10, attackers=2, tactic=None):
     """Yield rounds in which attackers look like everybody else, but the honest nodes undo their last updates."""
     last = np.zeros((m, D))
@@ -281,7 +287,7 @@ def test_non_iid_and_unequal_nodes_get_momentum_and_sampled_ones_most():
     def unequal(round_, w):
         return iid(round_) * SKEWED[:, None] ** 0.25
 
-    assert gain(lambda round_, w: non_iid(round_)) > 1.5
+    assert gain(lambda round_, w: cancelling(round_)) > 1.5
     assert gain(unequal, SKEWED, connected=40) > gain(unequal, SKEWED) > 1.5
 
 
@@ -290,6 +296,8 @@ def test_non_iid_and_unequal_nodes_get_momentum_and_sampled_ones_most():
     ("updates", "options"),
     [
         pytest.param(lambda round_, w: iid(round_), {}, id="iid"),
+        pytest.param(lambda round_, w: 1 + non_iid(round_), {}, id="non-IID updates that agree"),
+        pytest.param(lambda round_, w: 1 + non_iid(round_, 40), {}, id="many such"),
         pytest.param(lambda round_, w: w + non_iid(0), {"claims": SKEWED}, id="exact solver"),
         pytest.param(lambda round_, w: w + non_iid(round_), {"connected": 40}, id="sampled exact solver"),
         pytest.param(lambda round_, w: non_iid(round_), {"step": Momentum()}, id="optimiser"),
