@@ -10,7 +10,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-__all__ = ["PLACEHOLDERS", "UPGRADES", "Account", "ComparisonState", "Discarded", "prepare"]
+__all__ = ["PLACEHOLDERS", "UPGRADES", "Account", "ComparisonState", "Discarded", "ResponsePasts", "prepare"]
 
 _Upgrade = Callable[[Any], None]
 """A function that adds the missing attributes to a freshly unpickled object."""
@@ -37,6 +37,15 @@ class ComparisonState:
         last_nodes = values["last"].nodes if values["last"] else ()
         known = frozenset(last_nodes).union(values.get("typical", ()), values.pop("atypical", None) or ())
         return pkgutil.resolve_name("flwr_robustcomp.strategies.defence.comparison:_Memory")(known=known, **values)
+
+
+class ResponsePasts:
+    """Placeholder that pickles of 0.9.0 call to make the nodes' pasts in the state of `Response`."""
+
+    def __new__(cls, nodes: Any, replies: Any, debts: Any, *fields: Any) -> Any:
+        """Return today's pasts, in which each node's last response is zero."""
+        pasts = pkgutil.resolve_name("flwr_robustcomp.strategies.defence.response:_NodePasts")
+        return pasts(nodes, replies, debts, *fields, responses=0 * debts)
 
 
 def _later(name: str) -> _Upgrade:
@@ -91,7 +100,10 @@ UPGRADES: dict[str, dict[str, _Upgrade]] = {
 }
 """The functions that add missing attributes to old pickles, by module and class name. Those of base classes run first."""
 
-PLACEHOLDERS: dict[str, dict[str, type]] = {"strategies.defence.comparison": {"_State": ComparisonState}}
+PLACEHOLDERS: dict[str, dict[str, type]] = {
+    "strategies.defence.comparison": {"_State": ComparisonState},
+    "strategies.defence.response": {"_Pasts": ResponsePasts},
+}
 """The private classes that old pickles name and that are gone, by module. Only pickles use them, so they give no warning."""
 
 

@@ -88,7 +88,7 @@ def take_rounds(records: dict[str, RecordDict]) -> tuple[Entry, ...]:
 CHECKPOINT_FILE = "checkpoint.npz"
 """Name of the main file in a checkpoint's folder, with the model and the run's state."""
 
-_FORMAT = 10
+_FORMAT = 11
 # 1 and 2 also hold the state of NumPy's generator, which is ignored. Up to 3, `_compat.resuming` finds the former aggregation.
 # 5 adds the state of "extrapolation" and the mark of former stages, which a reader of 4 would silently drop.
 # 6 names the chain, which a reader of 5 would guess wrongly.
@@ -97,6 +97,7 @@ _FORMAT = 10
 # It also adds the nodes' changes and evaluations, and to the record "rollback" the known nodes, branch and promised rounds.
 # 9 adds the bits that the server has raised, and folded payloads, which a reader of 8 would send to nodes that lack them.
 # 10 has the bits of each array, and version 3 of arraywise.
+# 11 adds the nodes' last responses and their deviation, which a reader of 10 would refuse.
 _READ = range(1, _FORMAT + 1)
 _MANIFEST = "manifest.json"
 

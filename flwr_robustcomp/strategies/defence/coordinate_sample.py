@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import accumulate, pairwise
 from typing import NamedTuple, Self
 
 import numpy as np
@@ -46,6 +47,11 @@ class CoordinateSample(NamedTuple):
     def take(self, columns: Integers) -> Self:
         """Return the sample with only these of its coordinates."""
         return self._replace(places=self.places[columns], scales=self.scales[columns])
+
+    def ranges(self, round_: Round) -> list[slice]:
+        """Return the range that each of its arrays has in the sample."""
+        sizes = [places.size for _, places in self._by_array(round_)]
+        return [slice(*ends) for ends in pairwise([0, *accumulate(sizes)])]
 
     def of_model(self, round_: Round) -> Floats:
         """Return the round's model, shape (n,)."""

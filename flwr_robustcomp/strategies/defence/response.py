@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import compress
 from typing import ClassVar, NamedTuple, Self
@@ -12,6 +13,7 @@ import numpy.typing as npt
 from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
+from flwr_robustcomp.filters.cosines import robust_deviation
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.coordinate_sample import CoordinateSample
@@ -27,19 +29,22 @@ _ENTRIES = 1 << 19
 """The most sampled coordinates of all nodes together. Each takes two numbers of float32, which makes 4 MiB."""
 
 _MOST_COORDINATES = 1 << 15
-"""The most of one node. Chance then moves a response by about 0.01."""
+"""The most of one node. Sampling then moves a response by about 0.01."""
 
 _MOST_NODES = 2048
 """Beyond so many, the nodes that have not replied for longest are forgotten."""
 
-_CHANCE = 3.0
-"""A response counts from so many of its standard errors on."""
+_DEVIATIONS = 4.0
+"""A response is beyond chance if it is so many standard deviations below the usual one. Few nodes give a rough estimate."""
+
+_RENEWAL = 1 / 4
+"""The weight of the latest round in the estimate of that deviation."""
 
 _JUMP = 1.25
 """An update that grows by more than this factor at once has had more steps. One that climbs grows slowly."""
 
 
-class _Pasts(NamedTuple):
+class _NodePasts(NamedTuple):
     """What is remembered of N nodes, in n sampled coordinates. The nodes that replied last come last."""
 
     nodes: npt.NDArray[np.uint64]  # (N,)
@@ -48,24 +53,26 @@ class _Pasts(NamedTuple):
     norms: Floats  # (N,): the norm of each node's last update
     updates: Floats  # (N, n): the mean of each node's updates
     models: Floats  # (N, n): the mean of the models that it trained
+    responses: Floats  # (N,): each node's last; 0 while its means hold only one reply
 
     @classmethod
     def of_new(cls, nodes: npt.NDArray[np.uint64], n: int) -> Self:
         count = len(nodes)
         zeros = np.broadcast_to(np.float32(0), (count, n))
         scalars = np.zeros(count, np.float32)
-        return cls(nodes, np.zeros(count, np.int64), debts=scalars, norms=scalars, updates=zeros, models=zeros)
+        replies = np.zeros(count, np.int64)
+        return cls(nodes, replies, debts=scalars, norms=scalars, updates=zeros, models=zeros, responses=scalars)
 
     @np.errstate(all="ignore")  # a node without a past, or whose products overflow, has not grown
-    def after(self, updates: Floats, model: Floats) -> tuple[Self, Floats, Floats]:
-        """Return the pasts with one more reply each, the responses of these ``updates``, and their standard errors."""
+    def after(self, updates: Floats, model: Floats, arrays: Sequence[slice]) -> Self:
+        """Return the pasts with one more reply each. ``arrays`` are the ranges of the sample's arrays."""
         norms = _norms(updates)
         along_mean = np.vecdot(updates, self.updates) / np.vecdot(self.updates, self.updates)
         growth = np.nan_to_num(np.minimum(norms / self.norms, along_mean), posinf=0)
         mean_updates = self.updates * np.where(growth > _JUMP, growth, 1)[:, None]
         update_changes = updates - mean_updates
         model_changes = model - self.models
-        responses, errors = _cosines(update_changes, model_changes)
+        responses = _responses(update_changes, model_changes, arrays)
 
         has_turned = along_mean < 0
         replies = np.where(has_turned, 1, self.replies + 1)
@@ -74,7 +81,8 @@ class _Pasts(NamedTuple):
         mean_models = np.multiply(model_changes, shares, out=model_changes)
         mean_models += self.models
         debts = np.where(has_turned, 0, self.debts)
-        return type(self)(self.nodes, replies, debts, norms, mean_updates, mean_models), responses, errors
+        responses = np.where(replies > 1, responses, 0)
+        return type(self)(self.nodes, replies, debts, norms, mean_updates, mean_models, responses)
 
     def take(self, rows: Mask | Integers | slice) -> Self:
         return type(self)._make(field[rows] for field in self)
@@ -95,7 +103,8 @@ class _Pasts(NamedTuple):
 class _State(NamedTuple):
     round_: int
     sample: CoordinateSample
-    pasts: _Pasts
+    pasts: _NodePasts
+    deviation: float = 0.0  # of a response, by chance; 0 until it is measured
 
 
 @dataclass(frozen=True)
@@ -109,15 +118,19 @@ class Response(Stage):
     is positive for nearly any data, and negative if the node reverses its update. No other node's data matter. FLDetector
     (Zhang et al. 2022) has a related idea.
 
+    A loss can curve downwards in a small array, such as the router of a mixture of experts, whereas a reversal shows in most
+    weights. So the cosine is also taken in each array, and the response is at least their median by size.
+
     A site that gains examples or epochs suddenly sends a longer update along its usual way. So if an update is over a quarter
     longer than the node's last, the mean is first stretched to match. And if an update turns against the mean, as when a
     node breaks or is repaired, the node begins anew.
 
     A node is dropped once its response is below -``tolerance`` and beyond chance, while the usual response is above
-    ``tolerance``. On a plateau, or while a learning rate warms up, that is lower. The node returns when its later responses
-    have paid back its *debt*, or when the usual one is no longer positive. That affects at most t nodes. A sound node can be
-    dropped for a few rounds by chance, above all near a plateau. So a drop counts towards the finding "climbs" only while the
-    usual response is above twice the tolerance, and the debt above that.
+    ``tolerance``. On a plateau, or while a learning rate warms up, that is lower. Chance is how much the nodes' responses have
+    lately changed from one reply to the next. The node returns when its later responses have paid back its *debt*, or when
+    the usual one is no longer positive. That affects at most t nodes. A sound node can be dropped for a few rounds, above all
+    near a plateau. So a drop counts towards the finding "climbs" only while the usual response is above twice the tolerance,
+    and the debt above that.
 
     It reads the same secret sample of up to 32,768 coordinates in every round, and thins that out as more nodes reply. The
     means take at most 4 MiB, for up to 2,048 nodes, and a server also keeps those of the round before. A late reply has no
@@ -166,19 +179,23 @@ class Response(Stage):
         nodes = np.array([update.node_id for update in fresh], np.uint64)
         sample, pasts = _within_memory(state, len(np.union1d(nodes, state.pasts.nodes)), rng)
         others, past = pasts.split(nodes)
-        present, responses, errors = past.after(sample.of_updates(round_, fresh), sample.of_model(round_))
+        present = past.after(sample.of_updates(round_, fresh), sample.of_model(round_), sample.ranges(round_))
 
+        responses = present.responses
         has_past = past.replies > 0
         usual = _usual_response(responses[has_past], present.norms[has_past], attackers)
-        is_negative = responses < -np.maximum(self.tolerance, _CHANCE * errors)
-        is_climbing = (present.replies > 1) & is_negative & (usual > self.tolerance)
+        deviation = _deviation(state.deviation, (responses - past.responses)[has_past], attackers)
+        chance = _DEVIATIONS * max(deviation, len(sample.places) ** -0.5)
+        recent = (responses + past.responses) / 2
+        is_negative = np.maximum(responses, recent) < min(-self.tolerance, usual - chance)
+        is_climbing = is_negative & (usual > self.tolerance)
         is_indebted = is_climbing | ((present.debts > 0) & (usual > 0))
         debts = np.where(is_indebted, present.debts - responses, 0).clip(min=0)
 
         pasts = others.joined(present._replace(debts=debts)).take(slice(-_MOST_NODES, None))
-        return self._without_debtors(survivors, pasts, usual), _State(round_.number, sample, pasts)
+        return self._without_debtors(survivors, pasts, usual), _State(round_.number, sample, pasts, deviation)
 
-    def _without_debtors(self, survivors: Survivors, pasts: _Pasts, usual: float) -> Survivors:
+    def _without_debtors(self, survivors: Survivors, pasts: _NodePasts, usual: float) -> Survivors:
         """Drop the nodes with the largest debts, also if their stand-ins count, unless a root speaks for them."""
         cleared = (survivors.note(OutsideScores) or OutsideScores()).cleared
         by_node = zip(pasts.nodes.tolist(), pasts.debts.tolist(), strict=True)
@@ -201,7 +218,7 @@ class Response(Stage):
         if state is None:
             return RecordDict()
         pasts = state.pasts._asdict() | {"nodes": ids_to_bytes(state.pasts.nodes.tolist())}
-        return super().save({"round": state.round_, **state.sample._asdict(), **pasts})
+        return super().save({"round": state.round_, "deviation": state.deviation, **state.sample._asdict(), **pasts})
 
     def load(self, records: RecordDict) -> _State | None:
         """Load and validate the state from a checkpoint; return None if there is none."""
@@ -210,12 +227,14 @@ class Response(Stage):
             return None
         m = np.size(arrays.get("replies"))
         n = np.size(arrays.get("places"))
-        shapes = {"nodes": (m, 8), "replies": (m,), "debts": (m,), "norms": (m,), "updates": (m, n), "models": (m, n)}
-        self.finite(arrays, signed=("updates", "models"), round=(), places=(n,), scales=(n,), **shapes)
+        arrays = {"deviation": np.array(0.0), "responses": np.zeros(m, np.float32), **arrays}  # since checkpoint format 11
+        shapes: dict[str, tuple[int, ...]] = dict.fromkeys(("replies", "debts", "norms", "responses"), (m,))
+        shapes |= {"nodes": (m, 8), "updates": (m, n), "models": (m, n), "places": (n,), "scales": (n,)}
+        self.finite(arrays, signed=("updates", "models", "responses"), round=(), deviation=(), **shapes)
         sample = CoordinateSample(np.sort(arrays["places"].astype(np.int64)), arrays["scales"])
         nodes = np.array(ids_from_bytes(arrays["nodes"]), np.uint64)
-        pasts = _Pasts(nodes, arrays["replies"], arrays["debts"], arrays["norms"], arrays["updates"], arrays["models"])
-        return _State(int(arrays["round"]), sample, pasts)
+        pasts = _NodePasts(nodes, *(arrays[name] for name in _NodePasts._fields[1:]))
+        return _State(int(arrays["round"]), sample, pasts, float(arrays["deviation"]))
 
 
 def _usual_response(responses: Floats, norms: Floats, attackers: int) -> float:
@@ -231,6 +250,20 @@ def _usual_response(responses: Floats, norms: Floats, attackers: int) -> float:
     return float(np.quantile(responses, 1 / 2, weights=weights.astype(float), method="inverted_cdf"))
 
 
+def _deviation(earlier: float, changes: Floats, attackers: int) -> float:
+    """Return how far chance moves a response, from the ``changes`` since the nodes' last ones and an ``earlier`` estimate.
+
+    It cannot be derived from the number of coordinates, because a batch moves those of a layer together. Nor would the spread
+    between nodes do, since non-IID nodes have steady responses that differ widely.
+    """
+    if len(changes) <= 2 * attackers:
+        return earlier
+    latest = robust_deviation(changes) / math.sqrt(2)
+    if not earlier:
+        return latest
+    return math.sqrt((1 - _RENEWAL) * earlier**2 + _RENEWAL * latest**2)
+
+
 def _goes_on(state: _State, round_: Round) -> bool:
     """Whether a round continues the run of a state, with a model that has the sampled coordinates."""
     return state.round_ < round_.number and state.sample.places.max(initial=0) < round_.layout.dim
@@ -242,12 +275,13 @@ def _sample_size(nodes: int) -> int:
 
 def _begun(round_: Round, rng: np.random.Generator) -> _State:
     sample = CoordinateSample.draw(round_, _sample_size(len(round_)), rng)
-    return _State(0, sample, _Pasts.of_new(np.zeros(0, np.uint64), len(sample.places)))
+    return _State(0, sample, _NodePasts.of_new(np.zeros(0, np.uint64), len(sample.places)))
 
 
-def _within_memory(state: _State, nodes: int, rng: np.random.Generator) -> tuple[CoordinateSample, _Pasts]:
+def _within_memory(state: _State, nodes: int, rng: np.random.Generator) -> tuple[CoordinateSample, _NodePasts]:
     """Thin the sample out at random, so that the means of so many nodes fit."""
-    _, sample, pasts = state
+    sample = state.sample
+    pasts = state.pasts
     size = _sample_size(nodes)
     if len(sample.places) <= size:
         return sample, pasts
@@ -261,12 +295,21 @@ def _norms(rows: Floats) -> Floats:
     return np.asarray(np.nan_to_num(np.sqrt(np.vecdot(rows, rows))))
 
 
-def _cosines(first: Floats, second: Floats) -> tuple[Floats, Floats]:
-    """Return the cosine of each pair of rows, and its standard error if the signs of the coordinates were random.
+def _responses(update_changes: Floats, model_changes: Floats, arrays: Sequence[slice]) -> Floats:
+    """Return the cosine of each pair of rows, or that of their median array if it is higher. Arrays count by their sizes."""
+    pairs = [(update_changes[:, array], model_changes[:, array]) for array in arrays]
+    products = np.array([np.vecdot(update, model) for update, model in pairs])  # (arrays, N)
+    update_norms = np.array([_norms(update) for update, _ in pairs])
+    model_norms = np.array([_norms(model) for _, model in pairs])
+    whole = _cosines(products.sum(axis=0), np.hypot.reduce(update_norms) * np.hypot.reduce(model_norms))
+    by_array = _cosines(products, update_norms * model_norms)
 
-    Both are zero for a row that is zero, or whose products overflow.
-    """
-    products = first * second
-    norm_products = _norms(first) * _norms(second)
-    cosines, errors = np.nan_to_num([products.sum(axis=1), _norms(products)] / norm_products, posinf=0, neginf=0)
-    return cosines, errors.clip(max=1)
+    sizes = np.array([[array.stop - array.start] for array in arrays])
+    weights = np.where(by_array != 0, sizes, np.finfo(float).eps)  # an array that a node leaves alone says nothing
+    median = np.quantile(by_array, 1 / 2, axis=0, weights=weights, method="inverted_cdf")
+    return np.asarray(np.maximum(whole, median))
+
+
+def _cosines(products: Floats, norm_products: Floats) -> Floats:
+    """Return the quotients; zero for a vector that is zero, or whose products overflow."""
+    return np.asarray(np.nan_to_num(products / norm_products, posinf=0, neginf=0))

@@ -71,6 +71,35 @@ def test_no_node_that_descends_is_dropped(schedule, d):
         assert not any(dropped_by_round(SCHEDULES[schedule], rounds=12, d=d, seed=seed))
 
 
+def test_no_node_is_dropped_for_noise_that_moves_its_coordinates_together():
+    """A batch gives a layer an update of low rank, so a response varies far more than the number of weights suggests."""
+    rounds_with_drops = 0
+    seeds = effort(4, 40)
+    for seed in range(seeds):
+        directions = noise(seed, shape=(20, D))
+        aggregate = Aggregator(seed=seed, filters=[Response()])
+        model = np.zeros(D)
+        for round_ in range(25):
+            gradient = model - directions.sum(axis=0)
+            updates = 0.02 * (gradient + noise(seed, round_, shape=(5, 20)) @ directions)
+            model = model - aggregate(updates)
+            rounds_with_drops += not all(aggregate.weights.values())
+    assert rounds_with_drops <= 0.02 * 25 * seeds
+
+
+@pytest.mark.parametrize(("sign", "dropped"), [(1, []), (-1, [0])])
+def test_a_loss_that_curves_downwards_in_a_small_array_is_no_reversal(sign, dropped):
+    aggregate = Aggregator(seed=0, filters=[Response()])
+    model = {"experts": np.zeros(D), "router": np.zeros(D // 20)}
+    for round_ in range(1, 9):
+        updates = [{name: descent(array, node, round_) for name, array in model.items()} for node in range(10)]
+        updates[0]["experts"] *= sign
+        updates[0]["router"] = -3 * model["router"] - 0.3 * noise(5, shape=D // 20)
+        step = aggregate(updates)
+        model = {name: model[name] - step[name] for name in model}
+    assert [node for node, weight in aggregate.weights.items() if weight == 0] == dropped
+
+
 def test_nodes_that_have_nearly_stopped_do_not_outvote_those_whose_updates_grow():
     def factor(node, round_):
         return 1.2**round_ / 5 if node < 4 or round_ < 4 else 0.02
@@ -187,4 +216,4 @@ def test_a_run_of_0_8_resumes_with_its_stages_and_can_take_the_new_one(tmp_path)
 
     stages_named(2, filters=CHAINS_OF_0_8[0])
     assert "response" not in stages_named(6)
-    assert "response" in stages_named(10, stages={"response": "response", "reputation": False})
+    assert "response" in stages_named(12, stages={"response": "response", "reputation": False})
