@@ -15,8 +15,8 @@ from tests.support.effort import EXHAUSTIVE
 
 HERE = Path(__file__).parent
 RELEASES = (HERE / "releases.txt").read_text().split()
-V1, V2, V2_TRIAL, V3, V4, V5, V6, V7, V8 = RELEASES[:9]
-"""0.1.0 to 0.8.0. Two releases call themselves 0.2.0, and the later one has `robustcomp trial`."""
+V1, V2, V2_TRIAL, V3, V4, V5, V6, V7, V8, V9 = RELEASES[:10]
+"""0.1.0 to 0.9.0. Two releases call themselves 0.2.0, and the later one has `robustcomp trial`."""
 
 FILTERS_OF_V3 = "loose-clipping+profile+opposition+groups+array-clipping+strict-coordinate-clipping"
 

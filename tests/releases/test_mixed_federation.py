@@ -49,7 +49,8 @@ def test_new_nodes_fold_for_an_older_server(running, other):
     run = running(other).call("serve", "bits = 0.25", 3, 4)
     assert run["faults"] == [] and not any(run["resent"])
     assert run["server"] < 0.7
-    assert "robustcomp/arraywise/2" in run["forms"]
+    version = 2 if other == V8 else 3
+    assert f"robustcomp/arraywise/{version}" in run["forms"]
 
 
 @pytest.mark.parametrize("remote", [peer.NODES, 2], ids=["other clients", "mixed clients"])
