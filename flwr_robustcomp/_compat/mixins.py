@@ -64,7 +64,7 @@ class Remembering(Resumable):  # type: ignore[misc, valid-type]
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless the checkpointed state fits this model."""
         super().check_state(state, model)
-        memory_in(state, self.memory_record, self.seed_record, self.memory, self.packing.layout(wire.from_arrays(model)).dim)
+        memory_in(state, self.memory_record, self.seed_record, self.memory, self.packing.layout(wire.shared_tensors(model)).dim)
 
 
 Remembering.register(RobustCompressed)

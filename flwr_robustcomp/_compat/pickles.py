@@ -63,6 +63,7 @@ UPGRADES: dict[str, dict[str, _Upgrade]] = {
     "compressors.tern_grad": {"TernGrad": _adding(bucket=None)},
     "downlink.replica": {"Replica": _later("replica")},
     "filters.spectral": {"Spectral": _later("spectral")},
+    "packing.layout": {"Slot": _later("default_fields")},
     "records.schema": {"CellLine": _later("default_settings")},
     "simulations.comparison.compare": {"Finding": _later("default_fields")},
     "simulations.problems.classification": {"Classification": _later("classification")},

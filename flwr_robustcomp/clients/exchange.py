@@ -176,7 +176,8 @@ class TrainingMod(ABC):
         """Pair a request with its reply, and find the model in each; `ConfigurationError` if it is missing or ambiguous."""
         received = array_records(message.content)
         request_key, reply_key = model_keys(received, array_records(answer.content), self.key)
-        layout = shared_layout(wire.npy.shared_model(received[request_key]).stored, self.uncompressed)
+        model = wire.npy.shared_model(received[request_key])
+        layout = shared_layout(model.stored, self.uncompressed, model.app_dtypes)
         return Exchange(message, answer, request_key, reply_key, self._tensors(received[request_key]), layout)
 
     def _tensors(self, model: ArrayRecord) -> Mapping[str, Tensor]:

@@ -83,7 +83,9 @@ def with_arrays(message: Message, handle: Callable[[Message], Message]) -> Messa
         record = message.content.array_records[key]
         if [array.stype for array in record.values()] == [wire.bundle.STYPE]:
             arrays = wire.bundle.read(wire.bundle.record_of(*stored_bytes(record).values()), _LARGEST_INDEX)
-            message.content = private_copy(RecordDict({**message.content, key: _unpacked(arrays)}))
+            arrays, app_dtypes = wire.app_dtypes.detach(arrays)
+            model = wire.for_app(_unpacked(arrays), app_dtypes)
+            message.content = private_copy(RecordDict({**message.content, key: model}))
             return _marking_errors(handle, message)
     offers = message.content.config_records.get(wire.ROUND_RECORD, ConfigRecord())
     if offers.get(wire.offer.BUNDLES) != 1:
@@ -172,7 +174,9 @@ def receive(content: RecordDict, state: RecordDict) -> Received | None:
         arrays = content.get(header.key)
         if not isinstance(arrays, ArrayRecord):
             raise WireError(f"{header.key[:64]!r} must be an ArrayRecord, got {type(arrays).__name__}")
-        return _READERS[header.form](header, arrays, held, state)
+        arrays, app_dtypes = wire.app_dtypes.detach(arrays)
+        received = _READERS[header.form](header, arrays, held, state)
+        return replace(received, model=wire.for_app(received.model, app_dtypes))
     except WireError as error:
         raise Unreadable(str(error), held) from error
 

@@ -21,6 +21,7 @@ from flwr_robustcomp.compressors.coding.values import Values, rounded
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.packing.conversion import app_dtype_of, to_floats
 from flwr_robustcomp.randomness import isolated_globals
 from flwr_robustcomp.wire import npy, reference, to_array
 from flwr_robustcomp.wire.dense import record_of
@@ -100,8 +101,9 @@ def _values_of(array: Any) -> Values:
     if hasattr(array, "detach"):  # a PyTorch tensor, which may be on a GPU or in bfloat16
         array = to_array(array)
     if isinstance(array, Array):
-        return npy.read(array).values
-    return np.asarray(array)
+        return npy.read_floats(array).values
+    values = np.asarray(array)
+    return values if app_dtype_of(values) is None else to_floats(values)
 
 
 def _run_setting(context: Context) -> object:

@@ -159,9 +159,13 @@ def _like(arrays: ArrayRecord, model: ArrayRecord) -> ArrayRecord:
             "the initial parameters must hold the shared layers only"
         )
     like = ArrayRecord()
-    for (name, before), array in zip(npy.shared_model(model).stored.items(), arrays.values(), strict=True):
+    received = npy.shared_model(model)
+    for (name, before), array in zip(received.stored.items(), arrays.values(), strict=True):
+        if name in received.app_dtypes:  # `replied_values` casts it when it converts it
+            like[name] = array
+            continue
         try:
-            after = npy.read(array)
+            after = npy.read_any(array)
         except WireError as error:
             raise ConfigurationError(f"array {name} of the reply cannot be read: {error}") from error
         like[name] = array if after.dtype == before.dtype else _cast(after, before, name)

@@ -83,7 +83,7 @@ class Trained:
         for slot in slots:
             if slot.name in self.padding:
                 filled = np.where(padded_entries(self.padding[slot.name], slot.sides), *self._values(slot))
-                self.arrays[slot.name] = npy.write(npy.Stored.of(filled, slot.dtype_name))
+                self.arrays[slot.name] = npy.restored(npy.write(npy.Stored.of(filled, slot.dtype_name)), slot.app_dtype)
 
     def spared(self) -> set[str]:
         """Return the names of the arrays whose update should be sent unquantised: small ones, and those sensitive to error."""

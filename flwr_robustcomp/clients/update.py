@@ -12,9 +12,9 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._internal.lazy import is_instance, torch
 from flwr_robustcomp.compressors import Compressor, Payload, keeping_zeros, working_dtype
 from flwr_robustcomp.compressors.coding.values import Values, as_numpy, rounded
-from flwr_robustcomp.compressors.payload import DTYPE_NAMES
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.packing.buffers import same_values, statistics_of
+from flwr_robustcomp.packing.conversion import COMPLEX, INTEGERS, app_shape, to_floats
 from flwr_robustcomp.packing.layout import Layout, Slot
 from flwr_robustcomp.wire import npy
 
@@ -130,17 +130,24 @@ def write_update(out: Values, before: Values, after: Values, reply: Reply) -> No
 def replied_values(array: Array, slot: Slot) -> Values:
     """Read a replied array in the dtype of the model's array ``slot``; raise for a wrong shape or a lossy integer cast."""
     try:
-        stored = npy.read(array, slot.sides)
-        values = stored.values
-        if stored.dtype == slot.dtype_name:
-            return values
-        if not np.iscomplexobj(values):
-            converted = rounded(values, slot.dtype_name)
-            if slot.dtype_name in DTYPE_NAMES or np.array_equal(rounded(converted, stored.dtype), values):
-                return converted
-        raise WireError(f"dtype must be {slot.dtype_name}, got {stored.dtype}: give it the same dtype in initial_arrays")
+        stored = npy.read_any(array, app_shape(slot.sides, slot.app_dtype))
+        if slot.app_dtype is None:
+            return _cast(stored, slot.dtype_name)
+        return to_floats(_cast(stored, slot.app_dtype))
     except WireError as error:
         raise ConfigurationError(f"the reply does not fit the model: array {slot.name!r}: {error}") from error
+
+
+def _cast(stored: npy.Stored, dtype: str) -> Values:
+    """Return an array's values in ``dtype``; `WireError` if that would drop imaginary parts, or change integers' values."""
+    values = stored.values
+    if stored.dtype == dtype:
+        return values
+    if dtype in COMPLEX or not np.iscomplexobj(values):
+        cast = rounded(values, dtype)
+        if dtype not in INTEGERS or np.array_equal(rounded(cast, stored.dtype), values):
+            return cast
+    raise WireError(f"dtype must be {dtype}, got {stored.dtype}: give it the same dtype in initial_arrays")
 
 
 def replied_array(array: Array, slot: Slot) -> Array:
@@ -197,7 +204,7 @@ def check_finite_update(slots: Sequence[Slot], x: Values) -> None:
 def with_update(layout: Layout, model: Mapping[str, Tensor], x: Tensor, aside: dict[str, Tensor], reply: Reply) -> ArrayRecord:
     """Build a dense reply from the update x and the uncompressed buffers ``aside``; the inverse of `dense_update`."""
     flat = x if reply == "update" else layout.flatten(model).sub_(x)
-    return wire.to_arrays(layout.join(flat, aside))
+    return wire.for_app(wire.to_arrays(layout.join(flat, aside)), layout.app_dtypes)
 
 
 def packed_names(arrays: ArrayRecord, layout: Layout) -> list[str]:

@@ -41,13 +41,17 @@ class Shaped(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """A model array's name, shape (``sides``), dtype and range in the flat update. Uncompressed arrays have an empty range."""
+    """A model array's name, shape (``sides``), dtype and range in the flat update. Uncompressed arrays have an empty range.
+
+    If the array was converted to floats (`conversion`), shape and dtype are the floats', and ``app_dtype`` is the app's.
+    """
 
     name: str
     sides: tuple[int, ...]
     dtype_name: str
     start: int
     stop: int
+    app_dtype: str | None = None
 
     @property
     def shape(self) -> torch.Size:
@@ -79,13 +83,20 @@ class Layout:
     order: tuple[str, ...]
 
     @classmethod
-    def of(cls, arrays: Mapping[str, Shaped], uncompressed: Sequence[str] = DEFAULT_UNCOMPRESSED) -> Layout:
+    def of(
+        cls,
+        arrays: Mapping[str, Shaped],
+        uncompressed: Sequence[str] = DEFAULT_UNCOMPRESSED,
+        app_dtypes: Mapping[str, str] | None = None,
+    ) -> Layout:
         """Build a model's layout. Floating arrays whose names match a shell pattern in ``uncompressed`` are not compressed.
+
+        ``app_dtypes`` has the app's dtypes of those ``arrays`` that have been converted to floats.
 
         Raises
         ------
         ConfigurationError
-            If nothing is left to compress, or a dtype is complex or otherwise unknown.
+            If nothing is left to compress, or a dtype is neither a real float nor an integer.
         """
         if not arrays:
             raise ConfigurationError(
@@ -98,21 +109,30 @@ class Layout:
         for name, array in arrays.items():
             sides, dtype = tuple(array.shape), dtype_name(array.dtype)
             require("complex" not in dtype, f"dtype of array {name!r}", array.dtype, "real")
+            app_dtype = (app_dtypes or {}).get(name)
             named = any(fnmatchcase(name, pattern) for pattern in uncompressed)
             if is_floating(array) and (size := math.prod(sides)) and not named:
                 require(dtype in DTYPE_NAMES, f"dtype of array {name!r}", array.dtype, f"one of {', '.join(DTYPE_NAMES)}")
-                packed.append(Slot(name, sides, dtype, stop, stop + size))
+                packed.append(Slot(name, sides, dtype, stop, stop + size, app_dtype))
                 stop += size
             else:
-                excluded.append(Slot(name, sides, dtype, stop, stop))
+                excluded.append(Slot(name, sides, dtype, stop, stop, app_dtype))
         if not packed:
-            raise ConfigurationError(f"the model has no floating array to compress among {sorted(arrays)}")
+            raise ConfigurationError(
+                f"the model has no floating array to compress among {sorted(arrays)}: "
+                "each is empty, holds integers, or matches the setting uncompressed"
+            )
         return cls(tuple(packed), tuple(excluded), tuple(arrays))
 
     @functools.cached_property
     def names(self) -> frozenset[str]:
         """The names of all arrays, compressed or not."""
         return frozenset(self.order)
+
+    @property
+    def app_dtypes(self) -> dict[str, str]:
+        """The app's dtype of each array that was converted to floats, by name."""
+        return {slot.name: slot.app_dtype for slot in (*self.compressed, *self.uncompressed) if slot.app_dtype is not None}
 
     @functools.cached_property
     def dim(self) -> int:
@@ -169,10 +189,12 @@ class Layout:
 _LAYOUT: OneSlot[Layout] = OneSlot()
 
 
-def shared_layout(arrays: Mapping[str, Shaped], uncompressed: tuple[str, ...]) -> Layout:
+def shared_layout(
+    arrays: Mapping[str, Shaped], uncompressed: tuple[str, ...], app_dtypes: Mapping[str, str] | None = None
+) -> Layout:
     """Return `Layout.of` for these arguments, reusing the last result if names, shapes, dtypes and patterns are equal."""
     form = [(name, array.shape, dtype_name(array.dtype)) for name, array in arrays.items()]
-    return _LAYOUT.get([], (form, uncompressed), lambda: Layout.of(arrays, uncompressed))
+    return _LAYOUT.get([], (form, uncompressed, app_dtypes or {}), lambda: Layout.of(arrays, uncompressed, app_dtypes))
 
 
 def is_floating(array: Shaped) -> bool:

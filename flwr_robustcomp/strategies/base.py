@@ -431,7 +431,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless the checkpoint state is valid for this strategy and model."""
-        layout = self.packing.layout(wire.from_arrays(model))
+        layout = self.packing.layout(wire.shared_tensors(model))
         self.check_carried(tensors_in(state, self.state_record), layout.dim, layout.working_dtype)
         self._seed_in(state)
 

@@ -412,7 +412,7 @@ class RobustCompressed(CompressedStrategy):
         """Raise `ConfigurationError` unless the checkpoint state is valid for this strategy and model."""
         super().check_state(state, model)
         self._chain.load(state, self._facts())
-        memory_in(state, self.memory_record, self.seed_record, self.memory, self.packing.layout(wire.from_arrays(model)).dim)
+        memory_in(state, self.memory_record, self.seed_record, self.memory, self.packing.layout(wire.shared_tensors(model)).dim)
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
         """Validate the server optimiser's state from a checkpoint, such as momentum or Adam's moments."""

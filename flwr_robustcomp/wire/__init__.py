@@ -7,10 +7,12 @@ allocate memory for it.
 
 from __future__ import annotations
 
-from flwr_robustcomp.wire import bundle, exact, npy, offer, padding, reference, release, rounded
+from flwr_robustcomp.wire import app_dtypes, bundle, exact, npy, offer, padding, reference, release, rounded
 from flwr_robustcomp.wire.dense import (
     LazyArray,
     dense_values,
+    float_tensors,
+    for_app,
     from_arrays,
     read_dense,
     shared_tensors,
@@ -41,10 +43,13 @@ __all__ = [
     "ROUND_RECORD",
     "LazyArray",
     "PackedReader",
+    "app_dtypes",
     "bundle",
     "compressor_of",
     "dense_values",
     "exact",
+    "float_tensors",
+    "for_app",
     "from_arrays",
     "is_packed",
     "last_bytes",

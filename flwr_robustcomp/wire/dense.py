@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
+import numpy as np
 from flwr.app import Array, ArrayRecord
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.compressors import dtype_name
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor
+from flwr_robustcomp.packing.conversion import app_shape, from_floats
 from flwr_robustcomp.wire import npy
 from flwr_robustcomp.wire.npy import last_bytes, same_bytes
 
@@ -22,6 +24,8 @@ __all__ = [
     "LazyTensors",
     "dense_values",
     "each_stored",
+    "float_tensors",
+    "for_app",
     "for_numpy",
     "from_arrays",
     "last_bytes",
@@ -82,29 +86,39 @@ def for_numpy(tensors: Mapping[str, Tensor]) -> npy.DenseModel:
 class LazyArray(Array):
     """A dense Array that gets its values from ``read()``, and serialises them, only when they are accessed.
 
-    ``like`` gives the shape, and by default the ``dtype``. If that is bfloat16, ``read()`` must return float32.
+    ``like`` gives the shape, and by default the ``dtype``. If that is bfloat16, ``read()`` must return float32. With an
+    ``app_dtype``, both hold converted floats, and the Array has that dtype.
     """
 
     _read: Callable[[], Tensor]
+    _app_dtype: str | None
 
-    def __init__(self, like: Tensor, read: Callable[[], Tensor], dtype: torch.dtype | None = None) -> None:
+    def __init__(
+        self, like: Tensor, read: Callable[[], Tensor], dtype: torch.dtype | None = None, app_dtype: str | None = None
+    ) -> None:
         name = dtype_name(dtype or like.dtype)
-        vars(self).update(dtype="float32" if name == "bfloat16" else name, shape=tuple(like.shape), stype=npy.NUMPY, _read=read)
+        if app_dtype is not None:
+            name = np.dtype(app_dtype).name
+        elif name == "bfloat16":
+            name = "float32"
+        shape = app_shape(tuple(like.shape), app_dtype)
+        vars(self).update(dtype=name, shape=shape, stype=npy.NUMPY, _read=read, _app_dtype=app_dtype)
 
     @property
     def data(self) -> bytes:
         """The npy bytes, serialised again on each access."""
-        return to_array(self._read()).data
+        return npy.restored(to_array(self._read()), self._app_dtype).data
 
     @data.setter
     def data(self, data: bytes) -> None:
-        del self._read
+        del self._read, self._app_dtype
         self.__class__ = Array  # type: ignore[assignment]
         self.data = data
 
     def numpy(self) -> Values:
         """Return a copy of the values, without serialising them."""
-        return self._read().numpy().copy()
+        values = self._read().numpy().copy()
+        return values if self._app_dtype is None else from_floats(values, self._app_dtype)
 
     def __copy__(self) -> LazyArray:
         """Return a copy that is still lazy."""
@@ -161,11 +175,23 @@ def from_arrays(record: ArrayRecord) -> dict[str, Tensor]:
     return {name: read_dense(array) for name, array in record.items()}
 
 
+def float_tensors(record: ArrayRecord) -> dict[str, Tensor]:
+    """Read arrays that the app has computed, with complex numbers and long doubles as floats. Never write to the result."""
+    return {name: _tensor(npy.read_floats(array)) for name, array in record.items()}
+
+
+def for_app(arrays: ArrayRecord, app_dtypes: Mapping[str, str]) -> ArrayRecord:
+    """Return a model with its converted arrays in the app's dtypes; the same record if it has none."""
+    if not app_dtypes:
+        return arrays
+    return record_of((name, npy.restored(array, app_dtypes.get(name))) for name, array in arrays.items())
+
+
 _MODEL: OneSlot[dict[str, Tensor]] = OneSlot()
 
 
 def shared_tensors(record: ArrayRecord) -> dict[str, Tensor]:
-    """Return a received model as tensors, cached so that all nodes of a process decode it only once.
+    """Return a model as tensors, converted as by `npy.shared_model`, and cached so that a process decodes it only once.
 
     Never write to the tensors: they are shared between callers and, where possible, with the record's bytes (`view_dense`). The
     cache is keyed by the identity of the immutable ``data`` bytes.

@@ -19,9 +19,23 @@ from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.compressors import dtype_name
 from flwr_robustcomp.compressors.coding.values import Values
 from flwr_robustcomp.errors import ConfigurationError, WireError
+from flwr_robustcomp.packing.conversion import COMPLEX, INTEGERS, app_dtype_of, from_floats, to_floats
 from flwr_robustcomp.wire.packed import IDENTITY, stype_of
 
-__all__ = ["NUMPY", "DenseModel", "Stored", "VectorBuffer", "last_bytes", "read", "same_bytes", "shared_model", "write"]
+__all__ = [
+    "NUMPY",
+    "DenseModel",
+    "Stored",
+    "VectorBuffer",
+    "last_bytes",
+    "read",
+    "read_any",
+    "read_floats",
+    "restored",
+    "same_bytes",
+    "shared_model",
+    "write",
+]
 
 NUMPY = "numpy.ndarray"
 _BFLOAT16 = stype_of(IDENTITY)
@@ -87,18 +101,48 @@ def read(array: Array, shape: tuple[int, ...] | None = None, dtype: str | None =
 
     Raises `WireError` if the Array is not dense, differs from a given shape or dtype, or has the wrong length for its header.
     """
+    stored = read_any(array, shape, dtype)
+    if stored.entries.dtype.char in "gG":  # long doubles, whose bits differ between processors
+        raise WireError(f"unsupported dtype {stored.entries.dtype}")
+    return stored
+
+
+def read_any(array: Array, shape: tuple[int, ...] | None = None, dtype: str | None = None) -> Stored:
+    """Read an Array of the app's as `read` does, but also accept long doubles."""
     if array.stype == _BFLOAT16 and array.dtype == "bfloat16" and dtype in (None, "bfloat16"):
         entries, stored_dtype = _bfloat16_view(array, shape), "bfloat16"
     else:
         entries = _npy_view(array, shape)
         stored_dtype = dtype_name(entries.dtype.newbyteorder("="))
-    if entries.dtype.char in "gG":  # long doubles, whose bits differ between processors
-        raise WireError(f"unsupported dtype {entries.dtype}")
     if dtype not in (None, stored_dtype):
         raise WireError(f"dtype must be {dtype}, got {stored_dtype}")
     if not (entries.dtype.isnative and entries.flags.c_contiguous and entries.flags.aligned):
         entries = entries.astype(entries.dtype.newbyteorder("="), order="C")
     return Stored(entries, stored_dtype)
+
+
+def read_floats(array: Array) -> Stored:
+    """Read an Array of the app's, with complex numbers and long doubles converted to floats (`to_floats`)."""
+    stored = read_any(array)
+    return stored if app_dtype_of(stored.entries) is None else _converted(stored)
+
+
+def _converted(stored: Stored) -> Stored:
+    values = to_floats(stored.entries)
+    return Stored(values, values.dtype.name)
+
+
+def restored(array: Array, app_dtype: str | None) -> Array:
+    """Return a converted Array in the app's dtype, and any other as it is; `WireError` if it cannot have that dtype."""
+    if app_dtype is None:
+        return array
+    stored = read_any(array)
+    if stored.dtype not in ("float32", "float64"):
+        return array
+    if app_dtype in COMPLEX and stored.shape[-1:] != (2,):
+        raise WireError(f"an array of {app_dtype} must travel as pairs, got the shape {stored.shape[:8]}")
+    values = from_floats(stored.entries, app_dtype)
+    return write(Stored(values, values.dtype.name))
 
 
 def write(stored: Stored) -> Array:
@@ -111,10 +155,14 @@ def write(stored: Stored) -> Array:
 
 
 class DenseModel(Mapping[str, Values]):
-    """A model as a mapping from array names to NumPy values, which must not be modified."""
+    """A model as a mapping from array names to NumPy values, which must not be modified.
 
-    def __init__(self, stored: Mapping[str, Stored]) -> None:
+    ``app_dtypes`` has the app's dtype of each array that was converted to floats (`packing.conversion`).
+    """
+
+    def __init__(self, stored: Mapping[str, Stored], app_dtypes: Mapping[str, str] | None = None) -> None:
         self.stored = stored
+        self.app_dtypes = app_dtypes or {}
 
     def __getitem__(self, name: str) -> Values:
         return self.stored[name].values
@@ -130,16 +178,34 @@ _MODEL: OneSlot[DenseModel] = OneSlot()
 
 
 def shared_model(record: ArrayRecord) -> DenseModel:
-    """Return a received model as NumPy arrays, cached by the identity of its bytes so that a process reads it only once."""
+    """Return a model as NumPy arrays, converted to floats where its dtypes need that (`packing.conversion`).
+
+    The result is cached by the identity of the bytes, so that a process reads a model only once.
+    """
     form = [(name, array.dtype, array.shape, array.stype) for name, array in record.items()]
     return _MODEL.get([array.data for array in record.values()], form, lambda: _readable(record))
 
 
 def _readable(record: ArrayRecord) -> DenseModel:
     try:
-        return DenseModel({name: read(array) for name, array in record.items()})
+        stored = {name: read_any(array) for name, array in record.items()}
     except WireError as error:
         raise ConfigurationError(f"the model cannot be read: {error}") from error
+    app_dtypes = _app_dtypes(stored)
+    return DenseModel(stored | {name: _converted(stored[name]) for name in app_dtypes}, app_dtypes)
+
+
+def _app_dtypes(model: Mapping[str, Stored]) -> dict[str, str]:
+    """Return the dtypes of the arrays that must be converted, by name."""
+    only_integers = all(stored.dtype in INTEGERS for stored in model.values() if stored.entries.size)
+    dtypes = {}
+    for name, stored in model.items():
+        dtype = app_dtype_of(stored.entries)
+        if dtype is not None:
+            dtypes[name] = dtype
+        elif only_integers and stored.entries.size:
+            dtypes[name] = stored.dtype
+    return dtypes
 
 
 class VectorBuffer:

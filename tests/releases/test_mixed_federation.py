@@ -2,11 +2,14 @@
 
 import itertools
 
+import numpy as np
 import pytest
+from flwr.app import Message
 
-from flwr_robustcomp import __version__
-from tests.releases import peer
-from tests.releases.conftest import BESIDE, V2_TRIAL, V4, V8, sample_since, since
+from flwr_robustcomp import __version__, configured_mod
+from tests.releases import peer, stored
+from tests.releases.conftest import BESIDE, V2_TRIAL, V4, V8, V9, sample_since, since
+from tests.support.federation import Federation
 
 pytestmark = BESIDE
 
@@ -89,3 +92,21 @@ def test_older_nodes_train_with_a_server_at_other_whole_bits(running, other, bit
     assert run["server"] < 0.4
     assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.15)
     assert not any(run["resent"][1:])
+
+
+def test_a_node_of_0_9_0_names_the_complex_array_and_the_others_train(running):
+    def older_on_node_0(message, context, call_next):
+        if context.node_config["partition-id"] > 0:
+            return configured_mod(message, context, call_next)
+        reply = running(V9).call("answer", "", 1, "train", stored.to_text(message.content))
+        if "error" in reply:
+            raise RuntimeError(reply["error"])
+        return Message(stored.from_text(reply["content"]), reply_to=message)
+
+    running(V9).call("reset")
+    federation = Federation(lambda model, node, round_: {name: x / 2 for name, x in model.items()}, mod=older_on_node_0)
+    federation.run({name: (1j * target).astype(np.complex64) for name, target in peer.TARGET.items()}, 2)
+    for report in federation.strategy.reports:
+        (rejection,) = report.rejected
+        assert "'a'" in rejection.detail and "complex64" in rejection.detail
+        assert len(report.kept) == peer.NODES - 1

@@ -174,11 +174,15 @@ def collected_gradients(train: Callable[[], object]) -> list[tuple[Tensor, Tenso
 def gradients_by_name(gradients: Sequence[tuple[Tensor, Tensor]], model: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Name the gradients of (parameter, gradient) pairs, by finding the model's array that equals each parameter."""
     named: dict[str, Tensor] = {}
-    for parameter, gradient in gradients:
+    for parameter, gradient in (map(_as_real, pair) for pair in gradients):
         matches = (name for name in model if name not in named and torch.equal(model[name].to(parameter.dtype), parameter))
         if (name := next(matches, None)) is not None:
             named[name] = gradient
     return named
+
+
+def _as_real(tensor: Tensor) -> Tensor:
+    return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
 
 
 def _laid_out(gradients: Sequence[tuple[Tensor, Tensor]], exchange: Exchange, x: Tensor) -> Tensor:

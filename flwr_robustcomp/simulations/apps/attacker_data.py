@@ -17,7 +17,6 @@ from flwr_robustcomp.clients.attacks.base import with_copied_state
 from flwr_robustcomp.clients.attacks.gradients import collected_gradients, gradients_by_name
 from flwr_robustcomp.clients.node import partition_of
 from flwr_robustcomp.flower import private_copy
-from flwr_robustcomp.protocol.old_api_records import named
 from flwr_robustcomp.simulations.apps.metric import better_of
 from flwr_robustcomp.simulations.attacks.base import AttackerData, Model
 from flwr_robustcomp.simulations.scenario.attacker_data import loss_of
@@ -70,7 +69,7 @@ class AppData(Traced):
         """Evaluate on the server, or on the attackers' nodes. Until the app has evaluated, linearise their training loss."""
         evaluations: list[Mapping[str, Any]] = []
         if self.central is not None and not self._app.metric.startswith("nodes."):
-            evaluations = [self.central(wire.to_arrays(model)) or {}]
+            evaluations = [self.central(self._for_app(model)) or {}]
         elif self._evaluation is not None:
             replies = (self._repeat(self._evaluation, context, model) for _, context in self._trainings.values())
             evaluations = [_scalars(reply) for reply in replies]
@@ -104,10 +103,20 @@ class AppData(Traced):
         floating = {name: array for name, array in replied.items() if array.is_floating_point()}
         return floating if self._app.reply == "update" else {name: model[name] - array for name, array in floating.items()}
 
+    def _for_app(self, model: Model) -> ArrayRecord:
+        """Return a model in the dtypes in which the attackers' nodes have received it."""
+        return wire.for_app(wire.to_arrays(model), self._app_dtypes(tuple(model)))
+
+    def _app_dtypes(self, names: tuple[str, ...]) -> Mapping[str, str]:
+        for request, _ in self._trainings.values():
+            if (received := _record_in(request.content, names)) is not None:
+                return wire.npy.shared_model(received).app_dtypes
+        return {}
+
     def _repeat(self, request: Message, context: Context, model: Model) -> RecordDict:
         content = private_copy(request.content)
         if (key := model_key(content, len(model))) is not None:
-            content[key] = ArrayRecord(dict(zip(content[key], wire.to_arrays(model).values(), strict=True)))
+            content[key] = ArrayRecord(dict(zip(content[key], self._for_app(model).values(), strict=True)))
         reply = self.client_app(with_content(request, content), with_copied_state(context))
         return reply.content if reply.has_content() else RecordDict()
 
@@ -119,12 +128,19 @@ def model_key(content: RecordDict, arrays: int) -> str | None:
 
 
 def _model_in(content: RecordDict, names: Collection[str]) -> Model:
-    """Read the model of a request or a reply. The old API's arrays have no names, so they go by their order."""
-    if (key := model_key(content, len(names))) is None:
+    record = _record_in(content, names)
+    if record is None:
         return {}
+    return {name: array.clone() for name, array in wire.float_tensors(record).items()}
+
+
+def _record_in(content: RecordDict, names: Collection[str]) -> ArrayRecord | None:
+    """Find the model of a request or a reply. The old API's arrays have no names, so they go by their order."""
+    if (key := model_key(content, len(names))) is None:
+        return None
     record = content.array_records[key]
     order = list(record) if set(record) == set(names) else names
-    return dict(zip(order, wire.from_arrays(named(record.values())).values(), strict=True))
+    return wire.dense.record_of(zip(order, record.values(), strict=True))
 
 
 def _scalars(content: RecordDict) -> dict[str, Any]:

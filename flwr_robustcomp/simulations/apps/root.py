@@ -73,5 +73,6 @@ class AppRoot(Traced):
     def _completed(self, reply: ArrayRecord, model: ArrayRecord) -> ArrayRecord:
         """Add the arrays that a partial reply leaves out, as unchanged."""
         if self._app.reply == "update":
-            model = wire.to_arrays({name: torch.zeros_like(array) for name, array in wire.shared_tensors(model).items()})
+            zeros = {name: torch.zeros_like(array) for name, array in wire.shared_tensors(model).items()}
+            model = wire.for_app(wire.to_arrays(zeros), wire.npy.shared_model(model).app_dtypes)
         return ArrayRecord({**model, **reply})

@@ -58,7 +58,8 @@ class Rehearsal:
         server, part = self._copy, f"the copy of {self._copy.name}"
         try:
             arrays = server.aggregate(self.round_, replies)
-            model, part = self._like_the_model(wire.from_arrays(arrays) if arrays else {}), "the attackers' loss"
+            aggregate = {name: array.clone() for name, array in wire.float_tensors(arrays).items()} if arrays else {}
+            model, part = self._like_the_model(aggregate), "the attackers' loss"
             with unnoticed(self._data_variables, self.seed, self.round_):
                 loss = float(self.objective.loss(model))
         except (Exception, SystemExit) as error:

@@ -12,8 +12,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors.payload import DTYPE_NAMES
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.packing.conversion import COMPLEX, INTEGERS, app_dtype_of, to_floats
 
 __all__ = ["Form"]
 
@@ -25,12 +26,13 @@ _ARRAY = Tensor | np.ndarray | np.generic
 class Form:
     """The container of a run's models or updates, and the names and shapes of their arrays, and which of them hold floats.
 
-    The arrays of a list, and the parts of a flat vector, are named "0", "1", ...
+    The arrays of a list, and the parts of a flat vector, are named "0", "1", ... Complex arrays are read as pairs of floats.
     """
 
     kind: _Kind
     shapes: Mapping[str, tuple[int, ...]] = field(hash=False)
     floating: frozenset[str]
+    complex: frozenset[str] = frozenset()
 
     @classmethod
     def of(cls, label: str, value: object) -> Form:
@@ -40,13 +42,14 @@ class Form:
         for name, array in arrays.items():
             require(isinstance(name, str), f"a key of {label}", type(name).__name__, "a string")
             _require_array(_label_of(label, kind, name), array)
+        complex_names = frozenset(name for name, array in arrays.items() if _is_complex(array))
         if kind == "flat vector":
             shape = tuple(arrays["0"].shape)
             require(0 not in shape, f"the shape of {label}", shape, "(d,) with d at least 1")
-            return cls(kind, {"0": (math.prod(shape),)}, frozenset(arrays))
-        floating = frozenset(name for name, array in arrays.items() if "float" in _dtype_of(array))
+            return cls(kind, {"0": (math.prod(shape),)}, frozenset(arrays), complex_names)
+        floating = complex_names.union(name for name, array in arrays.items() if "float" in _dtype_of(array))
         require(bool(floating), f"the number of floating arrays in {label}", 0, "at least 1")
-        return cls(kind, {name: tuple(array.shape) for name, array in arrays.items()}, floating)
+        return cls(kind, {name: tuple(array.shape) for name, array in arrays.items()}, floating, complex_names)
 
     def with_shapes(self, shapes: Sequence[tuple[int, ...]] | None) -> Form:
         """Apply the setting ``shapes``. It splits a flat vector, and must agree with any other form."""
@@ -54,7 +57,7 @@ class Form:
             return self
         if self.kind == "flat vector":
             named = {str(i): shape for i, shape in enumerate(shapes)}
-            return replace(self, shapes=named, floating=frozenset(named))
+            return replace(self, shapes=named, floating=frozenset(named), complex=frozenset(named if self.complex else ()))
         allowed = f"left out, or those of all {len(self.shapes)} arrays of a {self.kind}"
         require(list(shapes) == list(self.shapes.values()), "shapes", list(shapes)[:8], allowed)
         return self
@@ -65,13 +68,22 @@ class Form:
         arrays = _arrays_of(value)
         if self.kind == "flat vector":
             lengths = [math.prod(shape) for shape in self.shapes.values()]
-            parts = torch.split(_tensor(label, value, (sum(lengths),), floating=True), lengths)
-            return {name: part.reshape(shape) for (name, shape), part in zip(self.shapes.items(), parts, strict=True)}
+            parts = torch.split(_tensor(label, value, (sum(lengths),), self._dtypes("0")), lengths)
+            named = zip(self.shapes.items(), parts, strict=True)
+            return {name: part.reshape((*shape, *part.shape[1:])) for (name, shape), part in named}
         tensors = {}
         require(len(arrays) == len(self.shapes), f"the number of arrays in {label}", len(arrays), str(len(self.shapes)))
         for name, shape in self.shapes.items():
-            tensors[name] = _tensor(_label_of(label, self.kind, name), arrays.get(name), shape, floating=name in self.floating)
+            tensors[name] = _tensor(_label_of(label, self.kind, name), arrays.get(name), shape, self._dtypes(name))
         return tensors
+
+    def _dtypes(self, name: str) -> Sequence[str]:
+        """Return the names of the dtypes that an array may have."""
+        if name in self.complex:
+            return COMPLEX
+        if name in self.floating:
+            return (*DTYPE_NAMES, "longdouble")
+        return INTEGERS
 
     def types_of(self, value: object) -> Hashable:
         """Return the classes, dtypes and devices in a value that fits this form."""
@@ -119,27 +131,34 @@ def _label_of(label: str, kind: _Kind, name: str) -> str:
 
 
 def _dtype_of(array: Any) -> str:
-    return str(array.dtype).removeprefix("torch.")
+    if isinstance(array, Tensor):
+        return dtype_name(array.dtype)
+    return app_dtype_of(array) or str(array.dtype.name)
+
+
+def _is_complex(array: Any) -> bool:
+    return _dtype_of(array) in COMPLEX
 
 
 def _require_array(label: str, array: object) -> None:
     require(isinstance(array, _ARRAY), label, type(array).__name__, "a NumPy array or a tensor")
 
 
-def _tensor(label: str, array: Any, shape: tuple[int, ...], *, floating: bool) -> Tensor:
+def _tensor(label: str, array: Any, shape: tuple[int, ...], dtypes: Sequence[str]) -> Tensor:
     _require_array(label, array)
     dtype = _dtype_of(array)
     require(tuple(array.shape) == shape, f"the shape of {label}", tuple(array.shape), f"{shape} to fit the run's arrays")
-    if floating:
-        require(dtype in DTYPE_NAMES, f"the dtype of {label}", dtype, f"one of {', '.join(DTYPE_NAMES)}")
-    else:
-        require(dtype.startswith(("int", "uint", "bool")), f"the dtype of {label}", dtype, "an integer or bool")
+    require(dtype in dtypes, f"the dtype of {label}", dtype, f"one of {', '.join(dtypes)}")
     if isinstance(array, Tensor):
-        return array.detach().cpu().to_dense()
-    return torch.from_numpy(np.require(array, requirements=["C_CONTIGUOUS", "WRITEABLE", "ENSUREARRAY"]))
+        tensor = array.detach().cpu().to_dense()
+        return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+    values = np.require(array, dtype, requirements=["C_CONTIGUOUS", "WRITEABLE", "ENSUREARRAY"])
+    return torch.from_numpy(values if app_dtype_of(values) is None else to_floats(values))
 
 
 def _converted(tensor: Tensor, like: Any) -> Any:
+    if _is_complex(like):
+        tensor = torch.complex(*tensor.reshape(*like.shape, 2).unbind(-1))
     if isinstance(like, Tensor):
         return tensor.to(like.device, like.dtype, copy=True)
     array = tensor.numpy().astype(like.dtype)

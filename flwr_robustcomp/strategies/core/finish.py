@@ -92,7 +92,8 @@ class Finish:
         for name, source in agreed_ties(self.round_.updates).items():
             if name in finished and source in finished and finished[name].shape == finished[source].shape:
                 finished[name] = copy.copy(finished[source])
-        return NextModel(ArrayRecord({name: finished[name] for name in layout.order}), math.hypot(*distances))
+        model = ArrayRecord({name: finished[name] for name in layout.order})
+        return NextModel(wire.for_app(model, layout.app_dtypes), math.hypot(*distances))
 
     def _projected(self, arrays: Iterable[tuple[str, Tensor]]) -> Iterable[tuple[str, Tensor]]:
         layout = self.round_.layout

@@ -61,6 +61,7 @@ class Contents:
 
     ring_class: ClassVar[type[Ring]] = Ring
     _dense_size = 0
+    _app_dtypes: Mapping[str, str] = {}  # of the latest model
 
     def __init__(self, downlink: Downlink | None, key: str) -> None:
         self.key = key
@@ -91,6 +92,7 @@ class Contents:
 
     def _begin(self, arrays: ArrayRecord, nodes: Nodes) -> Mapping[str, Tensor]:
         self._dense_size, self._shot, self._snapshot = array_bytes(arrays), Shot(), None
+        self._app_dtypes = wire.npy.shared_model(arrays).app_dtypes
         model = wire.shared_tensors(arrays)
         if self.ring is not None and not self.ring.fits(model):
             LOG.warning("\t> the model has other arrays than it had: the replica begins anew")
@@ -140,13 +142,18 @@ class Contents:
             return content
         if form is Form.REPLICA and (chain := self._chain(node.version, node.lacks)) is not None:
             return self._with_model(content, Header.between(self.key, self.held(node.version), self.ring.held), chain, node)
-        return self._dense(content, self.ring, node)
+        dense = self._dense(content, self.ring, node)
+        if self._app_dtypes and HEADER not in dense:  # the app reads it as it is; in place, because nodes share the record
+            model = dense.array_records[self.key]
+            model.update(wire.for_app(model, self._app_dtypes))
+        return dense
 
     def _chain(self, version: int, lacks: Collection[str] = ()) -> ArrayRecord | None:
         """Return the changes since a version, for a node that lacks some initial arrays; None if they are not kept."""
         return None if self.ring is None else self.ring.chain(self.held(version))
 
     def _with_model(self, content: RecordDict, header: Header, arrays: ArrayRecord, node: Node) -> RecordDict:
+        arrays = wire.app_dtypes.attach(arrays, self._app_dtypes)
         return RecordDict({**content, self.key: arrays, HEADER: header.record()})
 
     def _dense(self, content: RecordDict, ring: Ring, node: Node) -> RecordDict:
@@ -169,5 +176,5 @@ class Contents:
         if HEADER not in (content := message.content):
             return content.array_records.get(self.key)
         if self.ring is None or Header.read(content[HEADER]).form is Form.QUANTISED:
-            return self._shot.unpacked
-        return self.ring.model
+            return wire.for_app(self._shot.unpacked, self._app_dtypes)
+        return wire.for_app(self.ring.model, self._app_dtypes)

@@ -36,7 +36,8 @@ def readable(arrays: ArrayRecord) -> ArrayRecord:
     """Return a model with bfloat16 arrays converted to float32, since Flower's strategies compute in NumPy."""
     if not any(array.dtype == "bfloat16" for array in arrays.values()):
         return arrays
-    return wire.to_arrays(for_numpy(wire.shared_tensors(arrays)))
+    widened = wire.to_arrays(for_numpy(wire.shared_tensors(arrays)))
+    return wire.for_app(widened, wire.npy.shared_model(arrays).app_dtypes)
 
 
 def model_key(updates: Sequence[Update], default: str) -> str:
@@ -66,8 +67,10 @@ def contents_as_sent(updates: Sequence[Update], expected: RoundRequest, *, bare:
     for update in updates:
         arrays = ArrayRecord()
         if ESTIMATE not in update.message.content:  # a difference of updates gives no model
-            for name, tensor in expected.of(update.node_id).model.items():
-                arrays[name] = wire.LazyArray(tensor, functools.partial(read, update, name))
+            request = expected.of(update.node_id)
+            app_dtypes = request.layout.app_dtypes
+            for name, tensor in request.model.items():
+                arrays[name] = wire.LazyArray(tensor, functools.partial(read, update, name), app_dtype=app_dtypes.get(name))
         content = reply_content(update.message.content, update.key, arrays, alone=False)
         contents.append(RecordDict({name: record for name, record in content.items() if not name.startswith(RESERVED)}))
     return contents

@@ -6,10 +6,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 from flwr.app import Array, ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp.flower import Parameters, parameters_to_ndarrays
+from flwr_robustcomp.packing.conversion import from_floats, to_floats
 from flwr_robustcomp.wire.dense import each_stored, record_of
 
 __all__ = ["Pin", "follow", "hold"]
@@ -36,8 +38,15 @@ def hold(optimiser: Any, names: Sequence[str], pins: Mapping[str, Pin]) -> None:
             arrays = _arrays_in(state, names)
             for name in pins.keys() & arrays.keys():
                 mask, values = pins[name]
-                arrays[name] = np.where(mask.numpy(), values.numpy() if attribute == model else 0, arrays[name])
+                arrays[name] = _pinned(arrays[name], mask.numpy(), values.numpy() if attribute == model else 0)
             setattr(optimiser, attribute, _in_form_of(state, arrays))
+
+
+def _pinned(array: npt.NDArray[Any], mask: npt.NDArray[np.bool_], values: npt.ArrayLike) -> npt.NDArray[Any]:
+    """Return an array with these values under the mask. Both refer to the real pairs of a complex array."""
+    if np.iscomplexobj(array):
+        return from_floats(np.where(mask, values, to_floats(array)), "complex128").astype(array.dtype)
+    return np.where(mask, values, array)
 
 
 def follow(optimiser: Any, returned: ArrayRecord, finished: ArrayRecord) -> None:

@@ -22,6 +22,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower.callers import callers
 from flwr_robustcomp.flower.clipping import skipped_arrays
 from flwr_robustcomp.flower.old_strategies import OLD_PRIVATE
+from flwr_robustcomp.packing.conversion import COMPLEX, INTEGERS
 from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, layers_of
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import Screened
@@ -31,6 +32,7 @@ __all__ = [
     "NORM_BIT",
     "PRIVATE",
     "accountant_of",
+    "check_dtypes",
     "check_model",
     "check_wrapped",
     "is_clipped",
@@ -76,6 +78,20 @@ def accountant_of(strategy: Strategy) -> Any:
 def is_clipped(strategy: Any) -> bool:
     """Whether a strategy of either API is, or wraps, a privacy wrapper with server-side clipping."""
     return any("ServerSide" in name for layer in layers_of(strategy) for name in flower_ancestors(layer))
+
+
+def check_dtypes(app_dtypes: Mapping[str, str]) -> None:
+    """Raise `ConfigurationError` if a model under Flower's differential privacy has arrays that were converted to floats."""
+    for name, dtype in app_dtypes.items():
+        if dtype in COMPLEX:
+            raise ConfigurationError(
+                f"array {name!r} must be real for Flower's differential privacy, which adds no noise to imaginary parts, "
+                f"got {dtype}: send it as torch.view_as_real(array), or use LocalPrivacy"
+            )
+        if dtype in INTEGERS:
+            raise ConfigurationError(
+                f"the model must hold floats for Flower's differential privacy, got only integers: send {name!r} as float64"
+            )
 
 
 def check_model(strategy: Strategy, model: Mapping[str, Tensor]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Callable
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
@@ -13,6 +14,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError, WireError, printable, require
+from flwr_robustcomp.packing.conversion import COMPLEX
 from flwr_robustcomp.strategies.flower.builtin import carried_by, flower_ancestors
 from flwr_robustcomp.strategies.flower.private import PRIVATE
 
@@ -62,10 +64,12 @@ def arrays_in(state: RecordDict, name: str) -> ArrayRecord:
     return record
 
 
-def tensors_in(state: RecordDict, name: str) -> dict[str, Tensor]:
+def tensors_in(
+    state: RecordDict, name: str, read: Callable[[ArrayRecord], dict[str, Tensor]] = wire.from_arrays
+) -> dict[str, Tensor]:
     """Return a checkpoint's ArrayRecord as tensors; empty if it is missing, `ConfigurationError` if it is malformed."""
     try:
-        return wire.from_arrays(arrays_in(state, name)) if name in state else {}
+        return read(arrays_in(state, name)) if name in state else {}
     except WireError as error:
         raise ConfigurationError(f"{name!r} must hold arrays that can be read: {printable(str(error))}") from error
 
@@ -117,7 +121,7 @@ class _Flowers:
         if self._inner is not None:
             check_state(self._inner, state, model)
         for name in filter(state.__contains__, carried_by(self._strategy)):
-            _check_carried(name, tensors_in(state, name), wire.shared_tensors(model))
+            _check_carried(name, tensors_in(state, name, wire.float_tensors), model)
 
 
 def _value(name: str, record: ArrayRecord) -> Any:
@@ -127,8 +131,10 @@ def _value(name: str, record: ArrayRecord) -> Any:
     return record.to_numpy_ndarrays() if name == "momentum_vector" else {key: array.numpy() for key, array in record.items()}
 
 
-def _check_carried(name: str, carried: dict[str, Tensor], model: dict[str, Tensor]) -> None:
+def _check_carried(name: str, carried: dict[str, Tensor], arrays: ArrayRecord) -> None:
     """Raise `ConfigurationError` unless an optimiser's arrays have the model's names and shapes, and valid values."""
+    model = wire.shared_tensors(arrays)
+    app_dtypes = wire.npy.shared_model(arrays).app_dtypes
     # FedAvgM's arrays are matched with the model's by position; its momentum is a list, saved under indices.
     names = [str(i) for i in range(len(model))] if name == "momentum_vector" else list(model)
     got, wanted = (sorted(carried), sorted(names)) if name in ("m_t", "v_t") else (list(carried), names)
@@ -137,5 +143,6 @@ def _check_carried(name: str, carried: dict[str, Tensor], model: dict[str, Tenso
         label, shape = f"array {key!r} of {name!r}", tuple(carried[key].shape)
         require(shape == array.shape, f"shape of {name!r}, array {key!r}", shape, str(tuple(array.shape)))
         values = carried[key][array.isfinite()]  # the moments of a constant -inf are NaN
-        require(not values.is_complex() and bool(values.isfinite().all()), label, "NaN, inf or no real numbers", "finite")
-        require(name != "v_t" or bool((values >= 0).all()), label, "a negative entry", "at least 0")
+        require(bool(values.isfinite().all()), label, "NaN or inf", "finite")
+        is_real_variance = name == "v_t" and app_dtypes.get(key) not in COMPLEX  # Flower squares no moduli
+        require(not is_real_variance or bool((values >= 0).all()), label, "a negative entry", "at least 0")

@@ -51,7 +51,8 @@ def clip_further_arrays(contents: Sequence[RecordDict], trim: int) -> tuple[set[
             for record in records.values():
                 del record[name]
             continue
-        measured = {index: _measure(record[name]) for index, record in records.items()}
+        is_complex = 2 * sum(_is_complex(record[name]) for record in records.values()) > len(records)
+        measured = {index: _measure(record[name], may_be_complex=is_complex) for index, record in records.items()}
         typical = statistics.median_low(size for _, size, _ in measured.values())
         rms = {index: norm / math.sqrt(max(1, min(size, typical))) for index, (norm, size, _) in measured.items()}
         limit = FACTOR * sorted(rms.values())[-1 - trim]
@@ -63,8 +64,12 @@ def clip_further_arrays(contents: Sequence[RecordDict], trim: int) -> tuple[set[
                 continue
             changed.add(key)
             array = wire.view_dense(records[index][name])
-            clipped = array.double() * (limit / rms[index] if rms[index] > limit else 1.0)
-            records[index][name] = wire.to_array((clipped.clamp(min=0) if index in signed else clipped).to(array.dtype))
+            clipped = array.to(torch.promote_types(array.dtype, torch.float64))
+            if rms[index] > limit:
+                clipped = clipped * (limit / rms[index])
+            if index in signed:
+                clipped = clipped.clamp(min=0)
+            records[index][name] = wire.to_array(clipped.to(array.dtype))
     for key in {key for key, _ in holders}:
         held = [content for content in contents if key in content.array_records]
         usual = {name: place for place, name in enumerate(statistics.mode(tuple(content[key]) for content in held))}
@@ -77,13 +82,24 @@ def clip_further_arrays(contents: Sequence[RecordDict], trim: int) -> tuple[set[
     return changed, faulty
 
 
-def _measure(array: Array) -> tuple[float, int, bool]:
+def _is_complex(array: Array) -> bool:
+    try:
+        return wire.view_dense(array).is_complex()
+    except WireError:
+        return False
+
+
+def _measure(array: Array, *, may_be_complex: bool) -> tuple[float, int, bool]:
     """Return an array's l2 norm (infinite if unreadable or not finite), its size, and whether it has a negative entry."""
     try:
         values = wire.view_dense(array).reshape(-1)
     except WireError:
         return math.inf, 0, False
-    norm = math.inf if values.is_complex() else vector_norm(values.to(torch.float64), 2) if len(values) else 0.0
+    if values.is_complex():
+        if not may_be_complex:
+            return math.inf, len(values), False
+        values = values.to(torch.complex128).abs()
+    norm = vector_norm(values.to(torch.float64), 2) if len(values) else 0.0
     return (norm, len(values), bool((values.double() < 0).any())) if math.isfinite(norm) else (math.inf, len(values), False)
 
 

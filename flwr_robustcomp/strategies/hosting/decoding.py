@@ -13,6 +13,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.flower.clipping import skipped_arrays
+from flwr_robustcomp.packing.conversion import COMPLEX
 from flwr_robustcomp.strategies.core.finish import Finish, NextModel
 from flwr_robustcomp.strategies.core.next_model import PackedSum, agreed_ties, stepped
 from flwr_robustcomp.strategies.core.order import by_content
@@ -176,7 +177,8 @@ class KeptUpdates(AcceptedUpdates):
         """Return the kept client models' mean, for a server optimiser. It is at least float32, to preserve small steps."""
         moved = {name: array.clone() for name, array in self.stepped() if name not in self.buffers}
         mean = {name: moved[name] if name in moved else _floating(array) for name, array in self.finish.start.items()}
-        return record_of((name, wire.LazyArray(array, array.detach)) for name, array in mean.items())
+        complex_dtypes = {name: dtype for name, dtype in self.expected.layout.app_dtypes.items() if dtype in COMPLEX}
+        return record_of((name, wire.LazyArray(x, x.detach, app_dtype=complex_dtypes.get(name))) for name, x in mean.items())
 
     def _decode(self, update: Update) -> Model:
         node = update.node_id

@@ -106,7 +106,7 @@ class DenseAggregation:
         stock, pins = object.__new__(flower_class(core)), {}
         vars(stock).update({name: value for name, value in attributes_of(core).items() if not hasattr(stock, name)})
         with contextlib.suppress(Exception):  # a subclass may keep its state in another form
-            pins = decoded.repairs(wire.from_arrays(self.host.optimise(stock, decoded)).items())
+            pins = decoded.repairs(wire.float_tensors(self.host.optimise(stock, decoded)).items())
             buffers = {name: Pin(torch.tensor(True), array) for name, array in for_numpy(dict(decoded.buffers)).items()}
             hold(core, list(decoded.finish.start), pins | buffers)
         return Handed(decoded, pins, wide=True)
@@ -126,7 +126,7 @@ class DenseAggregation:
 
     def _finish(self, handed: Handed, arrays: ArrayRecord) -> NextModel | None:
         """Post-process the strategy's model (`Finish`), unless its names or shapes changed; None if it is not finite."""
-        decoded, tensors = handed.decoded, {name: wire.view_dense(array) for name, array in arrays.items()}
+        decoded, tensors = handed.decoded, wire.float_tensors(arrays)
         start, defended = decoded.finish.start, decoded if isinstance(decoded, KeptUpdates) and not self.host.private else None
         if tensors.keys() != start.keys() or any(tensors[name].shape != start[name].shape for name in start):
             further = [RecordDict(dict(update.message.content.array_records)) for update in decoded.updates]

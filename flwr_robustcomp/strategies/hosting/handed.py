@@ -14,6 +14,7 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.flower import UNKNOWN_ERROR, Parameters, error_reply, reply_to
 from flwr_robustcomp.flower.aggregates import pending_aggregates
+from flwr_robustcomp.packing.conversion import COMPLEX
 from flwr_robustcomp.strategies.flower.consensus import Consensus
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent, model_key, reply_content, with_content
 from flwr_robustcomp.strategies.flower.optimisers import Pin
@@ -42,7 +43,7 @@ class Handed:
     pins : mapping of str to Pin
         Entries that have the same values in all replies, by array name.
     wide : bool
-        Whether floating arrays are float64. An optimiser would magnify the rounding error of a narrower mean into a step.
+        Whether floating arrays have double precision. An optimiser would magnify a narrower mean's rounding error into a step.
     """
 
     def __init__(self, decoded: AcceptedUpdates, pins: Mapping[str, Pin] | None = None, *, wide: bool = False) -> None:
@@ -108,6 +109,9 @@ class Handed:
         decoded = self.decoded
         pins = self._pins
         consensus = self._consensus
+        app_dtypes = decoded.expected.of(node).layout.app_dtypes
+        if self._wide:
+            app_dtypes = {name: "complex128" for name, dtype in app_dtypes.items() if dtype in COMPLEX}
 
         def read(name: str, dtype: torch.dtype) -> Tensor:
             array = model()(name)
@@ -122,7 +126,7 @@ class Handed:
 
         def lazy(name: str, like: Tensor) -> wire.LazyArray:
             dtype = self._dtype(like)
-            return wire.LazyArray(like, functools.partial(read, name, dtype), dtype)
+            return wire.LazyArray(like, functools.partial(read, name, dtype), dtype, app_dtypes.get(name))
 
         return record_of((name, lazy(name, array)) for name, array in decoded.expected.of(node).model.items())
 

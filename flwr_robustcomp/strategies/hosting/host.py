@@ -267,8 +267,8 @@ class Host:
         if self.replaced or not is_optimiser(self.core):
             model: NextModel | None = defended.mean()
         else:
-            optimised = wire.from_arrays(self.optimise(self.core, defended))
-            model = defended.finish(optimised.items(), defended.buffers)
+            optimised = wire.float_tensors(self.optimise(self.core, defended))
+            model = defended.finish(((name, array.clone()) for name, array in optimised.items()), defended.buffers)
         return self.checked(defended, model, self._metrics(defended))
 
     def aggregate(self, server_round: int, handed: Handed) -> Aggregate:

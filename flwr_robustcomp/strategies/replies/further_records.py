@@ -44,6 +44,6 @@ def further_arrays(update: Update, key: str, like: Mapping[str, Tensor]) -> dict
             records[name] = wire.read_dense(record[name], tuple(wanted.shape), wanted.dtype)
         except WireError:
             return None
-        if records[name].is_floating_point() and not bool(torch.isfinite(records[name]).all()):
+        if not bool(torch.isfinite(records[name]).all()):
             return None
     return records

@@ -154,7 +154,7 @@ class UpdateReceiver:
         first = next(iter(models.values()), arrays)
         common = first if not arrays or all(same_model(model, first) for model in distinct.values()) else arrays
         if self.packing.folds > 1:
-            self._subspace = self.rate.offer(self.packing, self.packing.layout(wire.shared_tensors(common)), server_round)
+            self._subspace = self.rate.offer(self.packing, self._layout(common), server_round)
         if offer := self.offer:
             contents = {id(message.content): message.content for message in sent}  # shared contents stay shared
             offering = {identity: wire.offer.with_offer(content, offer) for identity, content in contents.items()}
@@ -173,9 +173,12 @@ class UpdateReceiver:
         self.asked_at = time.monotonic()
         return sent
 
+    def _layout(self, arrays: ArrayRecord) -> Layout:
+        return self.packing.layout(wire.shared_tensors(arrays), wire.npy.shared_model(arrays).app_dtypes)
+
     def _request(self, server_round: int, arrays: ArrayRecord, requests: Mapping[int, Metadata]) -> RoundRequest:
         model = wire.shared_tensors(arrays)
-        layout = self.packing.layout(model)
+        layout = self._layout(arrays)
         if layout is not self._checked:
             self.packing.check(layout)
             self._checked = layout

@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 import traceback
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
+import numpy as np
 import torch
 from flwr.app import ArrayRecord
 from torch import Tensor
@@ -16,6 +17,7 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.packing.buffers import statistics_of
+from flwr_robustcomp.packing.conversion import to_floats
 from flwr_robustcomp.randomness import isolated_globals
 from flwr_robustcomp.strategies.core.next_model import is_finite_model
 from flwr_robustcomp.strategies.core.round import Round
@@ -60,10 +62,10 @@ def trained_update(root: Functions, round_: Round, arrays: ArrayRecord) -> tuple
     """
     layout = round_.layout
     try:
-        trained = _call(root.train, round_.number, arrays)
+        trained = _call(root.train, round_, arrays)
         if isinstance(trained, list) and len(trained) == len(layout.order):
             trained = dict(zip(layout.order, trained, strict=True))
-        root_arrays = _tensors(trained)
+        root_arrays = _tensors(trained, layout.app_dtypes)
     except ConfigurationError:
         raise
     except Exception as error:  # the user's function may raise anything, and that must not end the run
@@ -95,33 +97,43 @@ def loss_of(root: Functions, round_: Round, model: Mapping[str, Tensor]) -> floa
     if root.loss is None:  # the strategy has checked this against `shows`
         raise ConfigurationError("loss of the root must be given where a filter asks for losses, got None")
     try:
-        return float(_call(root.loss, round_.number, wire.to_arrays(model)))
+        return float(_call(root.loss, round_, wire.to_arrays(model)))
     except Exception as error:  # as in `trained_update`
         raise ConfigurationError(f"the loss of the root raised {_one_line(error)}") from error
 
 
-def _call(function: Callable[[int, ArrayRecord], T], server_round: int, arrays: ArrayRecord) -> T:
-    """Call a function of the root with random numbers of its own.
+def _call(function: Callable[[int, ArrayRecord], T], round_: Round, arrays: ArrayRecord) -> T:
+    """Call a function of the root on a model in the app's dtypes, with random numbers of its own.
 
     They also depend on the model, because an app that calls ``start`` in a loop repeats the round numbers.
     """
-    checksums = [zlib.crc32(wire.npy.read(array).values.tobytes()) for array in arrays.values()]
-    with isolated_globals(f"root {server_round} {checksums}"):
-        return function(server_round, arrays)
+    checksums = [zlib.crc32(wire.npy.read_floats(array).values.tobytes()) for array in arrays.values()]
+    with isolated_globals(f"root {round_.number} {checksums}"):
+        return function(round_.number, wire.for_app(arrays, round_.layout.app_dtypes))
 
 
-def _tensors(returned: object) -> dict[str, Tensor]:
-    """Convert the result of the user's server-side training function to CPU tensors by name."""
+def _tensors(returned: object, converted: Collection[str]) -> dict[str, Tensor]:
+    """Convert the result of the user's server-side training function to CPU tensors by name; the ``converted`` to floats."""
     if isinstance(returned, ArrayRecord):
         try:
-            return wire.from_arrays(returned)
+            returned = {
+                name: wire.npy.read_any(array).values if name in converted else wire.read_dense(array)
+                for name, array in returned.items()
+            }
         except WireError as error:
             raise ConfigurationError(f"the root must return readable arrays: {error}") from error
     if not isinstance(returned, Mapping):
         raise ConfigurationError(
             f"the root must return an ArrayRecord or a mapping or list of all arrays, got {type(returned).__name__}"
         )
-    return {str(name): torch.as_tensor(value).detach().cpu() for name, value in returned.items()}
+    return {str(name): _tensor(value, convert=str(name) in converted) for name, value in returned.items()}
+
+
+def _tensor(value: Any, *, convert: bool) -> Tensor:
+    if not convert:
+        return torch.as_tensor(value).detach().cpu()
+    values = value.numpy(force=True) if isinstance(value, Tensor) else np.asarray(value)
+    return torch.from_numpy(to_floats(values).copy())
 
 
 def _one_line(error: Exception) -> str:

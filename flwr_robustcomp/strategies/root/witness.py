@@ -364,7 +364,8 @@ class RootWitness(Stage):
             for name, rate in zip(names, state.renewal.tolist(), strict=True)
             if rate
         }
-        return replace(model, arrays=ArrayRecord({**model.arrays, **wire.to_arrays(moved)})), state
+        corrected = wire.for_app(wire.to_arrays(moved), round_.layout.app_dtypes)
+        return replace(model, arrays=ArrayRecord({**model.arrays, **corrected})), state
 
     def save(self, state: _State) -> RecordDict:
         """Serialise the nodes' records and the measurements of the root for a checkpoint."""

@@ -12,6 +12,7 @@ from flwr.app import ArrayRecord, Message, MetricRecord
 from flwr.serverapp.strategy import Bulyan, FedTrimmedAvg, MultiKrum
 from torch import Tensor
 
+from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.flower.clipping import skipped_arrays
@@ -109,7 +110,11 @@ class Server:
         evidence = self.transport.history.evidence
         evidence.private = self.private or self.transport.outgoing.private
         if result.screened.accepted and not evidence.private:  # the noise would hide the model's statistics
-            evidence.compare_variances(result.screened.accepted, self.transport.receiver.expected.model, result.arrays)
+            expected = self.transport.receiver.expected
+            arrays = result.arrays
+            if arrays is not None and expected.layout.app_dtypes:
+                arrays = wire.to_arrays(wire.float_tensors(arrays))
+            evidence.compare_variances(result.screened.accepted, expected.model, arrays)
         self.transport.settle(result.screened)
         return result
 

@@ -22,6 +22,7 @@ from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.spared import can_fold_model
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
+from flwr_robustcomp.strategies.flower.private import check_dtypes
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
 from flwr_robustcomp.strategies.nodes.sampling import Need, mark_rare_sampling
 from flwr_robustcomp.strategies.nodes.trainings import training_on
@@ -160,6 +161,7 @@ class Transport:
         self._refuse_asynchronous(self.outgoing.private, _PRIVATE)
         self.history.exclusion.resolve(grid)
         if self._private or self.outgoing.private:
+            check_dtypes(wire.npy.shared_model(arrays).app_dtypes)
             self.receiver.use_two_bits("differential privacy would clip the noise of fewer bits along with the update")
         else:  # under privacy, the noise counts on all sampled nodes, so those abstain instead
             asked = self.history.exclusion.admitted(asked)
