@@ -35,7 +35,7 @@ def drawn(*seed, dtype=np.complex64, shape=SHAPE):
     if kind == "c":
         return np.asarray(real + 1j * noise(*seed, 1, shape=shape)).astype(dtype)
     if kind in "iu":
-        return np.asarray(60 + 15 * real).clip(0, 127).astype(dtype)
+        return np.asarray(np.clip(60 + 15 * real, 0, 127)).astype(dtype)
     if kind == "b":
         return np.asarray(real > 0)
     return real.astype(dtype)
