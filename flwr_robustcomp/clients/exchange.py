@@ -177,7 +177,7 @@ class TrainingMod(ABC):
         received = array_records(message.content)
         request_key, reply_key = model_keys(received, array_records(answer.content), self.key)
         model = wire.npy.shared_model(received[request_key])
-        layout = shared_layout(model.stored, self.uncompressed, model.app_dtypes)
+        layout = shared_layout(model.stored, self.uncompressed).with_app_dtypes(model.app_dtypes)
         return Exchange(message, answer, request_key, reply_key, self._tensors(received[request_key]), layout)
 
     def _tensors(self, model: ArrayRecord) -> Mapping[str, Tensor]:

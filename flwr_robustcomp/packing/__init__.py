@@ -196,9 +196,9 @@ class Packing:
         """Whether every compressor's output carries the magnitude of its input (the paper's class C_norm)."""
         return all(compressor.embeds_norm for compressor in self.compressors)
 
-    def layout(self, model: Mapping[str, Tensor], app_dtypes: Mapping[str, str] | None = None) -> Layout:
+    def layout(self, model: Mapping[str, Tensor]) -> Layout:
         """Return where each of the model's arrays lies in the flat update. Cached while names, shapes and dtypes stay equal."""
-        return shared_layout(model, self.uncompressed, app_dtypes)
+        return shared_layout(model, self.uncompressed)
 
     def spans(self, layout: Layout, round_: int = 0, *, reading: bool = False) -> tuple[Span, ...]:
         """Return the slices of the flat update that are compressed separately in a round, each with its compressor.

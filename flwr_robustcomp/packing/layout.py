@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Protocol
 
@@ -83,20 +83,13 @@ class Layout:
     order: tuple[str, ...]
 
     @classmethod
-    def of(
-        cls,
-        arrays: Mapping[str, Shaped],
-        uncompressed: Sequence[str] = DEFAULT_UNCOMPRESSED,
-        app_dtypes: Mapping[str, str] | None = None,
-    ) -> Layout:
+    def of(cls, arrays: Mapping[str, Shaped], uncompressed: Sequence[str] = DEFAULT_UNCOMPRESSED) -> Layout:
         """Build a model's layout. Floating arrays whose names match a shell pattern in ``uncompressed`` are not compressed.
-
-        ``app_dtypes`` has the app's dtypes of those ``arrays`` that have been converted to floats.
 
         Raises
         ------
         ConfigurationError
-            If nothing is left to compress, or a dtype is neither a real float nor an integer.
+            If nothing is left to compress, or a dtype is unknown or still needs its `conversion`.
         """
         if not arrays:
             raise ConfigurationError(
@@ -109,14 +102,13 @@ class Layout:
         for name, array in arrays.items():
             sides, dtype = tuple(array.shape), dtype_name(array.dtype)
             require("complex" not in dtype, f"dtype of array {name!r}", array.dtype, "real")
-            app_dtype = (app_dtypes or {}).get(name)
             named = any(fnmatchcase(name, pattern) for pattern in uncompressed)
             if is_floating(array) and (size := math.prod(sides)) and not named:
                 require(dtype in DTYPE_NAMES, f"dtype of array {name!r}", array.dtype, f"one of {', '.join(DTYPE_NAMES)}")
-                packed.append(Slot(name, sides, dtype, stop, stop + size, app_dtype))
+                packed.append(Slot(name, sides, dtype, stop, stop + size))
                 stop += size
             else:
-                excluded.append(Slot(name, sides, dtype, stop, stop, app_dtype))
+                excluded.append(Slot(name, sides, dtype, stop, stop))
         if not packed:
             raise ConfigurationError(
                 f"the model has no floating array to compress among {sorted(arrays)}: "
@@ -124,15 +116,25 @@ class Layout:
             )
         return cls(tuple(packed), tuple(excluded), tuple(arrays))
 
+    def with_app_dtypes(self, app_dtypes: Mapping[str, str]) -> Layout:
+        """Return a copy that knows the app's dtypes of the arrays that were converted to floats; ``self`` if none was."""
+        if not app_dtypes:
+            return self
+
+        def marked(slots: Sequence[Slot]) -> tuple[Slot, ...]:
+            return tuple(replace(slot, app_dtype=app_dtypes.get(slot.name)) for slot in slots)
+
+        return replace(self, compressed=marked(self.compressed), uncompressed=marked(self.uncompressed))
+
+    @functools.cached_property
+    def app_dtypes(self) -> Mapping[str, str]:
+        """The app's dtype of each array that was converted to floats, by name."""
+        return {slot.name: slot.app_dtype for slot in (*self.compressed, *self.uncompressed) if slot.app_dtype is not None}
+
     @functools.cached_property
     def names(self) -> frozenset[str]:
         """The names of all arrays, compressed or not."""
         return frozenset(self.order)
-
-    @property
-    def app_dtypes(self) -> dict[str, str]:
-        """The app's dtype of each array that was converted to floats, by name."""
-        return {slot.name: slot.app_dtype for slot in (*self.compressed, *self.uncompressed) if slot.app_dtype is not None}
 
     @functools.cached_property
     def dim(self) -> int:
@@ -189,12 +191,10 @@ class Layout:
 _LAYOUT: OneSlot[Layout] = OneSlot()
 
 
-def shared_layout(
-    arrays: Mapping[str, Shaped], uncompressed: tuple[str, ...], app_dtypes: Mapping[str, str] | None = None
-) -> Layout:
+def shared_layout(arrays: Mapping[str, Shaped], uncompressed: tuple[str, ...]) -> Layout:
     """Return `Layout.of` for these arguments, reusing the last result if names, shapes, dtypes and patterns are equal."""
     form = [(name, array.shape, dtype_name(array.dtype)) for name, array in arrays.items()]
-    return _LAYOUT.get([], (form, uncompressed, app_dtypes or {}), lambda: Layout.of(arrays, uncompressed, app_dtypes))
+    return _LAYOUT.get([], (form, uncompressed), lambda: Layout.of(arrays, uncompressed))
 
 
 def is_floating(array: Shaped) -> bool:

@@ -268,7 +268,7 @@ class ColludingGrid(PassingGrid):
                 continue
             if id(record) not in made:
                 model = wire.shared_tensors(record)
-                layout = shared_layout(model, self._uncompressed, wire.npy.shared_model(record).app_dtypes)
+                layout = shared_layout(model, self._uncompressed).with_app_dtypes(wire.npy.shared_model(record).app_dtypes)
                 made[id(record)] = Form(layout, model, self._reply, self._norm_order, self._adversary == "arbitrary")
             forms[node] = made[id(record)]
         return forms

@@ -174,7 +174,7 @@ class UpdateReceiver:
         return sent
 
     def _layout(self, arrays: ArrayRecord) -> Layout:
-        return self.packing.layout(wire.shared_tensors(arrays), wire.npy.shared_model(arrays).app_dtypes)
+        return self.packing.layout(wire.shared_tensors(arrays)).with_app_dtypes(wire.npy.shared_model(arrays).app_dtypes)
 
     def _request(self, server_round: int, arrays: ArrayRecord, requests: Mapping[int, Metadata]) -> RoundRequest:
         model = wire.shared_tensors(arrays)
