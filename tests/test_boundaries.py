@@ -56,6 +56,7 @@ READS_BYTES = {
 
 TOUCHES_ARRAY_DATA = {
     *(
+        "wire/app_dtypes.py",
         "wire/bundle.py",
         "wire/packed.py",
         "wire/dense.py",

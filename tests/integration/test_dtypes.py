@@ -106,20 +106,20 @@ def test_a_model_trains_in_its_own_dtypes(name):
     check_trained(federation, MODELS[name], federation.run(MODELS[name], fraction_evaluate=1.0))
 
 
-@pytest.mark.parametrize("table", [{}, {"bits": "auto"}, {"bits": 0.25}], ids=str)
-def test_complex_weights_travel_and_train_exactly_like_their_real_pairs(table):
+@pytest.mark.parametrize(("table", "saving"), [({}, 14), ({"bits": "auto"}, 14), ({"compressor": {"bits": 0.25}}, 40)], ids=str)
+def test_complex_weights_travel_and_train_exactly_like_their_real_pairs(table, saving):
     def fit_pairs(model, node, round_):
         trained = fit({"w": model["w"].view(np.complex64)[..., 0]}, node, round_)
         return {"w": trained["w"][..., None].view(np.float32)}
 
-    start = drawn(0)
-    as_complex, as_pairs = Federation(fit, **table), Federation(fit_pairs, **table)
+    start = drawn(0, shape=(128, 256))
+    as_complex = Federation(fit, **table)
+    as_pairs = Federation(fit_pairs, **table)
     final = as_complex.run({"w": start})["w"]
-    np.testing.assert_array_equal(
-        final[..., None].view(np.float32), as_pairs.run({"w": start[..., None].view(np.float32)})["w"]
-    )
-    _, reply = as_complex.wire["train", 4, 0][0]
-    assert array_bytes(reply) < start.nbytes / 14
+    final_pairs = as_pairs.run({"w": start[..., None].view(np.float32)})["w"]
+    np.testing.assert_array_equal(final[..., None].view(np.float32), final_pairs)
+    _, reply = as_complex.wire["train", 2, 0][0]
+    assert array_bytes(reply) < start.nbytes / saving
     assert as_complex.bytes_down("train", 4, 0) < start.nbytes / 14
 
 
