@@ -95,7 +95,6 @@ MODELS = {
     "fortran": {"w": np.asfortranarray(drawn(0)), "real": np.asfortranarray(noise(0))},
     "small": {"w": drawn(0, shape=(4,))},
     "integers and no floats": {"count": np.array(1), "nothing": np.zeros(0)},
-    "variance": {"w": noise(0), "running_var": np.ones(3, np.longdouble)},
     "mixed": MIXED,
 }
 
@@ -174,6 +173,16 @@ def test_a_node_finds_complex_weights_among_its_initial_arrays(tmp_path):
     federation = Federation(fit, mod=operated, downlink={"initial_arrays": True})
     check_trained(federation, MIXED, federation.run(MIXED))
     assert federation.bytes_down("train", 1, 0) < MIXED["spectral"].nbytes / 50
+
+
+def test_a_running_variance_may_be_of_long_doubles():
+    def drifting(model, node, round_):
+        return fit(dict(model), node, round_) | {"running_var": model["running_var"] + 0.1 * (node + 1)}
+
+    federation = Federation(drifting)
+    final = federation.run({"w": noise(0), "running_var": np.ones(3, np.longdouble)}, 3)
+    assert final["running_var"].dtype == np.longdouble
+    np.testing.assert_allclose(final["running_var"], 1.9, atol=0.1)
 
 
 def test_sampled_nodes_train_complex_weights():
