@@ -175,9 +175,9 @@ def test_a_node_finds_complex_weights_among_its_initial_arrays(tmp_path):
     assert federation.bytes_down("train", 1, 0) < MIXED["spectral"].nbytes / 50
 
 
-def test_a_running_variance_may_be_of_long_doubles():
+def test_a_running_variance_of_long_doubles_withstands_an_outlier():
     def drifting(model, node, round_):
-        return fit(dict(model), node, round_) | {"running_var": model["running_var"] + 0.1 * (node + 1)}
+        return fit(dict(model), node, round_) | {"running_var": model["running_var"] + (1e6 if node == 0 else 0.3)}
 
     federation = Federation(drifting)
     final = federation.run({"w": noise(0), "running_var": np.ones(3, np.longdouble)}, 3)
