@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Protocol
 
@@ -41,13 +41,17 @@ class Shaped(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """A model array's name, shape (``sides``), dtype and range in the flat update. Uncompressed arrays have an empty range."""
+    """A model array's name, shape (``sides``), dtype and range in the flat update. Uncompressed arrays have an empty range.
+
+    If the array was converted to floats (`conversion`), shape and dtype are the floats', and ``app_dtype`` is the app's.
+    """
 
     name: str
     sides: tuple[int, ...]
     dtype_name: str
     start: int
     stop: int
+    app_dtype: str | None = None
 
     @property
     def shape(self) -> torch.Size:
@@ -85,7 +89,7 @@ class Layout:
         Raises
         ------
         ConfigurationError
-            If nothing is left to compress, or a dtype is complex or otherwise unknown.
+            If nothing is left to compress, or a dtype is unknown or still needs its `conversion`.
         """
         if not arrays:
             raise ConfigurationError(
@@ -106,8 +110,26 @@ class Layout:
             else:
                 excluded.append(Slot(name, sides, dtype, stop, stop))
         if not packed:
-            raise ConfigurationError(f"the model has no floating array to compress among {sorted(arrays)}")
+            raise ConfigurationError(
+                f"the model has no floating array to compress among {sorted(arrays)}: "
+                "each is empty, holds integers, or matches the setting uncompressed"
+            )
         return cls(tuple(packed), tuple(excluded), tuple(arrays))
+
+    def with_app_dtypes(self, app_dtypes: Mapping[str, str]) -> Layout:
+        """Return a copy that knows the app's dtypes of the arrays that were converted to floats; ``self`` if none was."""
+        if not app_dtypes:
+            return self
+
+        def marked(slots: Sequence[Slot]) -> tuple[Slot, ...]:
+            return tuple(replace(slot, app_dtype=app_dtypes.get(slot.name)) for slot in slots)
+
+        return replace(self, compressed=marked(self.compressed), uncompressed=marked(self.uncompressed))
+
+    @functools.cached_property
+    def app_dtypes(self) -> Mapping[str, str]:
+        """The app's dtype of each array that was converted to floats, by name."""
+        return {slot.name: slot.app_dtype for slot in (*self.compressed, *self.uncompressed) if slot.app_dtype is not None}
 
     @functools.cached_property
     def names(self) -> frozenset[str]:
