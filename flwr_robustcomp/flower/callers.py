@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Collection, Iterator
 from typing import TypeVar
 
-__all__ = ["callers", "local_of"]
+__all__ = ["callers", "local_of", "old_servers_rounds"]
 
 T = TypeVar("T")
 
@@ -34,6 +34,14 @@ def callers(package: str, functions: Collection[str]) -> Iterator[tuple[str, obj
         if frame.f_code.co_name in functions and f"{module}.".startswith(f"{package}."):
             yield frame.f_code.co_name, frame.f_locals.get("self")
         frame = frame.f_back
+
+
+def old_servers_rounds() -> object:
+    """Return the number of rounds for which the old API's calling server runs; None outside it. No strategy is told that."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        if frame.f_code.co_name == "fit" and str(frame.f_globals.get("__name__")).startswith("flwr.server."):
+            return frame.f_locals.get("num_rounds")
+    return None
 
 
 def local_of(error: BaseException, kind: type[T]) -> T | None:

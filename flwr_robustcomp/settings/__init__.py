@@ -35,6 +35,7 @@ from flwr_robustcomp.strategies.registry import (
     find_strategy,
     reported_norm,
 )
+from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 
 __all__ = ["STEPS", "STRATEGIES", "TABLE", "Settings", "build_strategy", "configured_mod", "reported_norm"]
 
@@ -127,7 +128,22 @@ class Settings(ClientSettings):
                 'The nodes reply with updates, but root is read as a model: pass TrustedRoot(root, reply="update" or "weights")'
             )
         with self._isolated(self.strategy):
-            return self._build_strategy(options)
+            strategy = self._build_strategy(options)
+        if isinstance(strategy, PackedStrategy):
+            suspects = strategy.history.own_suspects
+            suspects.has_run_config = True
+            if suspects.lossless is not None:
+                suspects.lossless = self._lossless_settings()
+        return strategy
+
+    def _lossless_settings(self) -> str:
+        """Return the change to this run config under which updates and models travel exactly."""
+        settings = f'{TABLE}.compressor = "identity"'
+        if "downlink" in self.model_fields_set and self.downlink.name != "dense":
+            settings += f' and {TABLE}.downlink = "dense"'
+        if self.bits is not None:
+            settings += f", without {TABLE}.bits"
+        return settings
 
     def _build_strategy(self, options: dict[str, Any]) -> CompressedStrategy | Decompressed:
         if self.step is not None:

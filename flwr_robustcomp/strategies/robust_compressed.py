@@ -338,6 +338,7 @@ class RobustCompressed(CompressedStrategy):
         self.history.believed = self.weighting == "examples"
         self.history.uses_root = bool(chain.root_stage)
         self.history.takes_root = chain.default_filters and type(self.rule) is Mean and self.root is None
+        self.history.own_suspects.removable = chain.removable
         self._connected = []
         if self.roster.sites or self.history.believed:
             self._connected = list(grid.get_node_ids())
@@ -362,7 +363,16 @@ class RobustCompressed(CompressedStrategy):
         before = self._states_before(round_.number)
         self._before_round = (round_.number, before)
         self._states = states = dict(before)
-        return self._chain.run(round_, state, states, self._facts(), self.history.evidence)
+        chain = self._chain
+        facts = self._facts()
+        is_private = round_.private or self.outgoing.private  # the deviation would reveal the mean without its noise
+        if not is_private and not self.sees_dense:
+            facts = replace(facts, deviation=self.history.deviation)
+        outcome = chain.run(round_, state, states, facts, self.history.evidence)
+        last_stage = next((stage.name for stage in chain.stages if stage.runs_last), None)
+        if outcome.has_momentum and last_stage is not None:
+            self.history.own_suspects.momentum = (round_.number, last_stage)
+        return outcome
 
     def _states_before(self, server_round: int) -> Mapping[str, Any]:
         """Return the stages' states before a round, so that one that is aggregated twice counts once."""

@@ -87,6 +87,8 @@ class PackedUpdates:
         whole = self.spans[0].name is None
         for index, span in enumerate(self.spans):
             arrays = slice(0, len(self.layout.shapes)) if whole else slice(index, index + 1)
+            if not any(arrays.start <= stratum.array < arrays.stop for stratum in strata):
+                continue
             packed = PackedArrays(span.compressor, [payloads[index] for payloads in self.payloads], self.layout.shapes[arrays])
             windows = packed.windows(self.factors[:, arrays], dtype, strict=True)
             for stratum in strata:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
@@ -39,6 +40,8 @@ from flwr_robustcomp.strategies.defence.outcome import compute_step, outcome_of,
 from flwr_robustcomp.strategies.defence.sizes import Sizes
 from flwr_robustcomp.strategies.defence.stage import Notice, Stage
 from flwr_robustcomp.strategies.defence.survivors import Survivors
+from flwr_robustcomp.strategies.defence.trail import Trail
+from flwr_robustcomp.strategies.nodes.deviation import DeviationTally
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep
 
@@ -48,6 +51,9 @@ _EQUAL_WEIGHTS = (
     "The nodes report different sizes, but count equally, because no stage in filters clips norms. "
     'Set weighting to "vouched" or "equal", or remove stages with the option stages'
 )
+
+_BARE_KEY = re.compile(r"[A-Za-z0-9-]+")
+"""A name that a run config takes as it is."""
 
 _UNDEFENDED = (
     f"none, because it takes {FEWEST_DEFENDED} nodes to outvote a Byzantine one. Updates are still compressed and screened. "
@@ -70,6 +76,7 @@ class RunFacts:
     connected: Sequence[int] = ()
     remember: Callable[[Round], Callable[[], Matrix] | None] | None = None  # see `FilterChain`
     logged: set[str] = field(default_factory=set)  # the topics of the notices so far
+    deviation: DeviationTally | None = None  # for the run's closing line, if it has one
 
     @property
     def sparse(self) -> bool:
@@ -176,6 +183,14 @@ class StageChain:
         return [trim for trim in (self.trim, *(filter_.trim for filter_ in self.filters)) if trim]
 
     @property
+    def removable(self) -> list[str]:
+        """The names of the stages that ``false`` in the option ``stages`` would remove, with no other change."""
+        changes = self.stage_changes or {}
+        changed = {str(key).replace("_", "-") for key, change in changes.items() if change is not True}
+        names = [stage.name for stage in self.unchanged_stages or self.stages if not stage.uses_root]
+        return [name for name in names if name not in changed and _BARE_KEY.fullmatch(name)]
+
+    @property
     def root_stage(self) -> str | None:
         """The name of the stage that weights the nodes by the root, if there is one."""
         return next((stage.name for stage in self.stages if stage.uses_root), None)
@@ -220,11 +235,12 @@ class StageChain:
 
         updates = WeightedUpdates.equal(round_.nodes, round_.norms())
         survivors = Survivors(round_, updates, budget, max(len(round_), round_.asked), context=context)
-        survivors = _run(stages[0], survivors, states)
+        trail = Trail(survivors, facts.deviation, self.rule)
+        survivors = _run(stages[0], survivors, states, trail)
         norms = survivors.by_node(survivors.updates.lengths)  # for the report, which lists the dropped updates too
         try:
             for stage in stages[1:]:
-                survivors = _run(stage, survivors, states)
+                survivors = _run(stage, survivors, states, trail)
             any_left = len(survivors.round_) > 0 and len(survivors.combinations) > 0
             require(any_left, "updates left by the stages", 0, "at least 1")
             check_leaves(self.rule, survivors.budget.left(self.trim), len(survivors.round_))
@@ -232,7 +248,7 @@ class StageChain:
             raise skipped_round(str(error), survivors, norms) from error
 
         after_step = _after_step(stages, survivors, states)  # it reads the sum before the step scales it
-        step = compute_step(survivors, self.rule, self.trim, facts.optimiser, dict(moments))
+        step = compute_step(survivors, self.rule, self.trim, facts.optimiser, dict(moments), trail.end)
         outcome = replace(outcome_of(survivors, step, norms, self.filters), after_step=after_step)
         outcome = with_buffers_and_reports(outcome, stages, round_, survivors, evidence)
         if self.trims and survivors.asked < FEWEST_DEFENDED and facts.root is None:
@@ -340,8 +356,9 @@ def _state_of(stage: Stage, states: Mapping[str, Any]) -> Any:
     return stage.load(RecordDict())
 
 
-def _run(stage: Stage, survivors: Survivors, states: dict[str, Any]) -> Survivors:
+def _run(stage: Stage, survivors: Survivors, states: dict[str, Any], trail: Trail) -> Survivors:
     survivors, states[stage.name] = run_stage(stage, survivors, _state_of(stage, states))
+    trail.add(stage.name, survivors)
     return survivors
 
 

@@ -37,8 +37,18 @@ class Step(NamedTuple):
     terms: Callable[[], Mapping[int, Tensor]] | None = None
 
 
-def compute_step(survivors: Survivors, rule: Rule, trim: int | float, optimiser: ServerStep, state: StepState) -> Step:
-    """Combine the survivors by ``rule``, and apply the server optimiser. This may scale their cached sum in place."""
+def compute_step(
+    survivors: Survivors,
+    rule: Rule,
+    trim: int | float,
+    optimiser: ServerStep,
+    state: StepState,
+    observe: Callable[[Survivors, Tensor | None], None],
+) -> Step:
+    """Combine the survivors by ``rule``, and apply the server optimiser. This may scale their cached sum in place.
+
+    ``observe`` gets the aggregate before the optimiser does, or None for a weighted sum that is not computed yet.
+    """
     round_ = survivors.round_
     reference = survivors.filtered.reference
     is_mean = type(rule) is Mean
@@ -47,10 +57,14 @@ def compute_step(survivors: Survivors, rule: Rule, trim: int | float, optimiser:
     if survivors.is_clipped:
         total = clipped_sum(survivors).total
     elif is_mean and is_plain:  # a weighted sum, which can be computed array by array
+        observe(survivors, None)
         return Step(round_.packed_sum(survivors.weights.tolist(), optimiser.step_size), state, rule_shares)
     else:
         total, rule_shares = round_.combine(rule, np.asarray(survivors.combinations), survivors.budget.left(trim))
 
+    if reference is not None:
+        total = reference.joined(total)
+    observe(survivors, total)
     if is_plain:
         terms = None
         if is_mean:
@@ -58,8 +72,6 @@ def compute_step(survivors: Survivors, rule: Rule, trim: int | float, optimiser:
         if optimiser.step_size != 1:
             total.mul_(optimiser.step_size)
         return Step(total, state, rule_shares, terms)
-    if reference is not None:
-        total = reference.joined(total)
     vector, state = optimiser.apply(total, state, round_.number)
     return Step(vector, state, rule_shares)
 

@@ -18,9 +18,11 @@ from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import isolated_globals, seeded_python
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.nodes.changes import ChangeWatch
+from flwr_robustcomp.strategies.nodes.deviation import DeviationTally
 from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
 from flwr_robustcomp.strategies.nodes.incident import Incident
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
+from flwr_robustcomp.strategies.nodes.own_suspects import OwnSuspects
 from flwr_robustcomp.strategies.nodes.releases import Releases
 from flwr_robustcomp.strategies.nodes.sampling import Need, Sample, SamplingView, ask_enough, ask_remaining, sample_size
 from flwr_robustcomp.strategies.nodes.steps import StepWatch, good_by_steps, growing
@@ -108,6 +110,21 @@ class RunHistory:
         """The course of the evaluation, and the best model."""
         return Progress(self.policy)
 
+    @functools.cached_property
+    def deviation(self) -> DeviationTally:
+        """The distance of the steps from the plain weighted mean, since the run began or resumed."""
+        return DeviationTally()
+
+    @functools.cached_property
+    def own_suspects(self) -> OwnSuspects:
+        """The plugin's momentum and rounding, for an alarm that names no node."""
+        return OwnSuspects()
+
+    def _forget_effects(self) -> None:
+        """Forget what the plugin has done to an earlier run."""
+        self.deviation = DeviationTally()
+        self.own_suspects.momentum = None
+
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for pickling, without what is tied to the run's Grid."""
         return {name: value for name, value in vars(self).items() if name not in ("way_back", "last_sample")}
@@ -131,6 +148,8 @@ class RunHistory:
         if, in round 1, the options of ``sampling`` give too few nodes for the quorum or for the strategy's minimum ``need``.
         """
         self.progress.begin_round(server_round)
+        if server_round == 1:
+            self._forget_effects()
         if self.progress.stopped:
             return []
         self._check_patience()
@@ -225,6 +244,7 @@ class RunHistory:
         self._count_rejections(report, screened)
 
         self.reports.append(report)
+        self.deviation.enter(report)
         if self.savings is not None and len(self.reports) == EARLY:
             self.savings.log(self.reports)
         occasion = f"report {report.round_} {len(self.reports)}"
@@ -297,7 +317,14 @@ class RunHistory:
             return report
         setup = {"believed": self.believed, "uses_root": self.uses_root, "takes_root": self.takes_root}
         return self.node_watch.judge(
-            report, self.roster, evidence, steps=self._watch.norms, way_back=self.way_back, changes=self.changes, **setup
+            report,
+            self.roster,
+            evidence,
+            steps=self._watch.norms,
+            way_back=self.way_back,
+            changes=self.changes,
+            own_suspects=self.own_suspects,
+            **setup,
         )
 
     def log_findings(self) -> None:
@@ -307,11 +334,19 @@ class RunHistory:
             for line in self.node_watch.summary(self.roster):
                 LOG.info("%s", line)
 
+    def log_deviation(self) -> None:
+        """Log how far the defence has moved the steps, as ``start`` does when it ends. No line is logged twice."""
+        tally = self.deviation
+        if tally.logged != tally.rounds:
+            tally.logged = tally.rounds
+            LOG.info("%s", tally.line(self.own_suspects))
+
     def conclude(self, result: T) -> T:
-        """End a run: log its savings and findings, and return its result, with the best model if the policy keeps one."""
+        """End a run: log its summaries, and return its result, with the best model if the policy keeps one."""
         if self.savings is not None and len(self.reports) != EARLY:
             self.savings.log(self.reports)
         self.savings = None
+        self.log_deviation()
         self.log_findings()
         return self.progress.conclude(result)
 
@@ -343,7 +378,7 @@ class RunHistory:
         report = self.reports[-1]
         if not report.alarm:
             incident = Incident.traced(server_round, min(good_round, good_by_steps(report, self._watch.norms)), self.changes)
-            alarm = self.node_watch.alarm(seen, incident, self.roster, self.way_back)
+            alarm = self.node_watch.alarm(seen, incident, self.roster, self.way_back, self.own_suspects)
             self.reports[-1] = replace(report, alarm=alarm)
             LOG.warning("\t> ALARM in round %d: %s", server_round, alarm)
 
@@ -387,6 +422,7 @@ class RunHistory:
     def rewind(self, server_round: int) -> None:
         """Forget what `restore` leaves of an earlier start of this object: later reports, and what would end the run."""
         self.reports[:] = [report for report in self.reports if report.round_ <= server_round]
+        self._forget_effects()
         self.last_sample = None
         self._summarised = len(self.reports)
         self._without_quorum = 0
@@ -409,6 +445,7 @@ class RunHistory:
         self.ledger.restore(state)
         self.node_watch = node_watch
         self.changes = changes
+        self._forget_effects()
         self.evidence = Evidence(peak)
         self.progress = progress or Progress(self.policy)
         if accuracy:

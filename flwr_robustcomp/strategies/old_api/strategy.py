@@ -26,6 +26,7 @@ from flwr_robustcomp.flower import (
     Scalar,
     parameters_to_ndarrays,
 )
+from flwr_robustcomp.flower.callers import old_servers_rounds
 from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.strategies.old_api.replies import (
     AvailableClients,
@@ -163,6 +164,8 @@ class OldStrategy(OldApiStrategy):
     ) -> tuple[Parameters | None, dict[str, Scalar]]:
         """Let the wrapped strategy validate, filter and aggregate the results; return the new model, if any, and metrics."""
         (arrays, metrics), hosted_metrics = self._aggregate("train", server_round, results, failures)
+        if server_round == old_servers_rounds():
+            self._packed.history.log_deviation()
         return (None if arrays is None else parameters_in(arrays)), {**hosted_metrics, **scalars_of(metrics)}
 
     def configure_evaluate(

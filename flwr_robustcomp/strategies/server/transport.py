@@ -23,6 +23,7 @@ from flwr_robustcomp.packing.spared import can_fold_model
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
+from flwr_robustcomp.strategies.nodes.own_suspects import is_lossy
 from flwr_robustcomp.strategies.nodes.sampling import Need, mark_rare_sampling
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.policy import Policy
@@ -164,6 +165,7 @@ class Transport:
         else:  # under privacy, the noise counts on all sampled nodes, so those abstain instead
             asked = self.history.exclusion.admitted(asked)
         asked = self.receiver.ask(server_round, arrays, asked)
+        self.history.own_suspects.lossy = is_lossy(self.receiver.expected, self.outgoing.downlink)
         self._expect("train")
         if isinstance(grid, Grid) and not any(map(is_simulated, grids_in(grid))):  # the old API has no Grid
             self.history.releases.ask(asked, sampling.configrecord_key, first=not self.history.reports)
