@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Mapping
 from typing import NamedTuple, Self
 
@@ -18,11 +17,11 @@ from flwr_robustcomp.strategies.core.round import Round
 
 __all__ = ["BlockSample"]
 
-_BLOCKS = 12
+_BLOCKS = 8
 """The most blocks in a sample, whatever the model's size."""
 
 _BATCH_WIDTH = 1024
-"""The width for `PackedUpdates.batches`, which then holds the sample of 256 updates at a time."""
+"""The width for `PackedUpdates.batches`, which then decodes a block of 256 updates at a time."""
 
 _LONGEST_DECODED = 1e15
 """A longer update is shortened for decoding, so that float32 does not overflow."""
@@ -81,20 +80,22 @@ class BlockSample(NamedTuple):
         coefficients = coefficients / shortening[:, None]
         factors = np.outer(shortening, np.ones(len(self.scales)))
         packed = PackedUpdates(round_.layout, round_.spans, [update.payloads for update in round_.updates], factors)
-        masks = {array: _touched(round_, array, places, summed) for array, places in self.places.items()}
+        sources = packed.sources(self.places)
+        strata = [stratum for stratum, _, _ in sources]
+        row_masks = _RowMasks(round_, summed)
         sums = np.zeros((len(coefficients), sum(map(len, self.places.values()))))
         rows = slice(0, 0)
         for batch in packed.batches(_BATCH_WIDTH):
             rows = slice(rows.stop, rows.stop + len(batch))
-            decoded = batch.decoded_at(self.places)  # (batch, n)
+            reader = batch.decoded(strata)
             for index, (array, columns) in enumerate(self.columns.items()):
-                values = decoded[:, columns]
-                mask = masks[array]
-                if mask is not None:
-                    values = values * mask[rows]
+                stratum, decoded_columns, unfolding = sources[index]
                 weights = coefficients[:, rows, index]  # (k, batch)
-                peaks = abs(weights).max(axis=1, keepdims=True).clip(min=np.finfo(float).tiny)  # to fit float32
-                sums[:, columns] += self.scales[array] * peaks * ((weights / peaks).astype(values.dtype) @ values)
+                peaks = abs(weights).max(axis=1, keepdims=True).clip(min=np.finfo(float).tiny)
+                weights = weights / peaks  # so that they fit float32
+                blocks = (row_masks.cleared(next(reader), rows, array, part) for part in stratum.ranges)
+                folded = np.hstack([weights.astype(values.dtype) @ values for values in blocks])
+                sums[:, columns] += self.scales[array] * peaks * (folded.take(decoded_columns, axis=1) * unfolding)
         return sums
 
 
@@ -113,28 +114,42 @@ def _chances(importance: Matrix, counts: Matrix) -> Matrix:
     return chances
 
 
-def _touched(round_: Round, array: int, places: Integers, summed: Collection[int]) -> Mask | None:
-    """Mark the places in an array that lie in each update's non-zero rows, shape (m, places); None for all.
+class _RowMasks:
+    """The non-zero rows of a round's updates. Decoded blocks of `Arraywise` have noise in the other rows.
 
-    Decoded blocks of `Arraywise` have noise in the other rows. A sum clears it only where none of the ``summed`` has a value.
+    The server's sum clears that noise only in the rows that none of the ``summed`` nodes has changed.
     """
-    is_whole = round_.spans[0].name is None
-    span = 0 if is_whole else array
-    compressor = round_.spans[span].compressor
-    if not isinstance(compressor, Arraywise):
-        return None
-    payloads = [update.payloads[span] for update in round_.updates]
-    masks = [compressor.coded(payload).rows if compressor.is_own(payload) else None for payload in payloads]
-    if all(mask is None for mask in masks):
-        return None
-    rows = compressor.form(payloads[0]).blocks.rows
-    within = array if is_whole else 0
-    first_row, end_row = np.append(rows.firsts, len(rows))[within : within + 2]
-    width = math.prod(round_.layout.shapes[array]) // (end_row - first_row)
-    read_rows, row_of_place = np.unique(first_row + places // width, return_inverse=True)
-    touched = np.array([np.ones(len(read_rows), np.bool_) if mask is None else mask[read_rows] for mask in masks])
-    is_summed = np.array([node in summed for node in round_.nodes])
-    touched[is_summed] = touched[is_summed].any(axis=0)
-    if touched.all():
-        return None
-    return touched[:, row_of_place]
+
+    def __init__(self, round_: Round, summed: Collection[int]) -> None:
+        self._round = round_
+        self._is_summed = np.array([node in summed for node in round_.nodes])
+        self._masks: dict[int, list[Mask | None]] = {}  # by span
+
+    def cleared(self, values: Floats, updates: slice, array: int, part: slice) -> Floats:
+        """Return some updates' decoded ``values`` in a part of an array, without that noise."""
+        span = array
+        array_in_span = 0
+        if self._round.spans[0].name is None:
+            span = 0
+            array_in_span = array
+        compressor = self._round.spans[span].compressor
+        if not isinstance(compressor, Arraywise):
+            return values
+        if span not in self._masks:
+            payloads = (update.payloads[span] for update in self._round.updates)
+            self._masks[span] = [compressor.coded(each).rows if compressor.is_own(each) else None for each in payloads]
+        masks = self._masks[span]
+        if all(mask is None for mask in masks):
+            return values
+        blocks = compressor.form(self._round.updates[0].payloads[span]).blocks
+        coordinates = blocks.edges[array_in_span] + np.arange(part.start, part.stop)
+        row_of = blocks.rows.edges.searchsorted(coordinates, side="right") - 1
+        rows = slice(row_of[0], row_of[-1] + 1)
+        touched = np.ones((len(masks), rows.stop - rows.start), np.bool_)
+        for of_update, mask in zip(touched, masks, strict=True):
+            if mask is not None:
+                of_update[:] = mask[rows]
+        touched[self._is_summed] = touched[self._is_summed].any(axis=0)
+        if touched.all():
+            return values
+        return np.asarray(values * touched[updates].take(row_of - rows.start, axis=1))

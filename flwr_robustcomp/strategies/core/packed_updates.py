@@ -95,14 +95,22 @@ class PackedUpdates:
                 if arrays.start <= stratum.array < arrays.stop:
                     yield windows, stratum.array - arrays.start, stratum.ranges
 
+    def sources(self, places: Mapping[int, Integers]) -> list[tuple[Stratum, Integers, Floats]]:
+        """For each array of `decoded_at`, return the ranges to decode, the places' columns in them all, and their factors."""
+        folding = self.folding
+        sources = []
+        for array, in_array in places.items():
+            folded, factors = folding.sources(array, in_array)
+            stratum, columns = _located(folding.folded_shapes, array, folded)
+            sources.append((stratum, columns, factors))
+        return sources
+
     def decoded_at(self, places: Mapping[int, Integers]) -> Floats:
         """Return the updates' unfolded values at ascending ``places`` of some arrays, by ascending index; shape (m, n)."""
-        folding = self.folding
-        sources = {array: folding.sources(array, in_array) for array, in_array in places.items()}
-        located = [_located(folding.folded_shapes, array, folded) for array, (folded, _) in sources.items()]
-        reader = self.decoded([stratum for stratum, _ in located])
+        sources = self.sources(places)
+        reader = self.decoded([stratum for stratum, _, _ in sources])
         parts = []
-        for (stratum, columns), (_, factors) in zip(located, sources.values(), strict=True):
+        for stratum, columns, factors in sources:
             values = np.concatenate([next(reader).copy() for _ in stratum.ranges], axis=1)
             parts.append(values.take(columns, axis=1) * factors)
         return np.concatenate(parts, axis=1)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import statistics
 from collections.abc import Mapping
 
@@ -43,13 +42,16 @@ class Trail:
         self._tally = tally
         self._rule = rule
         self._start = start
+        self._latest: Survivors | None = None
         self._stages: list[tuple[str, Survivors]] = []
 
     def add(self, stage: str, survivors: Survivors) -> None:
-        """Note the result of a stage."""
-        if self._tally is None:
+        """Note the result of a stage, unless it has changed nothing."""
+        if self._tally is None or survivors is self._latest:
             return
-        light = copy.copy(survivors)
+        self._latest = survivors
+        light = object.__new__(type(survivors))  # several times as fast as copy.copy
+        vars(light).update(vars(survivors))
         vars(light).pop("summed", None)  # it would keep a vector of the model's size alive
         self._stages.append((stage, light))
 
