@@ -124,8 +124,8 @@ class DeviationTally:
         plain = sum(total.plain[name] for name in names)
         return math.sqrt(deviation / max(plain, _CANCELLED * self._weight))
 
-    def line(self, suspects: OwnSuspects) -> str:
-        """Return the closing line, once a round counts."""
+    def line(self, suspects: OwnSuspects, *, has_broken_node: bool) -> str:
+        """Return the closing line, once a round counts. Beside a broken node, it does not offer to weaken the defence."""
         when = f"In round {self.rounds[0]}"
         if len(self.rounds) > 1:
             when = f"In rounds {self.rounds[0]} to {self.rounds[-1]}"
@@ -140,6 +140,6 @@ class DeviationTally:
             f"most of all by {printable(stage, 64)}, and most in the array '{printable(array)}' ({self.share(array):.0%} there)"
         )
         setting = suspects.without_stage(stage)
-        if setting is None:
+        if setting is None or has_broken_node:
             return f"{line}. See {_DOCS}"
-        return f"{line}. If the model is worse than FedAvg's and no site is at fault, try {setting}"
+        return f"{line}. If the model is worse than FedAvg's and all sites are sound, test that stage with {setting}"

@@ -337,9 +337,11 @@ class RunHistory:
     def log_deviation(self) -> None:
         """Log how far the defence has moved the steps, as ``start`` does when it ends. No line is logged twice."""
         tally = self.deviation
-        if tally.logged != tally.rounds:
-            tally.logged = tally.rounds
-            LOG.info("%s", tally.line(self.own_suspects))
+        if tally.logged == tally.rounds:
+            return
+        tally.logged = tally.rounds
+        has_broken_node = any(finding.level == "broken" for report in self.reports for finding in report.findings)
+        LOG.info("%s", tally.line(self.own_suspects, has_broken_node=has_broken_node))
 
     def conclude(self, result: T) -> T:
         """End a run: log its summaries, and return its result, with the best model if the policy keeps one."""
