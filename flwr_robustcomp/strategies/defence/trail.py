@@ -172,7 +172,7 @@ class Trail:
 
 def _may_differ(before: Survivors, after: Survivors) -> bool:
     fields = (name for name in after.__dataclass_fields__ if name not in _OBSERVED)
-    return any(getattr(before, name, None) is not getattr(after, name) for name in fields)
+    return any(vars(before).get(name) is not vars(after).get(name) for name in fields)
 
 
 def _busiest_filter(before: Survivors, after: Survivors) -> str:
