@@ -52,11 +52,12 @@ _NONE = Deviation({}, {}, {})
 
 @dataclass
 class _Kind:
-    """Rounds in which the defence acts alike. The latest measurement stands for itself and for the rounds since."""
+    """Rounds in which the defence acts alike. One that is not measured counts as the mean of the measurements around it."""
 
     rounds: int = 0
     latest: Deviation = _NONE
-    weight: float = 0.0
+    weight: float = 0.0  # of the latest measurement
+    gap: float = 0.0  # the weight of the rounds since
 
 
 class _Entry(NamedTuple):
@@ -96,12 +97,14 @@ class DeviationTally:
         if entry is None or entry.round_ != report.round_ or report.skipped or entry.round_ in self.rounds:
             return
         kind = self._kinds.setdefault(entry.kind, _Kind())
-        if entry.measured is not None:
-            self._earlier = self._earlier.plus(kind.latest, kind.weight)
+        if entry.measured is None:
+            kind.gap += entry.weight
+        else:
+            self._earlier = self._earlier.plus(kind.latest, kind.weight + kind.gap / 2)
             kind.latest = entry.measured
-            kind.weight = 0.0
+            kind.weight = entry.weight + kind.gap / 2
+            kind.gap = 0.0
         kind.rounds += 1
-        kind.weight += entry.weight
         self._weight += entry.weight
         first = self.rounds.start if self.rounds else entry.round_
         self.rounds = range(first, entry.round_ + 1)
@@ -111,7 +114,7 @@ class DeviationTally:
         """The estimated sum over the rounds."""
         total = self._earlier
         for kind in self._kinds.values():
-            total = total.plus(kind.latest, kind.weight)
+            total = total.plus(kind.latest, kind.weight + kind.gap)
         return total
 
     def share(self, array: str | None = None) -> float:

@@ -249,7 +249,8 @@ class Own(FedAvg):
 
 @pytest.mark.parametrize("case", [{"host": Own}, {"host": FedAdam}, {"step": "adam"}], ids=str)
 def test_the_share_is_that_of_the_aggregate_before_any_optimiser(case):
-    assert run(rounds=1, **case).share() == pytest.approx(run(rounds=1).share(), rel=1e-4)
+    strict = {"rounds": 1, "strategy": {"strict": True}}  # it clips coordinates, so the real aggregate is read
+    assert run(**strict, **case).share() == pytest.approx(run(**strict).share(), rel=1e-4)
 
 
 @pytest.mark.parametrize(
