@@ -94,7 +94,7 @@ class CatchUp(Stage):
     runs_last: ClassVar[bool] = True
 
     def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
-        """Lengthen the step. The state holds the skew, and the last step while the gain is above 1."""
+        """Lengthen the step. The state holds the skew, and the last step while the gain can be above 1."""
         round_ = survivors.round_
         if survivors.directions is None or not survivors.context.plain_steps or round_.has_statistics:
             return survivors, _State(state.skew)
@@ -104,9 +104,10 @@ class CatchUp(Stage):
         if survivors.context.sampled:
             lag = min(lag**2, self.most_lag)
         shortfall = min(_shortfall(survivors), self.most_lag)
-        gain = max(_cancellation(survivors.directions), lag**self.exponent, shortfall)
-        if gain <= 1 or not survivors.weights.any():
+        gain_by_sizes = max(lag**self.exponent, shortfall)
+        if max(survivors.directions.dispersion, gain_by_sizes) <= 1 or not survivors.weights.any():
             return survivors, _State(skew)
+        gain = max(_cancellation(survivors.directions), gain_by_sizes)
 
         mean = clipped_sum(survivors).total.numpy()
         last = state.last
@@ -119,7 +120,7 @@ class CatchUp(Stage):
             if along_last < 0:
                 opposed = last.opposed + 1
             overshot = opposed > (2 if survivors.context.sampled else 1)
-            if progress > 0 and not overshot and _was_taken(last, survivors):
+            if gain > 1 and progress > 0 and not overshot and _was_taken(last, survivors):
                 stretch = math.sqrt(max(lag, shortfall))
                 momentum = (1 - 1 / gain) * round_.folding.carry(last.vector, mean) + (stretch - 1) * mean
                 momentum[mean == 0] = 0  # frozen weights stay
