@@ -85,11 +85,12 @@ class Trained:
                 filled = np.where(padded_entries(self.padding[slot.name], slot.sides), *self._values(slot))
                 self.arrays[slot.name] = npy.write(npy.Stored.of(filled, slot.dtype_name))
 
-    def spared(self) -> set[str]:
-        """Return the names of the arrays whose update should be sent unquantised: small ones, and those sensitive to error."""
+    def spared(self, bits: int = 2) -> set[str]:
+        """Return the names of the arrays to send unquantised: small ones, and those that the noise of ``bits`` could ruin."""
         slots = self.exchange.layout.compressed
         moved = {slot.name: slot for slot in slots if slot.name in self.arrays and self._moved(slot)}
-        spared = spared_arrays({s.name: s.sides for s in slots}, moved, lambda name: is_fragile(*self._values(moved[name])))
+        shapes = {slot.name: slot.sides for slot in slots}
+        spared = spared_arrays(shapes, moved, lambda name: is_fragile(*self._values(moved[name]), bits))
         return spared | replaced_arrays((name, *self._values(slot)) for name, slot in moved.items())
 
     def prepare(self, spans: Sequence[Span], *, feedback: bool) -> Sequence[Span]:
@@ -97,14 +98,14 @@ class Trained:
 
         Only `Arraywise` compressors change: they learn which arrays to send unquantised, and whether error ``feedback`` is on.
         """
-        if not any(isinstance(span.compressor, Arraywise) for span in spans):
-            return spans
-        spared = self.spared()
+        widths = {span.compressor.planes for span in spans if isinstance(span.compressor, Arraywise)}
+        spared_by_bits = {bits: self.spared(bits) for bits in widths}
 
         def prepared(span: Span) -> Span:
             if not isinstance(span.compressor, Arraywise):
                 return span
             names = [slot.name for slot in self.exchange.layout.compressed] if span.name is None else [span.name]
+            spared = spared_by_bits[span.compressor.planes]
             compressor = span.compressor.for_feedback() if feedback else span.compressor
             return replace(span, compressor=compressor.sparing(i for i, name in enumerate(names) if name in spared))
 

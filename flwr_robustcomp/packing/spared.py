@@ -35,6 +35,28 @@ _SAMPLE = np.arange(2048) * 2_654_435_761
 The stride is prime, so that the sample does not align with the array's rows.
 """
 
+_NOISE = {1: 0.756, 2: 0.367, 3: 0.197, 4: 0.108}
+"""By bits, the root mean square of the quantisation noise, relative to that of the update.
+
+A rotated update is nearly normal. With the squared error e of its uniform quantiser (Max 1960), the scale that keeps the
+update's length leaves sqrt(e / (1 - e)).
+"""
+
+_TINY = 1 / 6
+"""An entry is tiny below this share of the noise. At two bits, so are 5 % of Gaussian weights that start at zero."""
+
+_DECAY = 15 / 16
+"""An entry decays if a round leaves at most this share of it. Moving averages usually fall faster, and weight decay slower."""
+
+_MOST_DROWNED = 3 / 5
+"""The largest share of entries below the noise in a quantised array. At one bit, a young LoRA adapter has up to half."""
+
+_MOST_TINY = 1 / 4
+"""The same for tiny entries. Dead filters add a few to those of Gaussian weights."""
+
+_MOST_DECAYING = 1 / 16
+"""The same for entries that decay into the noise. Ordinary layers have at most 2 %, by chance."""
+
 
 def is_small_model(shapes: Iterable[Sequence[int]]) -> bool:
     """Whether a model with these array shapes is so small that compression would save no time."""
@@ -56,21 +78,49 @@ def _sampled(before: npt.NDArray[Any], after: npt.NDArray[Any], places: npt.NDAr
     return np.array([before.take(places), after.take(places)], np.float64)
 
 
-def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
-    """Whether quantisation noise in the update from ``before`` to ``after`` could ruin the array by swamping tiny entries.
+def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2) -> bool:
+    """Whether the noise of quantising the update from ``before`` to ``after`` to so many ``bits`` could ruin the array.
 
-    An array is fragile if all entries have one sign, like variances, counts and log-probabilities. It is also fragile if over a
-    quarter of its entries are tiny but changing, like coefficients and covariances of raw features. Tiny means below 1/16 of
-    the update's root mean square, before and after. In Gaussian weights, 5 % of the entries are tiny even if they start at
-    zero, and dead filters add a few more.
+    An array is fragile if all entries have one sign, like variances, counts and log-probabilities. It is also fragile if the
+    noise would drown too many of its entries, in any of these ways:
+
+    - Most entries change, but keep their sign and stay below the noise, as when a few huge rows dominate the update. The sign
+      tells them from weights that begin at zero or are pruned, which have no value to lose.
+    - Many change but stay far below the noise, like coefficients and covariances of raw features.
+    - Some decay, and the noise would put back more than the decay takes, like the moving sums of a codebook's idle codes.
+
+    A folded array counts with the two bits of its folded entries. The noise of folding cancels over the rounds, and
+    `compressors.arraywise.budget` limits it.
     """
     old, new = _sampled(before, after, _SAMPLE)
     if is_non_negative(after) or (new.max() <= 0 and after.max() <= 0):
         return True
-    with np.errstate(over="ignore", invalid="ignore"):
-        tiny = array_norm(new - old) / math.sqrt(old.size) / 16
-        drowned = (new != old) & (np.maximum(abs(old), abs(new)) < tiny)
-    return bool(4 * np.count_nonzero(drowned) > old.size)
+    with np.errstate(over="ignore", invalid="ignore", divide="ignore"):
+        noise = _NOISE[bits] * array_norm(new - old) / math.sqrt(old.size)
+        magnitudes = np.maximum(abs(old), abs(new))
+        changing = new != old
+        keeps_sign = np.sign(old) == np.sign(new)
+        drowned_share = np.mean(changing & keeps_sign & (magnitudes < noise))
+        tiny_share = np.mean(changing & (magnitudes < _TINY * noise))
+        decaying_share = _decaying_share(old, new, noise)
+    return bool(drowned_share > _MOST_DROWNED or tiny_share > _MOST_TINY or decaying_share > _MOST_DECAYING)
+
+
+def _decaying_share(old: npt.NDArray[np.float64], new: npt.NDArray[np.float64], noise: float) -> float:
+    """Return the share of the entries that decay into the ``noise``: their square loses less than its variance.
+
+    Under a factor c in each round, such an entry is below the level noise / sqrt(1 - c^2) at which the summed noise settles.
+    An entry must fall faster than its array, since the noise shrinks along with that. One that is set to zero, as in a pruned
+    model, keeps no noise. Of the weights that merely wander near zero, as many rise as fall, so those that rise are deducted.
+    """
+    largest_factor = _DECAY
+    if array_norm(new) < array_norm(old):
+        largest_factor *= array_norm(new) / array_norm(old)
+    factors = new / old
+    within_noise = (factors > 0) & (abs((old - new) * (old + new)) < noise * noise)
+    falling = within_noise & (factors < largest_factor)
+    rising = within_noise & (1 / factors < largest_factor)
+    return float(falling.mean() - rising.mean())
 
 
 def is_replaced(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:

@@ -363,7 +363,7 @@ def _moves_zeros(compressor: Compressor) -> bool:
 def _encode_without_torch(trained: Trained, compressor: Arraywise) -> Array:
     """Compress the update to the same bytes as `CompressionMod.pack`, using NumPy only, because importing torch is slow."""
     layout = trained.exchange.layout
-    spared = trained.spared()
+    spared = trained.spared(compressor.planes)
     spared_indices = [i for i, slot in enumerate(layout.compressed) if slot.name in spared]
     compressor = compressor.for_shapes(layout.shapes).sparing(spared_indices)
     x = np.zeros(layout.dim, working_name(layout.dtype_name))
