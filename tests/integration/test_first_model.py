@@ -31,10 +31,14 @@ def restarting(*rounds):
 
 
 def test_changes_remove_the_rounding_error_and_the_server_never_has_it():
-    federation = Federation(lambda model, node, round_: model | {"w": model["w"] + (round_ == 1), "b": model["b"] + 1}, nodes=3)
-    final = federation.run({"w": noise(0), "b": np.zeros(3, np.float32)}, rounds=3)
-    assert 0 < abs(federation.received["train", 1, 0]["w"] - noise(0)).mean() < 2**-8
-    np.testing.assert_array_equal(federation.received["train", 3, 0]["w"], final["w"])
+    def fit(model, node, round_):
+        return {"w": model["w"] + (round_ == 1) * np.float32(2**-10), "b": model["b"] + np.float32(2**-10)}
+
+    federation = Federation(fit, nodes=3)
+    final = federation.run({"w": noise(0), "b": np.zeros(3, np.float32)}, rounds=6)
+    first, last = (abs(federation.received["train", t, 0]["w"] - w).mean() for t, w in ((1, noise(0)), (6, final["w"])))
+    assert 0 < 10 * last < first < 2**-8
+    assert abs(final["w"] - noise(0) - 2**-10).mean() < first / 4
 
 
 def train_rows(rows_in):

@@ -9,6 +9,7 @@ place of the arrays that it has. What a node has decides only how its own messag
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Annotated, Any, cast
@@ -19,7 +20,7 @@ from pydantic import Field
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors import Arraywise, vector_norm
 from flwr_robustcomp.compressors.coding.values import Values, as_numpy, as_tensor, values_in_bytes
 from flwr_robustcomp.downlink import Form, cheapest
 from flwr_robustcomp.downlink.records import NOTHING, Header, Names, Version, array_bytes, change_record
@@ -50,6 +51,12 @@ A node that lost its copy is sent a rounded model, and all others must round the
 diffs have corrected most of the previous rounding error.
 """
 
+_CLOSE_TO_WEIGHTS = 1 / 128
+"""The copy of a paused array gets diffs until its error is at most this share of its norm, which rounding also keeps."""
+
+_CLOSE_TO_LAG = 1 / 4
+"""It also gets them until the errors of all paused arrays take at most this share of the error that ``lag`` allows."""
+
 _REFERENCES = "robustcomp.downlink.references"
 """Name of the checkpoint record with the references that can stand for Arrays of the kept changes."""
 
@@ -67,7 +74,7 @@ class _Checksums(TypedRecord):
 
     arrays: Annotated[tuple[int, ...], Field(strict=False)] = ()
     lossy: Names = ()
-    frozen: Names = ()  # unchanged by the last step, and safe to round
+    frozen: Names = ()  # unchanged by the last step, held exact or rounded, and safe to round
     frozen_rounded: bool = False  # whether the nodes hold them rounded
     gap: float = 0.0  # ||w - v||
     rounded_at: Version = 0  # the last version that was rounded
@@ -79,7 +86,9 @@ class NegotiatedRing(Ring):
     """The default downlink's copy of the model as the nodes hold it, with a buffer of its recent compressed diffs.
 
     Small arrays always equal the global model's. So do all trained arrays after a step that is too large to compress well.
-    A frozen array is either exact or rounded, and never gets the noise of a compressed diff.
+
+    An array that the last step left unchanged is *frozen* if its copy is exact or rounded. It then never gets the noise of a
+    compressed diff. Otherwise it has trained before and is *paused*: it gets further diffs until its copy is close, then none.
     """
 
     folded: Mapping[str, Arraywise] = {}  # see `Outgoing`
@@ -137,11 +146,14 @@ class NegotiatedRing(Ring):
             before = self.replica
         else:
             before = Replica.of(0, model)
-        self._note(arrays=checksums, lossy=tuple(lossy_arrays(model, before, self.downlink.uncompressed, resting)))
+        paused = {name for name in resting.intersection(self._checksums.lossy) if _has_noise(model[name], before.values[name])}
+        close = self._close_copies({name: model[name] for name in model if name in paused}, step)
+        resting -= paused
+        lossy = [*self._lossy(model, before, resting.union(close)), *close]
         frozen = []
         if resting:
-            frozen = [name for name in lossy_arrays(model, before, self.downlink.uncompressed, ()) if name in resting]
-        self._note(frozen=tuple(frozen), frozen_rounded=False)
+            frozen = [name for name in self._lossy(model, before, ()) if name in resting]
+        self._note(arrays=checksums, lossy=tuple(lossy), frozen=tuple(frozen), frozen_rounded=False)
         usable = (self._digests.keys() - {0}).intersection(in_use)
         if not usable:
             self.replica = Replica.of(self.replica.version + 1, model)
@@ -149,14 +161,39 @@ class NegotiatedRing(Ring):
             self._digests = {self.replica.version: self.replica.digest}
             self._note(gap=0.0)
             return
+        kept = []
         if not settled and self.was_rounded:
-            kept = {n: before.arrays[n] for n in frozen if same_values(nearest(as_numpy(model[n])), before.values[n])}
-            model = {**model, **{name: tensor.to(model[name].dtype) for name, tensor in kept.items()}}
+            kept = [name for name in frozen if same_values(nearest(as_numpy(model[name])), before.values[name])]
             self._note(frozen_rounded=bool(kept))
-        self.advance(model, step, whole)
+        copies = {name: before.arrays[name].to(model[name].dtype) for name in (*kept, *close)}
+        self.advance({**model, **copies}, step, whole)
+        self._note(gap=math.hypot(self._checksums.gap, *close.values()))
         self._refer_to_frozen()
         for version in [version for version in self._changes if version < min(usable)]:  # one spare, for unsaved states
             del self._changes[version], self._digests[version - 1]
+
+    def _close_copies(self, paused: Mapping[str, Tensor], step: float | None) -> dict[str, float]:
+        """Return the errors, by name, of the ``paused`` arrays whose copies are so close that they need no further diff."""
+        errors = {}
+        for name, tensor in paused.items():
+            limit = _CLOSE_TO_WEIGHTS * vector_norm(tensor, 2)
+            if step is not None:
+                limit = min(limit, _CLOSE_TO_LAG * self.downlink.lag * step / math.sqrt(len(paused)))
+            error = distance({name: self._aim(name, tensor)}, self.replica.arrays)
+            if error <= limit:
+                errors[name] = error
+        return errors
+
+    def _aim(self, name: str, tensor: Tensor) -> Tensor:
+        """Return the values towards which a compressed diff moves the copy of an array."""
+        if self.was_rounded:
+            return _moved_rows(tensor, self.replica.values[name])
+        return tensor
+
+    def _lossy(self, model: Mapping[str, Tensor], before: Replica, resting: Collection[str]) -> list[str]:
+        """Return the names of the arrays that bear the noise of the coarsest diff, except the ``resting`` ones."""
+        coarsest = cast("Arraywise", self.downlink.rungs[0])
+        return lossy_arrays(model, before, self.downlink.uncompressed, resting, coarsest.planes)
 
     def begin_with_model(self, model: Mapping[str, Tensor]) -> None:
         """Keep the first model as the change from version 0, with references to its large arrays.
@@ -194,11 +231,7 @@ class NegotiatedRing(Ring):
         return record_of({**chain, **usable}.items())
 
     def _change(self, model: Mapping[str, Tensor], step: float | None) -> tuple[Change, Replica]:
-        old = self.replica.values
-        lossy = self._checksums.lossy
-        aim = dict(model)
-        if self.was_rounded:
-            aim |= {name: _moved_rows(model[name], old[name]) for name in lossy}
+        aim = {**model, **{name: self._aim(name, model[name]) for name in self._checksums.lossy}}
         rotation = 2**32 - 1 - self.replica.version  # none of the uplink's
         for compressors in self._rungs():
             prepared = {name: compressor.for_round(rotation) for name, compressor in compressors.items()}
@@ -286,6 +319,12 @@ class NegotiatedRing(Ring):
         self._references = {}
         if self.downlink.initial_arrays and _REFERENCES in state:
             self._references = dict(arrays_in(state, _REFERENCES))
+
+
+def _has_noise(tensor: Tensor, copy: Values) -> bool:
+    """Whether the nodes' ``copy`` of an array is neither exact nor rounded, as after a compressed diff."""
+    values = as_numpy(tensor)
+    return not (same_values(values, copy) or same_values(nearest(values), copy))
 
 
 def _moved_rows(tensor: Tensor, old: Values) -> Tensor:
