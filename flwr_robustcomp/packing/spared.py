@@ -13,6 +13,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.arraywise.folding import can_fold
+from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.compressors.ops.norms import array_norm
 
 __all__ = [
@@ -48,8 +49,8 @@ _TINY = 1 / 6
 _DECAY = 15 / 16
 """An entry decays if a round leaves at most this share of it. Moving averages usually fall faster, and weight decay slower."""
 
-_MOST_DROWNED = 3 / 5
-"""The largest share of entries below the noise in a quantised array. At one bit, a young LoRA adapter has up to half."""
+_MOST_DROWNED = 5 / 8
+"""The largest share of entries below the noise in a quantised array. Gaussian weights from tiny values have 55 % at one bit."""
 
 _MOST_TINY = 1 / 4
 """The same for tiny entries. Dead filters add a few to those of Gaussian weights."""
@@ -84,8 +85,8 @@ def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2)
     An array is fragile if all entries have one sign, like variances, counts and log-probabilities. It is also fragile if the
     noise would drown too many of its entries, in any of these ways:
 
-    - Most entries change, but keep their sign and stay below the noise, as when a few huge rows dominate the update. The sign
-      tells them from weights that begin at zero or are pruned, which have no value to lose.
+    - Most entries change but stay below the noise, as when a few huge rows dominate the update. Zeros do not count, because a
+      layer that begins at zero or is pruned has no value to lose there.
     - Many change but stay far below the noise, like coefficients and covariances of raw features.
     - Some decay, and the noise would put back more than the decay takes, like the moving sums of a codebook's idle codes.
 
@@ -99,28 +100,27 @@ def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2)
         noise = _NOISE[bits] * array_norm(new - old) / math.sqrt(old.size)
         magnitudes = np.maximum(abs(old), abs(new))
         changing = new != old
-        keeps_sign = np.sign(old) == np.sign(new)
-        drowned_share = np.mean(changing & keeps_sign & (magnitudes < noise))
-        tiny_share = np.mean(changing & (magnitudes < _TINY * noise))
-        decaying_share = _decaying_share(old, new, noise)
-    return bool(drowned_share > _MOST_DROWNED or tiny_share > _MOST_TINY or decaying_share > _MOST_DECAYING)
+        drowned = changing & (magnitudes < noise) & (old != 0) & (new != 0)
+        tiny = changing & (magnitudes < _TINY * noise)
+        falling, rising = _drift_within(old, new, noise)
+    # Of the weights that merely wander near zero, as many rise as fall. But few of them get as far as being tiny.
+    net_falling = np.mean(falling & ~tiny) - np.mean(rising & ~tiny)
+    decaying_share = np.mean(falling & tiny) + max(net_falling, 0)
+    return bool(drowned.mean() > _MOST_DROWNED or tiny.mean() > _MOST_TINY or decaying_share > _MOST_DECAYING)
 
 
-def _decaying_share(old: npt.NDArray[np.float64], new: npt.NDArray[np.float64], noise: float) -> float:
-    """Return the share of the entries that decay into the ``noise``: their square loses less than its variance.
+def _drift_within(old: npt.NDArray[np.float64], new: npt.NDArray[np.float64], noise: float) -> tuple[Mask, Mask]:
+    """Return masks of the entries that fall and that rise by a clear factor, but whose square changes by less than noise^2.
 
     Under a factor c in each round, such an entry is below the level noise / sqrt(1 - c^2) at which the summed noise settles.
-    An entry must fall faster than its array, since the noise shrinks along with that. One that is set to zero, as in a pruned
-    model, keeps no noise. Of the weights that merely wander near zero, as many rise as fall, so those that rise are deducted.
+    An entry must fall faster than its array, since the noise shrinks along with that. One that is set to zero keeps no noise.
     """
     largest_factor = _DECAY
     if array_norm(new) < array_norm(old):
         largest_factor *= array_norm(new) / array_norm(old)
     factors = new / old
     within_noise = (factors > 0) & (abs((old - new) * (old + new)) < noise * noise)
-    falling = within_noise & (factors < largest_factor)
-    rising = within_noise & (1 / factors < largest_factor)
-    return float(falling.mean() - rising.mean())
+    return within_noise & (factors < largest_factor), within_noise & (1 / factors < largest_factor)
 
 
 def is_replaced(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
