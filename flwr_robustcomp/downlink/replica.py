@@ -202,18 +202,23 @@ def packed_sizes(model: Mapping[str, Tensor], compressor: Compressor, uncompress
 
 
 def lossy_arrays(
-    model: Mapping[str, Tensor], replica: Replica, uncompressed: Sequence[str], resting: Collection[str], bits: int = 2
+    model: Mapping[str, Tensor],
+    replica: Replica,
+    uncompressed: Sequence[str],
+    resting: Collection[str],
+    bits: int = 2,
+    decaying: Collection[str] = (),
 ) -> list[str]:
     """Return the names of the arrays that the default downlink may send as lossy diffs to the nodes' copy ``replica``.
 
     The others get no such diff: those in ``resting``, those that match a pattern in ``uncompressed``, small ones, and those
-    that the noise of ``bits`` could ruin.
+    that the noise of ``bits`` could ruin, which is taken for granted of the ``decaying`` ones.
     """
     shapes = {name: tuple(tensor.shape) for name, tensor in model.items() if _is_compressible(tensor)}
 
     def fragile(name: str) -> bool:  # a layer that begins at zero says nothing of the others of its shape
         before, after = replica.values[name], as_numpy(model[name])
-        return is_fragile(before, after, bits) and bool(before.any() or after.any())
+        return name in decaying or (is_fragile(before, after, bits) and bool(before.any() or after.any()))
 
     exact = spared_arrays(shapes, shapes.keys() - resting, fragile).union(resting, _exact_arrays(model, uncompressed))
     return [name for name in shapes if name not in exact]

@@ -13,11 +13,11 @@ import numpy.typing as npt
 
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.arraywise.folding import can_fold
-from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.compressors.ops.norms import array_norm
 
 __all__ = [
     "can_fold_model",
+    "is_decaying",
     "is_fragile",
     "is_non_negative",
     "is_replaced",
@@ -88,7 +88,7 @@ def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2)
     - Most entries change but stay below the noise, as when a few huge rows dominate the update. Zeros do not count, because a
       layer that begins at zero or is pruned has no value to lose there.
     - Many change but stay far below the noise, like coefficients and covariances of raw features.
-    - Some decay, and the noise would put back more than the decay takes, like the moving sums of a codebook's idle codes.
+    - Some decay into the noise; see `is_decaying`.
 
     A folded array counts with the two bits of its folded entries. The noise of folding cancels over the rounds, and
     `compressors.arraywise.budget` limits it.
@@ -96,31 +96,40 @@ def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2)
     old, new = _sampled(before, after, _SAMPLE)
     if is_non_negative(after) or (new.max() <= 0 and after.max() <= 0):
         return True
-    with np.errstate(over="ignore", invalid="ignore", divide="ignore"):
-        noise = _NOISE[bits] * array_norm(new - old) / math.sqrt(old.size)
-        magnitudes = np.maximum(abs(old), abs(new))
-        changing = new != old
-        drowned = changing & (magnitudes < noise) & (old != 0) & (new != 0)
-        tiny = changing & (magnitudes < _TINY * noise)
-        falling, rising = _drift_within(old, new, noise)
-    # Of the weights that merely wander near zero, as many rise as fall. But few of them get as far as being tiny.
-    net_falling = np.mean(falling & ~tiny) - np.mean(rising & ~tiny)
-    decaying_share = np.mean(falling & tiny) + max(net_falling, 0)
-    return bool(drowned.mean() > _MOST_DROWNED or tiny.mean() > _MOST_TINY or decaying_share > _MOST_DECAYING)
+    noise = _noise(old, new, bits)
+    magnitudes = np.maximum(abs(old), abs(new))
+    changing = new != old
+    drowned = changing & (magnitudes < noise) & (old != 0) & (new != 0)
+    tiny = changing & (magnitudes < _TINY * noise)
+    return bool(drowned.mean() > _MOST_DROWNED or tiny.mean() > _MOST_TINY) or is_decaying(before, after, bits)
 
 
-def _drift_within(old: npt.NDArray[np.float64], new: npt.NDArray[np.float64], noise: float) -> tuple[Mask, Mask]:
-    """Return masks of the entries that fall and that rise by a clear factor, but whose square changes by less than noise^2.
+def is_decaying(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int) -> bool:
+    """Whether some entries decay, and the noise of ``bits`` would put back more of their squares than the decay takes.
 
-    Under a factor c in each round, such an entry is below the level noise / sqrt(1 - c^2) at which the summed noise settles.
+    The moving sums of a codebook's idle codes do that. Under a factor c in each round, such an entry is below the level
+    noise / sqrt(1 - c^2) at which the summed noise settles.
+
     An entry must fall faster than its array, since the noise shrinks along with that. One that is set to zero keeps no noise.
+    Of the weights that merely wander near zero, as many rise as fall, so those that rise are deducted.
     """
-    largest_factor = _DECAY
-    if array_norm(new) < array_norm(old):
-        largest_factor *= array_norm(new) / array_norm(old)
-    factors = new / old
-    within_noise = (factors > 0) & (abs((old - new) * (old + new)) < noise * noise)
-    return within_noise & (factors < largest_factor), within_noise & (1 / factors < largest_factor)
+    old, new = _sampled(before, after, _SAMPLE)
+    noise = _noise(old, new, bits)
+    with np.errstate(over="ignore", invalid="ignore", divide="ignore"):
+        largest_factor = _DECAY
+        if array_norm(new) < array_norm(old):
+            largest_factor *= array_norm(new) / array_norm(old)
+        factors = new / old
+        within_noise = (factors > 0) & (abs((old - new) * (old + new)) < noise * noise)
+        falling = within_noise & (factors < largest_factor)
+        rising = within_noise & (1 / factors < largest_factor)
+    return bool(falling.mean() - rising.mean() > _MOST_DECAYING)
+
+
+def _noise(old: npt.NDArray[np.float64], new: npt.NDArray[np.float64], bits: int) -> float:
+    """Return the root mean square of the noise that quantising the update from ``old`` to ``new`` adds."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        return _NOISE[bits] * array_norm(new - old) / math.sqrt(old.size)
 
 
 def is_replaced(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from flwr_robustcomp import Checkpointed
 from tests.support.effort import in_turn
 from tests.support.federation import SHAPE, Federation, descend, noise
 
@@ -150,6 +151,18 @@ def test_the_idle_codes_of_a_moving_average_codebook_keep_their_values(factor, t
     federation = Federation(fit, strategy="fed-avg", **table)
     final = federation.run({"counts": np.ones_like(used), "sums": 0.3 * noise(0), "codes": 0.3 * noise(0)}, 8)
     assert norm(final["codes"][::4] - 0.3 * noise(0)[::4]) < 0.05 * norm(0.3 * noise(0)[::4])
+
+
+@pytest.mark.slow
+def test_moving_sums_reach_the_nodes_exactly_also_while_no_code_is_idle_and_after_a_resume(tmp_path):
+    def fit(model, node, round_):
+        used = (np.arange(SHAPE[0])[:, None] % 4 > 0) | (round_ > 2)
+        return {"sums": model["sums"] / 2 + used * 3 * noise(round_)}
+
+    federation, start = Federation(fit, nodes=3), {"sums": 0.3 * noise(0)}
+    fifth = federation.run(start, 5, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
+    federation.run(start, 6, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
+    np.testing.assert_array_equal(federation.received["train", 6, 0]["sums"], fifth["sums"])
 
 
 def test_weights_that_begin_at_zero_are_packed():

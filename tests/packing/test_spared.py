@@ -80,13 +80,6 @@ def test_the_noise_in_the_zeros_of_a_pruned_model_does_not_make_it_fragile(bits)
     assert not is_fragile(before, kept * (before + normal(1)), bits)
 
 
-def test_codes_that_fall_idle_are_not_offset_by_as_many_that_revive():
-    group = np.arange(SHAPE[0])[:, None] % 10
-    before = np.select([group == 0, group == 1], [1e-3, 0.1], 5) * np.sign(normal(0))
-    after = np.select([group == 0, group == 1], [before / 2, 2 * before], before + normal(1))
-    assert is_fragile(before, after)
-
-
 def test_huge_rows_also_drown_entries_that_are_noise_already():
     huge = np.arange(SHAPE[0])[:, None] % 64 == 0
     assert is_fragile(0.2 * normal(0), np.where(huge, 8, 0.2) * normal(1))

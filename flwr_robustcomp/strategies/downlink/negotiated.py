@@ -21,6 +21,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise, vector_norm
+from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.coding.values import Values, as_numpy, as_tensor, values_in_bytes
 from flwr_robustcomp.downlink import Form, cheapest
 from flwr_robustcomp.downlink.records import NOTHING, Header, Names, Version, array_bytes, change_record
@@ -28,7 +29,7 @@ from flwr_robustcomp.downlink.replica import Change, Replaced, Replica, change_o
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing.buffers import same_values
-from flwr_robustcomp.packing.spared import size_beyond
+from flwr_robustcomp.packing.spared import is_decaying, size_beyond
 from flwr_robustcomp.strategies.downlink.contents import Contents, Shot
 from flwr_robustcomp.strategies.downlink.nodes import Node, Nodes
 from flwr_robustcomp.strategies.downlink.ring import Ring, distance
@@ -76,6 +77,7 @@ class _Checksums(TypedRecord):
     lossy: Names = ()
     frozen: Names = ()  # unchanged by the last step, held exact or rounded, and safe to round
     frozen_rounded: bool = False  # whether the nodes hold them rounded
+    decaying: Names = ()  # found to hold moving sums, and exact from then on
     gap: float = 0.0  # ||w - v||
     rounded_at: Version = 0  # the last version that was rounded
     coded_at: Version = 0  # the last version whose change has an Array of `wire.rounded`, or a folded one
@@ -154,6 +156,7 @@ class NegotiatedRing(Ring):
         if resting:
             frozen = [name for name in self._lossy(model, before, ()) if name in resting]
         self._note(arrays=checksums, lossy=tuple(lossy), frozen=tuple(frozen), frozen_rounded=False)
+        self._note_decaying(model, before)
         usable = (self._digests.keys() - {0}).intersection(in_use)
         if not usable:
             self.replica = Replica.of(self.replica.version + 1, model)
@@ -190,10 +193,25 @@ class NegotiatedRing(Ring):
             return _moved_rows(tensor, self.replica.values[name])
         return tensor
 
+    @property
+    def _bits(self) -> int:
+        """The bits of the coarsest diff that is not folded."""
+        return cast("Arraywise", self.downlink.rungs[0]).planes
+
     def _lossy(self, model: Mapping[str, Tensor], before: Replica, resting: Collection[str]) -> list[str]:
-        """Return the names of the arrays that bear the noise of the coarsest diff, except the ``resting`` ones."""
-        coarsest = cast("Arraywise", self.downlink.rungs[0])
-        return lossy_arrays(model, before, self.downlink.uncompressed, resting, coarsest.planes)
+        """Return the names of the arrays that bear the noise of a compressed diff, except the ``resting`` ones."""
+        return lossy_arrays(model, before, self.downlink.uncompressed, resting, self._bits, self._checksums.decaying)
+
+    def _note_decaying(self, model: Mapping[str, Tensor], before: Replica) -> None:
+        """Remember the large arrays that are sent exactly, and whose entries decay into the noise.
+
+        A codebook's mean over the nodes has few idle codes at times. The noise of one diff would then hide the next ones.
+        """
+        checksums = self._checksums
+        decided = {*checksums.lossy, *checksums.frozen, *checksums.decaying}
+        large = [name for name, x in model.items() if name not in decided and x.is_floating_point() and x.numel() > SMALL_ARRAY]
+        decaying = [name for name in large if is_decaying(before.values[name], as_numpy(model[name]), self._bits)]
+        self._note(decaying=(*checksums.decaying, *decaying))
 
     def begin_with_model(self, model: Mapping[str, Tensor]) -> None:
         """Keep the first model as the change from version 0, with references to its large arrays.
