@@ -17,6 +17,7 @@ from flwr_robustcomp.compressors.ops.norms import array_norm
 
 __all__ = [
     "can_fold_model",
+    "is_decaying",
     "is_fragile",
     "is_non_negative",
     "is_replaced",
@@ -34,6 +35,28 @@ _SAMPLE = np.arange(2048) * 2_654_435_761
 
 The stride is prime, so that the sample does not align with the array's rows.
 """
+
+_NOISE = {1: 0.756, 2: 0.367, 3: 0.197, 4: 0.108}
+"""By bits, the root mean square of the quantisation noise, relative to that of the update.
+
+A rotated update is nearly normal. With the squared error e of its uniform quantiser (Max 1960), the scale that keeps the
+update's length leaves sqrt(e / (1 - e)).
+"""
+
+_TINY = 1 / 6
+"""An entry is tiny below this share of the noise. At two bits, so are 5 % of Gaussian weights that start at zero."""
+
+_DECAY = 15 / 16
+"""An entry decays if a round leaves at most this share of it. Moving averages usually fall faster, and weight decay slower."""
+
+_MOST_DROWNED = 5 / 8
+"""The largest share of entries below the noise in a quantised array. Gaussian weights from tiny values have 55 % at one bit."""
+
+_MOST_TINY = 1 / 4
+"""The same for tiny entries. Dead filters add a few to those of Gaussian weights."""
+
+_MOST_DECAYING = 1 / 16
+"""The same for entries that decay into the noise. Ordinary layers have at most 2 %, by chance."""
 
 
 def is_small_model(shapes: Iterable[Sequence[int]]) -> bool:
@@ -56,21 +79,57 @@ def _sampled(before: npt.NDArray[Any], after: npt.NDArray[Any], places: npt.NDAr
     return np.array([before.take(places), after.take(places)], np.float64)
 
 
-def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
-    """Whether quantisation noise in the update from ``before`` to ``after`` could ruin the array by swamping tiny entries.
+def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2) -> bool:
+    """Whether the noise of quantising the update from ``before`` to ``after`` to so many ``bits`` could ruin the array.
 
-    An array is fragile if all entries have one sign, like variances, counts and log-probabilities. It is also fragile if over a
-    quarter of its entries are tiny but changing, like coefficients and covariances of raw features. Tiny means below 1/16 of
-    the update's root mean square, before and after. In Gaussian weights, 5 % of the entries are tiny even if they start at
-    zero, and dead filters add a few more.
+    An array is fragile if all entries have one sign, like variances, counts and log-probabilities. It is also fragile if the
+    noise would drown too many of its entries, in any of these ways:
+
+    - Most entries change but stay below the noise, as when a few huge rows dominate the update. Zeros do not count, because a
+      layer that begins at zero or is pruned has no value to lose there.
+    - Many change but stay far below the noise, like coefficients and covariances of raw features.
+    - Some decay into the noise; see `is_decaying`.
+
+    A folded array counts with the two bits of its folded entries. The noise of folding cancels over the rounds, and
+    `compressors.arraywise.budget` limits it.
     """
     old, new = _sampled(before, after, _SAMPLE)
     if is_non_negative(after) or (new.max() <= 0 and after.max() <= 0):
         return True
+    noise = _noise(old, new, bits)
+    magnitudes = np.maximum(abs(old), abs(new))
+    changing = new != old
+    drowned = changing & (magnitudes < noise) & (old != 0) & (new != 0)
+    tiny = changing & (magnitudes < _TINY * noise)
+    return bool(drowned.mean() > _MOST_DROWNED or tiny.mean() > _MOST_TINY) or is_decaying(before, after, bits)
+
+
+def is_decaying(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int) -> bool:
+    """Whether some entries decay, and the noise of ``bits`` would put back more of their squares than the decay takes.
+
+    The moving sums of a codebook's idle codes do that. Under a factor c in each round, such an entry is below the level
+    noise / sqrt(1 - c^2) at which the summed noise settles.
+
+    An entry must fall faster than its array, since the noise shrinks along with that. One that is set to zero keeps no noise.
+    Of the weights that merely wander near zero, as many rise as fall, so those that rise are deducted.
+    """
+    old, new = _sampled(before, after, _SAMPLE)
+    noise = _noise(old, new, bits)
+    with np.errstate(over="ignore", invalid="ignore", divide="ignore"):
+        largest_factor = _DECAY
+        if array_norm(new) < array_norm(old):
+            largest_factor *= array_norm(new) / array_norm(old)
+        factors = new / old
+        within_noise = (factors > 0) & (abs((old - new) * (old + new)) < noise * noise)
+        falling = within_noise & (factors < largest_factor)
+        rising = within_noise & (1 / factors < largest_factor)
+    return bool(falling.mean() - rising.mean() > _MOST_DECAYING)
+
+
+def _noise(old: npt.NDArray[np.float64], new: npt.NDArray[np.float64], bits: int) -> float:
+    """Return the root mean square of the noise that quantising the update from ``old`` to ``new`` adds."""
     with np.errstate(over="ignore", invalid="ignore"):
-        tiny = array_norm(new - old) / math.sqrt(old.size) / 16
-        drowned = (new != old) & (np.maximum(abs(old), abs(new)) < tiny)
-    return bool(4 * np.count_nonzero(drowned) > old.size)
+        return _NOISE[bits] * array_norm(new - old) / math.sqrt(old.size)
 
 
 def is_replaced(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
