@@ -15,7 +15,6 @@ from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.filters.cosines import AGREEING
 from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.context import RunContext
@@ -28,6 +27,9 @@ __all__ = ["CatchUp"]
 
 _ROUNDING = 0.1
 """The share of a step by which rounding the model, to half precision or for a download, may miss its end."""
+
+_CANCELLING = 0.1
+"""Updates cancel if their usual cosine is below this. A GAN's stay above it, and those of sites with few classes fall to zero."""
 
 
 class _LastStep(NamedTuple):
@@ -51,7 +53,7 @@ class CatchUp(Stage):
 
         step = sqrt(max(lag, shortfall)) mean + (1 - 1 / gain) (the last step),  where gain = max(h, lag^exponent, shortfall).
 
-    Here h is the `Directions.dispersion`, but at most 0.2 over the round's median `Cosines.support`. So it only makes up for
+    Here h is the `Directions.dispersion`, but at most 0.1 over the round's median `Cosines.support`. So it only makes up for
     updates that cancel. Where they agree, their mean is no shorter than they are, and a GAN would go in circles.
 
     Equal IID nodes get the plain mean. The mean is stretched, because high momentum takes many rounds to build up. The step
@@ -169,9 +171,9 @@ class CatchUp(Stage):
 def _cancellation(directions: Directions) -> float:
     """Return the dispersion, as far as the round's updates cancel. Their cosines tell that for any number of nodes."""
     support = float(np.median(directions.cosines.support))
-    if support * directions.dispersion <= AGREEING:
+    if support * directions.dispersion <= _CANCELLING:
         return directions.dispersion
-    return AGREEING / support
+    return _CANCELLING / support
 
 
 def _skew(survivors: Survivors, trim: int) -> float:

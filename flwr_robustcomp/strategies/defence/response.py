@@ -187,7 +187,7 @@ class Response(Stage):
         deviation = _deviation(state.deviation, (responses - past.responses)[has_past], attackers)
         chance = _DEVIATIONS * max(deviation, len(sample.places) ** -0.5)
         recent = (responses + past.responses) / 2
-        is_negative = np.maximum(responses, recent) < min(-self.tolerance, usual - chance)
+        is_negative = (responses < -self.tolerance) & (recent < min(0.0, usual - chance))
         is_climbing = is_negative & (usual > self.tolerance)
         is_indebted = is_climbing | ((present.debts > 0) & (usual > 0))
         debts = np.where(is_indebted, present.debts - responses, 0).clip(min=0)
