@@ -140,7 +140,7 @@ class CatchUp(Stage):
         """Say when the momentum begins."""
         if survivors.momentum is None:
             return ()
-        text = "catch-up begins to add momentum, because the nodes differ in their data or sizes. Early rounds can overshoot"
+        text = "catch-up begins to add momentum, because the updates cancel or the nodes differ in size. Early rounds can overshoot"
         return [Notice("momentum", text, logging.INFO)]
 
     def norm_bound(self, bound: float, context: RunContext) -> float:
