@@ -49,18 +49,17 @@ class CatchUp(Stage):
     """Regain by momentum the pace that the limits cost non-IID nodes and large nodes. That gives attackers no larger share.
 
     The *lag* is the (t + 1)-th largest size or norm over the median, whichever ratio is smaller. It is squared if nodes are
-    sampled, because a sample seldom holds enough large nodes to vouch for each other. Then
+    sampled, because a sample seldom holds enough large nodes to vouch for each other. The *shortfall* is how many times
+    less a new site on a trained model counts than its size says, although it has regained all the weight that it may. Both are
+    at most ``most_lag``. With L the larger of the two, and h the `Directions.dispersion`,
 
-        step = sqrt(max(lag, shortfall)) mean + (1 - 1 / gain) (the last step),  where gain = max(h, lag^exponent, shortfall).
+        step = max(sqrt(L), L / gain) mean + (1 - 1 / gain) (the last step),  where gain = max(h, lag^exponent, shortfall).
 
-    Here h is the `Directions.dispersion`, but at most 0.1 over the round's median `Cosines.support`. So it only makes up for
-    updates that cancel. Where they agree, their mean is no shorter than they are, and a GAN would go in circles.
+    Momentum makes up for updates that cancel. Where they agree, it can send a GAN in circles. So with c the round's median
+    `Cosines.support`, the gain is at most L^exponent 0.1 / c, though never below 1.
 
     Equal IID nodes get the plain mean. The mean is stretched, because high momentum takes many rounds to build up. The step
     is at most the lag times the longest clipped update.
-
-    The *shortfall* is how many times less a new site on a trained model counts than its size says, although it has regained
-    all the weight that it may. It is at most ``most_lag``.
 
     There is no momentum:
 
@@ -106,10 +105,11 @@ class CatchUp(Stage):
         if survivors.context.sampled:
             lag = min(lag**2, self.most_lag)
         shortfall = min(_shortfall(survivors), self.most_lag)
-        gain_by_sizes = max(lag**self.exponent, shortfall)
-        if max(survivors.directions.dispersion, gain_by_sizes) <= 1 or not survivors.weights.any():
+        wanted_gain = max(survivors.directions.dispersion, lag**self.exponent, shortfall)
+        if wanted_gain <= 1 or not survivors.weights.any():
             return survivors, _State(skew)
-        gain = max(_cancellation(survivors.directions), gain_by_sizes)
+        lost_pace = max(lag, shortfall)
+        gain = float(np.clip(lost_pace**self.exponent * _cancellation(survivors.directions), 1, wanted_gain))
 
         mean = clipped_sum(survivors).total.numpy()
         last = state.last
@@ -122,8 +122,8 @@ class CatchUp(Stage):
             if along_last < 0:
                 opposed = last.opposed + 1
             overshot = opposed > (2 if survivors.context.sampled else 1)
-            if gain > 1 and progress > 0 and not overshot and _was_taken(last, survivors):
-                stretch = math.sqrt(max(lag, shortfall))
+            if progress > 0 and not overshot and _was_taken(last, survivors):
+                stretch = max(math.sqrt(lost_pace), lost_pace / gain)
                 momentum = (1 - 1 / gain) * round_.folding.carry(last.vector, mean) + (stretch - 1) * mean
                 momentum[mean == 0] = 0  # frozen weights stay
                 radius = min(lag * _longest_update(survivors), survivors.limit)
@@ -169,10 +169,10 @@ class CatchUp(Stage):
 
 
 def _cancellation(directions: Directions) -> float:
-    """Return the dispersion, as far as the round's updates cancel. Their cosines tell that for any number of nodes."""
+    """Return a factor that is above 1 if the round's updates cancel. Their cosines tell that for any number of nodes."""
     support = float(np.median(directions.cosines.support))
-    if support * directions.dispersion <= _CANCELLING:
-        return directions.dispersion
+    if support <= 0:
+        return math.inf
     return _CANCELLING / support
 
 

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Collection, Iterator, Mapping
-from typing import Annotated, Any, cast
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Annotated, Any, Literal, cast
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, RecordDict
@@ -33,6 +33,7 @@ from flwr_robustcomp.packing.spared import is_decaying, size_beyond
 from flwr_robustcomp.strategies.downlink.contents import Contents, Shot
 from flwr_robustcomp.strategies.downlink.nodes import Node, Nodes
 from flwr_robustcomp.strategies.downlink.ring import Ring, distance
+from flwr_robustcomp.strategies.downlink.trend import continues, sampled_change, signs_of
 from flwr_robustcomp.strategies.flower.stateful import arrays_in
 from flwr_robustcomp.wire.dense import record_of
 from flwr_robustcomp.wire.rounded import Kind, nearest
@@ -78,6 +79,7 @@ class _Checksums(TypedRecord):
     frozen: Names = ()  # unchanged by the last step, held exact or rounded, and safe to round
     frozen_rounded: bool = False  # whether the nodes hold them rounded
     decaying: Names = ()  # found to hold moving sums, and exact from then on
+    signs: Annotated[tuple[Literal[-1, 0, 1], ...], Field(strict=False)] = ()  # of the last change, in `sampled_change`
     gap: float = 0.0  # ||w - v||
     rounded_at: Version = 0  # the last version that was rounded
     coded_at: Version = 0  # the last version whose change has an Array of `wire.rounded`, or a folded one
@@ -251,7 +253,10 @@ class NegotiatedRing(Ring):
     def _change(self, model: Mapping[str, Tensor], step: float | None) -> tuple[Change, Replica]:
         aim = {**model, **{name: self._aim(name, model[name]) for name in self._checksums.lossy}}
         rotation = 2**32 - 1 - self.replica.version  # none of the uplink's
-        for compressors in self._rungs():
+        sample = sampled_change(aim, self.replica.values, self._checksums.lossy)
+        moves_on = continues(sample, self._checksums.signs)
+        self._note(signs=signs_of(sample))
+        for compressors in self._rungs(moves_on=moves_on):
             prepared = {name: compressor.for_round(rotation) for name, compressor in compressors.items()}
             change = change_of(aim, self.replica, prepared)
             replica = self.replica.after(change)
@@ -272,13 +277,15 @@ class NegotiatedRing(Ring):
             change.update(self._rests(change, replica))
         return change, replica
 
-    def _rungs(self) -> Iterator[dict[str, Arraywise]]:
+    def _rungs(self, *, moves_on: bool) -> Iterator[dict[str, Arraywise]]:
         """Yield the compressors of the lossy arrays, by name, from the coarsest choice to the finest.
 
         The coarsest projects the difference onto the subspace of the last step. What lies outside waits for a later subspace.
+        While the model ``moves_on``, a difference keeps its length, except at one bit, whose error would then hardly shrink.
         """
         lossy = self._checksums.lossy
-        rungs = [cast("Arraywise", rung).for_feedback() for rung in self.downlink.rungs]
+        rungs = cast("Sequence[Arraywise]", self.downlink.rungs)
+        rungs = [rung if moves_on and rung.planes > 1 else rung.for_feedback() for rung in rungs]
         if self.folded:
             yield {name: self.folded.get(name, rungs[0]) for name in lossy}
             if not self._has_unfolded:
