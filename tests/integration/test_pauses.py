@@ -111,3 +111,14 @@ def test_a_run_that_resumes_within_a_pause_ends_as_the_uninterrupted_one(table, 
         final = resumed.run(START, rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
     np.testing.assert_equal(final, whole.run(START, 9))
     np.testing.assert_equal(resumed.received, whole.received)
+
+
+def test_an_array_that_trains_again_is_not_taken_for_an_overshoot():
+    def fit(model, node, round_):
+        return training(lambda round_: "b" * (round_ == 4), 0.1)(
+            training(lambda _: "a", 0.01)(model, node, round_), node, round_
+        )
+
+    federation = Federation(fit, nodes=3, compressor={"name": "arraywise", "bits": 0.25})
+    federation.run(START, 5)
+    assert not federation.faults

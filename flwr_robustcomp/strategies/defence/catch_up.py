@@ -29,7 +29,7 @@ _ROUNDING = 0.1
 """The share of a step by which rounding the model, to half precision or for a download, may miss its end."""
 
 _CANCELLING = 0.1
-"""Updates cancel if their usual cosine is below this. A GAN's stay above it, and those of sites with few classes fall to zero."""
+"""Updates cancel if their usual cosine is below this. A GAN's stay above it, and a classifier's fall to zero."""
 
 
 class _LastStep(NamedTuple):
@@ -140,7 +140,7 @@ class CatchUp(Stage):
         """Say when the momentum begins."""
         if survivors.momentum is None:
             return ()
-        text = "catch-up begins to add momentum, because the updates cancel or the nodes differ in size. Early rounds can overshoot"
+        text = "catch-up begins to add momentum, because updates cancel or nodes differ in size. Early rounds can overshoot"
         return [Notice("momentum", text, logging.INFO)]
 
     def norm_bound(self, bound: float, context: RunContext) -> float:

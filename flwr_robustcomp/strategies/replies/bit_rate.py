@@ -134,12 +134,19 @@ class BitRate:
             LOG.warning(_RISE, f" in {names}", why)
             return replace(rate, overshot=(*self.overshot, *overshot)), worst < 1
 
-        longest = max(filter(math.isfinite, self.norms.values()), default=math.inf)
-        grown = sum(norm > _GROWTH * (self.norms.get(node) or longest) for node, norm in reading.norms.items())
+        grown = self._count_grown(reading)
         if grown > max(reading.attackers, 1):
             why = f"{grown} nodes fail or send far longer updates at once, which the noise of fewer bits may have caused"
             return rate.paused(reading.round_, max(reading.round_, _SHORTEST_PAUSE), why), False
         return rate, True
+
+    def _count_grown(self, reading: Reading) -> int:
+        """Count the nodes that fail, and those whose updates have grown, unless an array that trains again explains that."""
+        resting = [name for name, trace in self.traces.items() if trace.norm == 0]
+        if any(reading.arrays[name].trace.norm > 0 for name in resting if name in reading.arrays):
+            return sum(map(math.isinf, reading.norms.values()))
+        longest = max(filter(math.isfinite, self.norms.values()), default=math.inf)
+        return sum(norm > _GROWTH * (self.norms.get(node) or longest) for node, norm in reading.norms.items())
 
     def after_step(self, packing: Packing, reading: Reading, step: Step | None) -> Self:
         """Choose the signs and the folds of the next round. Without a ``step`` to measure, only the signs change."""
