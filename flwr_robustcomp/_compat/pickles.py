@@ -83,6 +83,7 @@ UPGRADES: dict[str, dict[str, _Upgrade]] = {
     "strategies.aggregator.aggregator": {"Aggregator": _later("aggregator")},
     "strategies.base": {"CompressedStrategy": _adding(radius=None)},
     "strategies.decompressed": {"Decompressed": _later("decompressed")},
+    "strategies.defence.catch_up": {"CatchUp": _adding(cancelling=100.0)},
     "strategies.downlink.nodes": {"Nodes": _later("nodes")},
     "strategies.downlink.outgoing": {"Outgoing": _adding(paused=False)},
     "strategies.nodes.diagnostics": {"NodeWatch": _later("node_watch")},

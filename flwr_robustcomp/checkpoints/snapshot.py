@@ -97,7 +97,7 @@ _FORMAT = 11
 # It also adds the nodes' changes and evaluations, and to the record "rollback" the known nodes, branch and promised rounds.
 # 9 adds the bits that the server has raised, and folded payloads, which a reader of 8 would send to nodes that lack them.
 # 10 has the bits of each array, and version 3 of arraywise.
-# 11 adds the nodes' last responses and their deviation, and two fields of the downlink, which a reader of 10 would refuse.
+# 11 adds the nodes' last responses and their deviation, and three fields of the downlink, which a reader of 10 would refuse.
 _READ = range(1, _FORMAT + 1)
 _MANIFEST = "manifest.json"
 

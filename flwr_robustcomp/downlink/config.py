@@ -102,6 +102,8 @@ class Downlink:
     initial_arrays : bool
         With `Arraywise`, whether nodes may already have arrays of the first model. The server then sends their digests, and a
         node asks for those that it lacks (docs/reference/codec.md#weights-that-the-nodes-already-have).
+    least_error : bool
+        With `Arraywise`, whether a change is shortened to the length with the least error even if it continues the last one.
 
     Raises
     ------
@@ -141,6 +143,7 @@ class Downlink:
     uncompressed: tuple[str, ...] = ("*running_mean", "*running_var")
     exact: bool = False
     initial_arrays: bool = False
+    least_error: bool = False
 
     def __post_init__(self) -> None:
         rungs = () if self.replica is None else self.replica
@@ -164,7 +167,9 @@ class Downlink:
         real = isinstance(self.lag, int | float) and not isinstance(self.lag, bool)
         require(real and 0 < self.lag < math.inf, "downlink.lag", self.lag, "positive and finite")
         require(self.keep is None or _is_count(self.keep, 1), "downlink.keep", self.keep, "an integer from 1, or None")
-        for name, flag in (("downlink.exact", self.exact), ("downlink.initial_arrays", self.initial_arrays)):
+        for option in ("exact", "initial_arrays", "least_error"):
+            name = f"downlink.{option}"
+            flag = getattr(self, option)
             require(isinstance(flag, bool), name, flag, "True or False")
             require(self.negotiates or not flag, name, flag, "False unless the replica is arraywise")
         require(_is_count(self.resends, 0), "downlink.resends", self.resends, "an integer from 0")
@@ -199,7 +204,9 @@ def _check(name: str, compressor: Compressor) -> None:
         require(compressor.folds == 1, f"bits of {name}", compressor.bits, "at least 1: it goes below that with the uplink")
 
 
-def negotiated_replica(exact: bool = False, initial_arrays: bool | str = False, bits: int = 2) -> Downlink:
+def negotiated_replica(
+    exact: bool = False, initial_arrays: bool | str = False, bits: int = 2, least_error: bool = False
+) -> Downlink:
     """Return the default downlink: the rounded model once, then two bits per coordinate of each model difference.
 
     Parameters
@@ -211,13 +218,16 @@ def negotiated_replica(exact: bool = False, initial_arrays: bool | str = False, 
         ``"package.module:function"`` also uses the arrays that this function returns for a node's Context.
     bits : int
         Bits per coordinate of a change: 1, 2, 3 or 4. A whole number in ``robustcomp.bits`` sets this too.
+    least_error : bool
+        Whether every change is shortened to the length with the least error, as up to 0.9.0. The nodes then trail the model.
     """
     if isinstance(initial_arrays, str):
         allowed = "true, false or package.module:function (a path belongs in a SuperNode's --node-config)"
         require(bool(re.fullmatch(r"[\w.]+:[\w.]+", initial_arrays)), "initial_arrays", initial_arrays, allowed)
     require(_is_count(bits, 1) and bits <= 4, "bits", bits, "1, 2, 3 or 4: it goes below that with the uplink")
     rungs = sorted({bits, max(bits, 2)})  # one bit can leave the replica too far behind
-    return Downlink([*map(Arraywise, rungs)], model=None, exact=exact, initial_arrays=bool(initial_arrays))
+    compressors = [*map(Arraywise, rungs)]
+    return Downlink(compressors, model=None, exact=exact, initial_arrays=bool(initial_arrays), least_error=least_error)
 
 
 def shared_replica(bits: int = 0, model_bits: int = 4, lag: float = 0.6, keep: int = 0, resends: int = 1) -> Downlink:

@@ -6,7 +6,7 @@ import pytest
 from flwr_robustcomp import QuorumError
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_6
 from tests.releases import stored, uneven
-from tests.releases.conftest import BESIDE, FILTERS_OF_V3, HERE, V1, V2, V2_TRIAL, V3, V4, V5, V6, sample_since
+from tests.releases.conftest import BESIDE, FILTERS_OF_V3, HERE, V1, V2, V2_TRIAL, V3, V4, V5, V6, V9, sample_since
 
 pytestmark = [*BESIDE, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -21,6 +21,8 @@ STAGES_OF_V6 = f'strategy.filters = "{CHAIN_OF_0_6}"'
 FL_TRUST = 'strategy.filters = "fl-trust"'
 NAMED_STAGES = STAGES.replace("strict-", "")
 RECIPE = 'strategy.filters = "loose-clipping+directions+spectral"'
+LEAST_ERROR = "downlink.least_error = true"
+ANY_MOMENTUM = "strategy.stages.catch-up.cancelling = 100"
 EXACT, DENSE = "downlink.exact = true", 'downlink = "dense"'
 DRIVE, IDENTITY = 'compressor = "drive"', 'compressor = "identity"'
 TOP_K = 'compressor = { name = "top-k", ratio = 0.1 }'
@@ -55,23 +57,25 @@ def distance(ours, theirs):
 @pytest.mark.parametrize(
     ("name", "lines", "steps", "options"),
     [
-        case("stages", V6, [], [STAGES_OF_V6], faults=FAILING | LONG),
-        case("sampling", V6, [DENSE], [STAGES_OF_V6], strategy="Sampling"),
-        case("stages", V5, [], [STAGES_OF_V5], faults=FAILING | LONG),
+        case("downlink", V9, [], [ANY_MOMENTUM, LEAST_ERROR], faults=FAILING),
+        case("momentum", V9, [], [LEAST_ERROR, ANY_MOMENTUM], faults=FAILING),
+        case("stages", V6, [], [LEAST_ERROR, ANY_MOMENTUM, STAGES_OF_V6], faults=FAILING | LONG),
+        case("sampling", V6, [DENSE], [ANY_MOMENTUM, STAGES_OF_V6], strategy="Sampling"),
+        case("stages", V5, [], [LEAST_ERROR, STAGES_OF_V5], faults=FAILING | LONG),
         case("sampling", V5, [DENSE], [STAGES_OF_V5], strategy="Sampling"),
-        case("root", V5, [], [ROOTED_STAGES_OF_V5], root=0.4, faults=FAILING | LONG),
+        case("root", V5, [], [LEAST_ERROR, ROOTED_STAGES_OF_V5], root=0.4, faults=FAILING | LONG),
         case("sampling", V4, [DENSE], [STAGES_OF_V4], strategy="Sampling"),
-        case("root", V4, [], [FL_TRUST], root=0.4, faults=FAILING | LONG),
+        case("root", V4, [], [LEAST_ERROR, FL_TRUST], root=0.4, faults=FAILING | LONG),
         case("root and optimiser", V4, [DENSE], [FL_TRUST], root=0.4, strategy="FedAdam"),
-        case("stages", V3, [], [EXACT, STAGES], faults=FAILING),
+        case("stages", V3, [], [LEAST_ERROR, EXACT, STAGES], faults=FAILING),
         case("six nodes", V3, [DENSE], [STAGES], nodes=6),
-        case("idle nodes", V3, [], [EXACT, STAGES], faults={"idle": [ALWAYS[2:], [2]]}),
-        case("roster", V3, [], [EXACT, STAGES], roster=DECLARED),
-        case("optimiser", V3, [], [EXACT, STAGES], strategy="FedAdam"),
+        case("idle nodes", V3, [], [LEAST_ERROR, EXACT, STAGES], faults={"idle": [ALWAYS[2:], [2]]}),
+        case("roster", V3, [], [LEAST_ERROR, EXACT, STAGES], roster=DECLARED),
+        case("optimiser", V3, [], [LEAST_ERROR, EXACT, STAGES], strategy="FedAdam"),
         case("own mean", V3, [DENSE], [STAGES], strategy="Reading"),
         case("metrics function", V3, [IDENTITY], [STAGES], strategy="Damped"),
         case("rounded zeros", V3, [QSGD, NAMED_STAGES], [STAGES]),
-        case("first model", V3, [], [EXACT], strategy="FedMedian"),
+        case("first model", V3, [], [LEAST_ERROR, EXACT], strategy="FedMedian"),
         case("drive", V3, [DRIVE], [RECIPE], faults=FAILING),
         case("top-k", V3, [TOP_K], [RECIPE], faults=FAILING),
         case(
@@ -202,8 +206,9 @@ def test_a_private_run_outlasts_a_failing_node_unless_the_quorum_needs_it(runnin
 )
 def test_a_checkpoint_ends_where_the_release_ends_even_if_it_stops_again(running, name, lines, options, tmp_path):
     then(running(name), lines, rounds=1, checkpoint=str(tmp_path), **options)
+    steps = [ANY_MOMENTUM] if name in sample_since(V6) else []
     for rounds in (2, 3):
-        resumed = now(lines, rounds=rounds, checkpoint=tmp_path, **options)
+        resumed = now(lines + steps, rounds=rounds, checkpoint=tmp_path, **options)
     assert distance(resumed, then(running(name), lines, rounds=3, **options)) < SAME
 
 

@@ -48,8 +48,9 @@ def test_a_new_run_gives_what_a_release_gave_with_its_stages(release, chain, nam
     config = entries.ENTRIES[name][0]
     if getattr(entries.build(name, entries.LARGE), "weighting", None) == "vouched" or name in OLD_MEANS:
         monkeypatch.setitem(config, "robustcomp.strategy.filters", chain)
-    if chain == CHAINS[V3] and config.get("robustcomp.compressor") is None:
-        monkeypatch.setitem(config, "robustcomp.downlink.exact", True)
+    if config.get("robustcomp.compressor") is None:
+        monkeypatch.setitem(config, "robustcomp.downlink.least_error", True)
+        monkeypatch.setitem(config, "robustcomp.downlink.exact", chain == CHAINS[V3])
     expected = noted(release, name)
     strategy = entries.build(name, entries.LARGE)
     assert entries.run(name, strategy, entries.LARGE) == pytest.approx(expected["large"], **COMPRESSION)

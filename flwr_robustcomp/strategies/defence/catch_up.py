@@ -28,9 +28,6 @@ __all__ = ["CatchUp"]
 _ROUNDING = 0.1
 """The share of a step by which rounding the model, to half precision or for a download, may miss its end."""
 
-_CANCELLING = 0.1
-"""Updates cancel if their usual cosine is below this. A GAN's stay above it, and a classifier's fall to zero."""
-
 
 class _LastStep(NamedTuple):
     vector: Floats  # (d,)
@@ -56,7 +53,7 @@ class CatchUp(Stage):
         step = max(sqrt(L), L / gain) mean + (1 - 1 / gain) (the last step),  where gain = max(h, lag^exponent, shortfall).
 
     Momentum makes up for updates that cancel. Where they agree, it can send a GAN in circles. So with c the round's median
-    `Cosines.support`, the gain is at most L^exponent 0.1 / c, though never below 1.
+    `Cosines.support`, the gain is at most L^exponent cancelling / c, though never below 1.
 
     Equal IID nodes get the plain mean. The mean is stretched, because high momentum takes many rounds to build up. The step
     is at most the lag times the longest clipped update.
@@ -75,6 +72,8 @@ class CatchUp(Stage):
         How fast the momentum grows with the lag.
     most_lag : float
         The largest lag that counts.
+    cancelling : float
+        The cosine below which updates count as cancelling. A GAN's stay above the default. At 100, any updates do.
 
     Examples
     --------
@@ -82,13 +81,14 @@ class CatchUp(Stage):
     >>> from flwr_robustcomp import Aggregator
     >>> from flwr_robustcomp.stages import CatchUp, NormLimit
     >>> updates = np.array([[1.0], [1.0], [1.0], [2.0], [2.0]])  # the large nodes take longer steps
-    >>> aggregate = Aggregator(trim=1, filters=[NormLimit(), CatchUp(exponent=1)])
+    >>> aggregate = Aggregator(trim=1, filters=[NormLimit(), CatchUp()])
     >>> [round(aggregate(updates, sizes=[10, 10, 10, 20, 20]).item(), 1) for _ in range(3)]
-    [1.6, 3.0, 3.7]
+    [1.6, 3.1, 3.1]
     """
 
     exponent: float = tuned(3.0, least=0)
     most_lag: float = tuned(2.5, least=1)
+    cancelling: float = tuned(0.1, least=0)
 
     name: ClassVar[str] = "catch-up"
     reads_directions: ClassVar[bool] = True
@@ -109,7 +109,7 @@ class CatchUp(Stage):
         if wanted_gain <= 1 or not survivors.weights.any():
             return survivors, _State(skew)
         lost_pace = max(lag, shortfall)
-        gain = float(np.clip(lost_pace**self.exponent * _cancellation(survivors.directions), 1, wanted_gain))
+        gain = float(np.clip(lost_pace**self.exponent * self._cancellation(survivors.directions), 1, wanted_gain))
 
         mean = clipped_sum(survivors).total.numpy()
         last = state.last
@@ -135,6 +135,13 @@ class CatchUp(Stage):
         if not math.isfinite(end + progress):
             return survivors, _State(skew)
         return survivors, _State(skew, _LastStep(step, end, progress, opposed))
+
+    def _cancellation(self, directions: Directions) -> float:
+        """Return a factor that is above 1 if the round's updates cancel. Their cosines tell that for any number of nodes."""
+        support = float(np.median(directions.cosines.support))
+        if support <= 0:
+            return math.inf
+        return self.cancelling / support
 
     def round_notices(self, survivors: Survivors) -> Iterable[Notice]:
         """Say when the momentum begins."""
@@ -166,14 +173,6 @@ class CatchUp(Stage):
         self.finite(state, signed=_LastStep._fields, skew=(3,), vector=(state["vector"].size,), end=(), progress=(), opposed=())
         last = _LastStep(state["vector"], float(state["end"]), float(state["progress"]), int(state["opposed"]))
         return _State(EarlyMean(*state["skew"].tolist()), last)
-
-
-def _cancellation(directions: Directions) -> float:
-    """Return a factor that is above 1 if the round's updates cancel. Their cosines tell that for any number of nodes."""
-    support = float(np.median(directions.cosines.support))
-    if support <= 0:
-        return math.inf
-    return _CANCELLING / support
 
 
 def _skew(survivors: Survivors, trim: int) -> float:

@@ -80,10 +80,14 @@ class _Checksums(TypedRecord):
     frozen_rounded: bool = False  # whether the nodes hold them rounded
     decaying: Names = ()  # found to hold moving sums, and exact from then on
     signs: Annotated[tuple[Literal[-1, 0, 1], ...], Field(strict=False)] = ()  # of the last change, in `sampled_change`
+    keeps_up: bool = False  # whether a change that continues the last one keeps its length; not in a run begun up to 0.9.0
     gap: float = 0.0  # ||w - v||
     rounded_at: Version = 0  # the last version that was rounded
     coded_at: Version = 0  # the last version whose change has an Array of `wire.rounded`, or a folded one
     folded_at: Version = 0  # the last version whose change has a folded one
+
+
+_NO_CHECKSUMS = _Checksums(keeps_up=True)
 
 
 class NegotiatedRing(Ring):
@@ -96,7 +100,7 @@ class NegotiatedRing(Ring):
     """
 
     folded: Mapping[str, Arraywise] = {}  # see `Outgoing`
-    _checksums = _Checksums()
+    _checksums = _NO_CHECKSUMS
     _references: Mapping[str, Array] = {}  # by the label of the Array that each can stand for, ``<version>:<name>``
     _has_unfolded = False  # whether a change has not fitted into the subspace
 
@@ -253,10 +257,7 @@ class NegotiatedRing(Ring):
     def _change(self, model: Mapping[str, Tensor], step: float | None) -> tuple[Change, Replica]:
         aim = {**model, **{name: self._aim(name, model[name]) for name in self._checksums.lossy}}
         rotation = 2**32 - 1 - self.replica.version  # none of the uplink's
-        sample = sampled_change(aim, self.replica.values, self._checksums.lossy)
-        moves_on = continues(sample, self._checksums.signs)
-        self._note(signs=signs_of(sample))
-        for compressors in self._rungs(moves_on=moves_on):
+        for compressors in self._rungs(moves_on=self._moves_on(aim)):
             prepared = {name: compressor.for_round(rotation) for name, compressor in compressors.items()}
             change = change_of(aim, self.replica, prepared)
             replica = self.replica.after(change)
@@ -276,6 +277,15 @@ class NegotiatedRing(Ring):
         if self.was_rounded:
             change.update(self._rests(change, replica))
         return change, replica
+
+    def _moves_on(self, model: Mapping[str, Tensor]) -> bool:
+        """Note the direction of the change towards ``model``, and return whether it continues the last one."""
+        if self.downlink.least_error or not self._checksums.keeps_up:
+            return False
+        last_signs = self._checksums.signs
+        change = sampled_change(model, self.replica.values, self._checksums.lossy)
+        self._note(signs=signs_of(change))
+        return continues(change, last_signs)
 
     def _rungs(self, *, moves_on: bool) -> Iterator[dict[str, Arraywise]]:
         """Yield the compressors of the lossy arrays, by name, from the coarsest choice to the finest.
@@ -340,7 +350,7 @@ class NegotiatedRing(Ring):
         """Restore the result of `state`; start empty if the checkpoint used another downlink."""
         checksums = _Checksums.in_checkpoint(state, _CHECKSUMS)
         super().restore(RecordDict() if checksums is None else state)
-        self._checksums = checksums or _Checksums()
+        self._checksums = checksums or _NO_CHECKSUMS
         self._references = {}
         if self.downlink.initial_arrays and _REFERENCES in state:
             self._references = dict(arrays_in(state, _REFERENCES))

@@ -285,7 +285,7 @@ SKEWED = np.geomspace(10, 1000, 10)
 @pytest.mark.slow
 def test_non_iid_and_unequal_nodes_get_momentum_and_sampled_ones_most():
     def unequal(round_, w):
-        return iid(round_) * SKEWED[:, None] ** 0.25
+        return (iid(round_) - 0.4) * SKEWED[:, None] ** 0.25
 
     assert gain(lambda round_, w: cancelling(round_)) > 1.5
     assert gain(unequal, SKEWED, connected=40) > gain(unequal, SKEWED) > 1.5

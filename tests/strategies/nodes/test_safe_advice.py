@@ -124,6 +124,10 @@ def test_an_array_may_be_listed_as_uncompressed(site):
 OTHERS = {
     "NAME:max": ("strategies/progress/test_unwatched", "a_metric_with_a_given_direction_raises_the_alarm"),
     r"robustcomp\.uncompressed": ("strategies/nodes/test_safe_advice", "an_array_may_be_listed_as_uncompressed"),
+    "array-limit = false": (
+        "strategies/defence/test_own_arrays",
+        "the_only_site_with_a_head_gets_a_finding_whose_setting_trains_it",
+    ),
     '"fl-trust"': ("strategies/root/test_trusted_root", "a_root_may_reply_with_an_update_and_with_an_array_record"),
     "models_per_reply": ("strategies/replies/test_further_records", "further_records_are_bounded_with_the_reply"),
     "quorum = 1": ("releases/test_beside_releases", "a_private_run_outlasts_a_failing_node_unless_the_quorum_needs_it"),
