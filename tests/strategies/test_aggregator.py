@@ -24,6 +24,7 @@ def test_the_steps_are_those_of_a_server(momentum):
     entries = np.prod(SHAPE)
     rounds = [updates(round_, d=entries + 10) for round_ in range(5)]
     for vectors in rounds:
+        vectors -= 0.9 * vectors.mean(axis=0)  # so that they cancel
         vectors[1, entries:] *= 20
 
     def fit(model, node, round_):
