@@ -34,8 +34,11 @@ _MOST_COORDINATES = 1 << 15
 _MOST_NODES = 2048
 """Beyond so many, the nodes that have not replied for longest are forgotten."""
 
+_ERRORS = 3.0
+"""A response is negative only from so many of its standard errors on, which are large in a small model."""
+
 _DEVIATIONS = 4.0
-"""A response is beyond chance if it is so many standard deviations below the usual one. Few nodes give a rough estimate."""
+"""It must also be so many observed standard deviations below the usual one. Few nodes give only a rough estimate of these."""
 
 _RENEWAL = 1 / 4
 """The weight of the latest round in the estimate of that deviation."""
@@ -64,15 +67,15 @@ class _NodePasts(NamedTuple):
         return cls(nodes, replies, debts=scalars, norms=scalars, updates=zeros, models=zeros, responses=scalars)
 
     @np.errstate(all="ignore")  # a node without a past, or whose products overflow, has not grown
-    def after(self, updates: Floats, model: Floats, arrays: Sequence[slice]) -> Self:
-        """Return the pasts with one more reply each. ``arrays`` are the ranges of the sample's arrays."""
+    def after(self, updates: Floats, model: Floats, arrays: Sequence[slice]) -> tuple[Self, Floats]:
+        """Return the pasts with one more reply each, and the new responses' standard errors. ``arrays`` divide the sample."""
         norms = _norms(updates)
         along_mean = np.vecdot(updates, self.updates) / np.vecdot(self.updates, self.updates)
         growth = np.nan_to_num(np.minimum(norms / self.norms, along_mean), posinf=0)
         mean_updates = self.updates * np.where(growth > _JUMP, growth, 1)[:, None]
         update_changes = updates - mean_updates
         model_changes = model - self.models
-        responses = _responses(update_changes, model_changes, arrays)
+        responses, errors = _responses(update_changes, model_changes, arrays)
 
         has_turned = along_mean < 0
         replies = np.where(has_turned, 1, self.replies + 1)
@@ -82,7 +85,7 @@ class _NodePasts(NamedTuple):
         mean_models += self.models
         debts = np.where(has_turned, 0, self.debts)
         responses = np.where(replies > 1, responses, 0)
-        return type(self)(self.nodes, replies, debts, norms, mean_updates, mean_models, responses)
+        return type(self)(self.nodes, replies, debts, norms, mean_updates, mean_models, responses), errors
 
     def take(self, rows: Mask | Integers | slice) -> Self:
         return type(self)._make(field[rows] for field in self)
@@ -127,10 +130,10 @@ class Response(Stage):
 
     A node is dropped once its response is below -``tolerance`` and beyond chance, while the usual response is above
     ``tolerance``. On a plateau, or while a learning rate warms up, that is lower. Chance is how much the nodes' responses have
-    lately changed from one reply to the next. The node returns when its later responses have paid back its *debt*, or when
-    the usual one is no longer positive. That affects at most t nodes. A sound node can be dropped for a few rounds, above all
-    near a plateau. So a drop counts towards the finding "climbs" only while the usual response is above twice the tolerance,
-    and the debt above that.
+    lately changed from one reply to the next, and the mean of the node's last two must be beyond it. The node returns when its
+    later responses have paid back its *debt*, or when the usual one is no longer positive. That affects at most t nodes. A
+    sound node can be dropped for a few rounds, above all near a plateau. So a drop counts towards the finding "climbs" only
+    while the usual response is above twice the tolerance, and the debt above that.
 
     It reads the same secret sample of up to 32,768 coordinates in every round, and thins that out as more nodes reply. The
     means take at most 4 MiB, for up to 2,048 nodes, and a server also keeps those of the round before. A late reply has no
@@ -179,16 +182,16 @@ class Response(Stage):
         nodes = np.array([update.node_id for update in fresh], np.uint64)
         sample, pasts = _within_memory(state, len(np.union1d(nodes, state.pasts.nodes)), rng)
         others, past = pasts.split(nodes)
-        present = past.after(sample.of_updates(round_, fresh), sample.of_model(round_), sample.ranges(round_))
+        present, errors = past.after(sample.of_updates(round_, fresh), sample.of_model(round_), sample.ranges(round_))
 
         responses = present.responses
         has_past = past.replies > 0
         usual = _usual_response(responses[has_past], present.norms[has_past], attackers)
         deviation = _deviation(state.deviation, (responses - past.responses)[has_past], attackers)
-        chance = _DEVIATIONS * max(deviation, len(sample.places) ** -0.5)
-        recent = (responses + past.responses) / 2
-        is_negative = (responses < -self.tolerance) & (recent < min(0.0, usual - chance))
-        is_climbing = is_negative & (usual > self.tolerance)
+        is_negative = responses < -np.maximum(self.tolerance, _ERRORS * errors)
+        last_two = (responses + past.responses) / 2
+        is_beyond_chance = last_two < min(0.0, usual - _DEVIATIONS * deviation)
+        is_climbing = is_negative & is_beyond_chance & (usual > self.tolerance)
         is_indebted = is_climbing | ((present.debts > 0) & (usual > 0))
         debts = np.where(is_indebted, present.debts - responses, 0).clip(min=0)
 
@@ -253,7 +256,7 @@ def _usual_response(responses: Floats, norms: Floats, attackers: int) -> float:
 def _deviation(earlier: float, changes: Floats, attackers: int) -> float:
     """Return how far chance moves a response, from the ``changes`` since the nodes' last ones and an ``earlier`` estimate.
 
-    It cannot be derived from the number of coordinates, because a batch moves those of a layer together. Nor would the spread
+    The standard error misses most of it, because a batch moves the coordinates of a layer together. Nor would the spread
     between nodes do, since non-IID nodes have steady responses that differ widely.
     """
     if len(changes) <= 2 * attackers:
@@ -295,19 +298,24 @@ def _norms(rows: Floats) -> Floats:
     return np.asarray(np.nan_to_num(np.sqrt(np.vecdot(rows, rows))))
 
 
-def _responses(update_changes: Floats, model_changes: Floats, arrays: Sequence[slice]) -> Floats:
-    """Return the cosine of each pair of rows, or that of their median array if it is higher. Arrays count by their sizes."""
+def _responses(update_changes: Floats, model_changes: Floats, arrays: Sequence[slice]) -> tuple[Floats, Floats]:
+    """Return the cosine of each pair of rows, or that of their median array by size if it is higher.
+
+    Also return the standard error that it would have if the signs of the coordinates were random.
+    """
     pairs = [(update_changes[:, array], model_changes[:, array]) for array in arrays]
     products = np.array([np.vecdot(update, model) for update, model in pairs])  # (arrays, N)
     update_norms = np.array([_norms(update) for update, _ in pairs])
     model_norms = np.array([_norms(model) for _, model in pairs])
-    whole = _cosines(products.sum(axis=0), np.hypot.reduce(update_norms) * np.hypot.reduce(model_norms))
+    norm_products = np.hypot.reduce(update_norms) * np.hypot.reduce(model_norms)
+    whole = _cosines(products.sum(axis=0), norm_products)
+    errors = _cosines(_norms(update_changes * model_changes), norm_products)
     by_array = _cosines(products, update_norms * model_norms)
 
     sizes = np.array([[array.stop - array.start] for array in arrays])
     weights = np.where(by_array != 0, sizes, np.finfo(float).eps)  # an array that a node leaves alone says nothing
     median = np.quantile(by_array, 1 / 2, axis=0, weights=weights, method="inverted_cdf")
-    return np.asarray(np.maximum(whole, median))
+    return np.maximum(whole, median), errors.clip(max=1)
 
 
 def _cosines(products: Floats, norm_products: Floats) -> Floats:
