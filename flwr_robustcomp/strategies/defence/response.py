@@ -261,7 +261,7 @@ def _deviation(earlier: float, changes: Floats, attackers: int) -> float:
     """
     if len(changes) <= 2 * attackers:
         return earlier
-    latest = robust_deviation(changes) / math.sqrt(2)
+    latest = robust_deviation(changes.astype(float)) / math.sqrt(2)
     if not earlier:
         return latest
     return math.sqrt((1 - _RENEWAL) * earlier**2 + _RENEWAL * latest**2)

@@ -69,7 +69,7 @@ class Trail:
         unit = min(max(unit, _UNITS[0]), _UNITS[1])
         rng = generator(survivors.context.seed, "deviation", round_=number)
         measured = None
-        if rng.random() < self._tally.chance(kind):
+        if rng.random() < self._tally.chance(kind, unit):
             measured = self._measure(survivors, aggregate, unit, rng)
         self._tally.propose(number, kind, unit, measured)
 

@@ -19,6 +19,9 @@ _ALWAYS_MEASURED = 2
 
 _LEAST_CHANCE = 1 / 16
 
+_HEAVY = 1 / 2
+"""A round is always measured if it weighs more than this share of all earlier ones, as in a collapse."""
+
 _NEGLIGIBLE = 0.01
 """A smaller share of the plain mean's length is reported as no change."""
 
@@ -78,10 +81,10 @@ class DeviationTally:
         self._weight = 0.0
         self._pending: _Entry | None = None
 
-    def chance(self, kind: Hashable) -> float:
-        """Return the probability with which to measure the next round of a kind."""
+    def chance(self, kind: Hashable, unit: float) -> float:
+        """Return the probability with which to measure the next round of a kind, whose updates are about ``unit`` long."""
         earlier = self._kinds.get(kind, _Kind())
-        if not earlier.latest.plain:
+        if not earlier.latest.plain or unit**2 > _HEAVY * self._weight:
             return 1.0
         number = earlier.rounds + 1
         return min(1.0, max(_LEAST_CHANCE, _ALWAYS_MEASURED / number))
@@ -139,8 +142,9 @@ class DeviationTally:
         stage = max(total.by_stage, key=total.by_stage.__getitem__)
         array = max(total.by_array, key=total.by_array.__getitem__)
         line = (
-            f"{when}, the defence moved the steps from the plain weighted mean by about {share:.0%} of its length, "
-            f"most of all by {printable(stage, 64)}, and most in the array '{printable(array)}' ({self.share(array):.0%} there)"
+            f"{when}, the defence moved the steps from the plain weighted mean by about {share:.0%} of that mean's length, "
+            f"most of all by {printable(stage, 64)}. The largest part lies in the array '{printable(array)}', "
+            f"which it moved by {self.share(array):.0%}"
         )
         setting = suspects.without_stage(stage)
         if setting is None or has_broken_node:

@@ -164,7 +164,8 @@ class Evidence:
         if statistics.median(self.agreement.values() or [0]) >= AGREEING:  # so the model is not yet trained
             self.new_sites = ()
         of_updates = self._compare_updates(report, {**report.norms, **screened.norms, **screened.full_norms}, uses_root)
-        lone = {node: Symptom("lone array", array=name) for name, trainers in self.silenced.items() for node in trainers}
+        last_to_first = reversed([*self.silenced.items()])  # so that a layer's weights are named, and not its bias
+        lone = {node: Symptom("lone array", array=name) for name, trainers in last_to_first for node in trainers}
         huge = {node: symptom for node, symptom in of_updates.items() if symptom.kind == "huge"}
         of_stages = {node: symptom for node, symptom in (self.from_stages or {}).items() if report.norms.get(node)}
         for node in of_stages.keys() & of_updates.keys():

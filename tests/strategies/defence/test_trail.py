@@ -135,6 +135,18 @@ def test_samples_of_blocks_and_rounds_come_within_a_fifth(seed, dense, monkeypat
     assert len(read) < 16 and all(sum(map(len, places.values())) <= 8 * 4096 for places in read)
 
 
+def test_a_late_round_that_outweighs_the_run_is_always_measured(dense, monkeypatch):
+    def collapsing(model, node, round_):
+        new = fit(model, 1, round_)
+        if round_ < 6:
+            return new
+        return {name: w + (4 + node) * (new[name] - w) for name, w in model.items()}
+
+    monkeypatch.setattr(deviation, "_ALWAYS_MEASURED", 0)
+    monkeypatch.setattr(deviation, "_LEAST_CHANCE", 0)
+    assert run(collapsing, rounds=6, compressor="identity").share() == pytest.approx(dense(), rel=0.05)
+
+
 def test_a_sample_estimates_squared_lengths_without_bias():
     layout = RobustCompressed(compressor=Arraywise()).packing.layout(LARGE)
     vector = np.linspace(0, 1, layout.dim)
