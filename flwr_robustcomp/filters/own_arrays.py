@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterator, Sequence
 
 import numpy as np
+import numpy.typing as npt
 
 from flwr_robustcomp.filters.vectors import Matrix
 
@@ -19,9 +20,14 @@ __all__ = ["vouched_own_norms"]
 _DOMINANCE = 8.0
 """An array is a node's own if its share of that node's update is so many times the median. Weight decay moves it everywhere."""
 
+_Path = tuple[str, ...]
+
 
 def vouched_own_norms(norms: Matrix, names: Sequence[str], shapes: Sequence[tuple[int, ...]], trim: int) -> Matrix:
     """Return, for each array that is some node's own, the norm that over ``trim`` nodes have in own counterparts of it.
+
+    Until a router has settled, most nodes still use each expert a little. So if over ``trim`` nodes skip counterparts that over
+    ``trim`` others train, all trained ones count as own arrays of their trainers.
 
     Parameters
     ----------
@@ -49,23 +55,38 @@ def vouched_own_norms(norms: Matrix, names: Sequence[str], shapes: Sequence[tupl
     shares = np.divide(norms, totals, out=np.ones_like(norms), where=totals > 0)  # an idle node leaves no array to others
     usual_shares = np.sort(shares, axis=0)[len(norms) // 2]
     own_norms = np.where(shares > _DOMINANCE * usual_shares, norms, 0.0)  # (m, arrays)
-    owned = np.flatnonzero(own_norms.any(axis=0)).tolist()
+    is_owned = own_norms.any(axis=0)
+    is_trained = np.count_nonzero(norms, axis=0) > trim
+    skips = (shares == 0) & is_trained  # (m, arrays)
     vouched = np.zeros(len(names))
-    if not owned:
+    if not (is_owned.any() or skips.any()):
         return vouched
 
-    paths = _paths(names)
-    counterparts: dict[Hashable, list[int]] = defaultdict(list)
-    for array in owned:
-        for pattern in _patterns(paths[array], shapes[array]):
-            counterparts[pattern, usual_shares[array] == 0].append(array)
-    for arrays in counterparts.values():
-        longest_by_node = own_norms[:, arrays].max(axis=1)
+    def vouch(arrays: list[int], by: Matrix) -> None:
+        longest_by_node = by[:, arrays].max(axis=1)
         vouched[arrays] = np.maximum(vouched[arrays], np.sort(longest_by_node)[-1 - trim])
+
+    paths = _paths(names)
+    for is_alike in (usual_shares == 0, usual_shares > 0):
+        for arrays in _counterparts(is_owned & is_alike, paths, shapes):
+            vouch(arrays, by=own_norms)
+    if skips.any():
+        for arrays in _counterparts(is_trained, paths, shapes):
+            if np.count_nonzero(skips[:, arrays].any(axis=1)) > trim:
+                vouch(arrays, by=norms)
     return vouched
 
 
-def _paths(names: Sequence[str]) -> list[tuple[str, ...]]:
+def _counterparts(chosen: npt.NDArray[np.bool_], paths: Sequence[_Path], shapes: Sequence[tuple[int, ...]]) -> list[list[int]]:
+    """Return the sets of counterparts among the ``chosen`` arrays, as indices. An array can be in several."""
+    by_pattern: dict[Hashable, list[int]] = defaultdict(list)
+    for array in np.flatnonzero(chosen).tolist():
+        for pattern in _patterns(paths[array], shapes[array]):
+            by_pattern[pattern].append(array)
+    return list(by_pattern.values())
+
+
+def _paths(names: Sequence[str]) -> list[_Path]:
     """Split the names into their parts, without those that begin them all, such as ``model``."""
     paths = [tuple(re.split("[./]", name)) for name in names]
     while all(len(path) > 1 and path[0] == paths[0][0] for path in paths):
@@ -73,7 +94,7 @@ def _paths(names: Sequence[str]) -> list[tuple[str, ...]]:
     return paths
 
 
-def _patterns(path: tuple[str, ...], shape: tuple[int, ...]) -> Iterator[Hashable]:
+def _patterns(path: _Path, shape: tuple[int, ...]) -> Iterator[Hashable]:
     """Yield what an array has in common with its counterparts, for each part of its name in which they may differ."""
     yield (), path[1:], shape
     for position in range(1, len(path)):

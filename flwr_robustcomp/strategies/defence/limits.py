@@ -106,7 +106,8 @@ class ArrayLimit(Stage):
     Experts and a head for each site are exceptions. An array is a node's *own* if it has over eight times as large a share of
     that node's update as of the median node's. If more than t nodes have own arrays among its counterparts, r is at least
     ``widest`` times the (t + 1)-th largest of their norms. *Counterparts* have the same shape, and names that differ in one
-    part. Within a container, as in ``heads.paris.weight`` and ``heads.rome.weight``, their first axes may differ.
+    part. Within a container, as in ``heads.paris.weight`` and ``heads.rome.weight``, their first axes may differ. The same
+    holds for all counterparts that more than t nodes train, if more than t nodes each leave one of these unchanged.
 
     Parameters
     ----------

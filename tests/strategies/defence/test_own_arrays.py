@@ -58,6 +58,19 @@ def test_an_expert_that_two_nodes_share_vouches_for_that_of_one_node():
     assert norm(step["experts.0.weight"]) > 0.9 * norm(updates[0]["experts.0.weight"]) / 7
 
 
+@pytest.mark.parametrize(("skipping", "is_clipped"), [(1, True), (2, False)])
+def test_experts_that_most_nodes_use_are_left_alone_if_more_than_t_nodes_skip_one(skipping, is_clipped):
+    usage = np.array([[1, 0.3, 0.3], [0.3, 1, 0.3], [0.3, 0.3, 1], [0.3, 0.3, 1], [0.3, 0.3, 1]])  # by node and expert
+    usage[[2, 3][:skipping], range(skipping)] = 0
+    updates = [
+        {f"experts.{expert}.weight": share * noise(node, expert) for expert, share in enumerate(shares)}
+        for node, shares in enumerate(usage)
+    ]
+    step = Aggregator(seed=0, filters="array-limit+coordinate-limit")(updates)["experts.0.weight"]
+    plain = np.mean([update["experts.0.weight"] for update in updates], axis=0)
+    assert (norm(step - plain) > 0.01 * norm(plain)) == is_clipped
+
+
 @pytest.mark.parametrize("seed", range(effort(40, 2000)))
 def test_attackers_reach_no_frozen_layer_and_no_head_beyond_twice_an_honest_one(seed):
     rng = np.random.default_rng(seed)
