@@ -58,7 +58,7 @@ SETUPS = {
     "long-run": Setup(steps=10),
     "from-scratch": Setup(("default", "auto"), seeds=1),
     "devices": Setup((*BASELINES, "auto", "fed-trimmed-avg", "held-auto")),
-    "experts": Setup(KIND_SERVERS, steps=15),
+    "experts": Setup(KIND_SERVERS, steps=15, seeds=10),
     "site-heads": Setup(KIND_SERVERS, steps=15),
     "switch": Setup(KIND_SERVERS, steps=15),
     "gan": Setup(KIND_SERVERS, steps=10),

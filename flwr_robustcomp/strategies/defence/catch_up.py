@@ -28,6 +28,9 @@ __all__ = ["CatchUp"]
 _ROUNDING = 0.1
 """The share of a step by which rounding the model, to half precision or for a download, may miss its end."""
 
+_EARLY_MARGIN = 3.0
+"""Updates agree most in the first round. So nodes below this multiple of ``cancelling`` there cancel from the start."""
+
 
 class _LastStep(NamedTuple):
     vector: Floats  # (d,)
@@ -53,7 +56,8 @@ class CatchUp(Stage):
         step = max(sqrt(L), L / gain) mean + (1 - 1 / gain) (the last step),  where gain = max(h, lag^exponent, shortfall).
 
     Momentum makes up for updates that cancel. Where they agree, it can send a GAN in circles. So with c the round's median
-    `Cosines.support`, the gain is at most L^exponent cancelling / c, though never below 1.
+    `Cosines.support`, the gain is at most L^exponent cancelling / c, though never below 1. That limit does not apply if even the
+    first round's `Directions.agreement` was low, as where the nodes hold different classes.
 
     Equal IID nodes get the plain mean. The mean is stretched, because high momentum takes many rounds to build up. The step
     is at most the lag times the longest clipped update.
@@ -139,7 +143,7 @@ class CatchUp(Stage):
     def _cancellation(self, directions: Directions) -> float:
         """Return a factor that is above 1 if the round's updates cancel. Their cosines tell that for any number of nodes."""
         support = float(np.median(directions.cosines.support))
-        if support <= 0:
+        if support <= 0 or directions.agreement < _EARLY_MARGIN * self.cancelling:
             return math.inf
         return self.cancelling / support
 

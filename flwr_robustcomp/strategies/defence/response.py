@@ -312,9 +312,8 @@ def _responses(update_changes: Floats, model_changes: Floats, arrays: Sequence[s
     errors = _cosines(_norms(update_changes * model_changes), norm_products)
     by_array = _cosines(products, update_norms * model_norms)
 
-    sizes = np.array([[array.stop - array.start] for array in arrays])
-    weights = np.where(by_array != 0, sizes, np.finfo(float).eps)  # an array that a node leaves alone says nothing
-    median = np.quantile(by_array, 1 / 2, axis=0, weights=weights, method="inverted_cdf")
+    sizes = np.array([array.stop - array.start for array in arrays], float)
+    median = np.quantile(by_array, 1 / 2, axis=0, weights=sizes, method="inverted_cdf")
     return np.maximum(whole, median), errors.clip(max=1)
 
 

@@ -87,7 +87,7 @@ def test_no_node_is_dropped_for_noise_that_moves_its_coordinates_together():
     assert rounds_with_drops <= 0.02 * 25 * seeds
 
 
-@pytest.mark.parametrize(("sign", "dropped"), [(1, []), (-1, [0])])
+@pytest.mark.parametrize(("sign", "dropped"), [(1, []), (0, []), (-1, [0])])
 def test_a_loss_that_curves_downwards_in_a_small_array_is_no_reversal(sign, dropped):
     aggregate = Aggregator(seed=0, filters=[Response()])
     model = {"experts": np.zeros(D), "router": np.zeros(D // 20)}
