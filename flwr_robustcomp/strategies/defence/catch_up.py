@@ -56,8 +56,8 @@ class CatchUp(Stage):
         step = max(sqrt(L), L / gain) mean + (1 - 1 / gain) (the last step),  where gain = max(h, lag^exponent, shortfall).
 
     Momentum makes up for updates that cancel. Where they agree, it can send a GAN in circles. So with c the round's median
-    `Cosines.support`, the gain is at most L^exponent cancelling / c, though never below 1. That limit does not apply if even the
-    first round's `Directions.agreement` was low, as where the nodes hold different classes.
+    `Cosines.support`, the gain is at most L^exponent cancelling / c, though never below 1. That limit does not apply if even
+    the first round's `Directions.agreement` was low, as where the nodes hold different classes.
 
     Equal IID nodes get the plain mean. The mean is stretched, because high momentum takes many rounds to build up. The step
     is at most the lag times the longest clipped update.

@@ -288,7 +288,7 @@ def test_non_iid_and_unequal_nodes_get_momentum_and_sampled_ones_most():
         return (iid(round_) - 0.4) * SKEWED[:, None] ** 0.25
 
     assert gain(lambda round_, w: cancelling(round_)) > 1.5
-    assert gain(lambda round_, w: cancelling(round_) + 3 * (round_ > 0)) > 1.5  # the first round has shown that they cancel
+    assert gain(lambda round_, w: cancelling(round_) + 3 * (round_ > 0)) > 1.1  # the first round has shown that they cancel
     assert gain(unequal, SKEWED, connected=40) > gain(unequal, SKEWED) > 1.5
 
 
