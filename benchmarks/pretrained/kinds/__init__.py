@@ -35,4 +35,4 @@ BLIND_KINDS = {
     "weight-norm": weight_norm,
     "sampled-gan": sampled_gan,
 }
-"""The kinds that test the finished rules. Their settings were chosen under FedAvg alone."""
+"""The kinds that are set aside. Their settings were chosen under FedAvg alone."""
