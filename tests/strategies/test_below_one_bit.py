@@ -105,7 +105,10 @@ def non_iid(model, node, round_):
 def test_the_momentum_speeds_training_up_and_costs_no_bytes():
     federation = Federation(non_iid, nodes=6, compressor=QUARTER)
     without = Federation(non_iid, nodes=6, compressor=QUARTER, strategy={"stages": {"catch-up": False}})
-    assert error(federation.run(START, 16), 7) < 0.9 * error(without.run(START, 16), 7)
+    whole = Federation(non_iid, nodes=6, compressor=QUARTER, strategy={"stages": {"catch-up": {"cancelling": 100}}})
+    error_without = error(without.run(START, 16), 7)
+    assert error(whole.run(START, 16), 7) < 0.85 * error_without
+    assert error(federation.run(START, 16), 7) < 0.9 * error_without  # these updates partly agree, so the momentum fades
     assert max(bits(federation, round_)[1] for round_ in range(4, 17)) < 0.26
 
 

@@ -14,15 +14,10 @@ import numpy as np
 import numpy.typing as npt
 from torch import Tensor
 
+from flwr_robustcomp.compressors.arraywise.budget import sampled_places
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor
 
 __all__ = ["continues", "sampled_change", "signs_of"]
-
-_SAMPLE = 2048
-"""About so many weights are read, which gives a cosine to about 0.03."""
-
-_STRIDE = 2_654_435_761
-"""It is prime, so that the sample does not align with an array's rows."""
 
 
 def sampled_change(
@@ -30,12 +25,13 @@ def sampled_change(
 ) -> npt.NDArray[np.float64]:
     """Return the model minus the replica in the sampled weights, with zeros outside the ``lossy`` arrays."""
     total = sum(tensor.numel() for tensor in model.values())
+    sample_size = len(sampled_places(total))
     parts = []
     for name, tensor in model.items():
-        count = _SAMPLE * tensor.numel() // total
+        count = sample_size * tensor.numel() // total
         part = np.zeros(count)
         if name in lossy:
-            places = np.arange(count) * _STRIDE % tensor.numel()
+            places = sampled_places(tensor.numel())[:count]
             with np.errstate(over="ignore", invalid="ignore"):
                 part = tensor.take(as_tensor(places)).double().numpy() - replica[name].take(places)
         parts.append(part)

@@ -111,6 +111,24 @@ def test_no_frozen_layer_moves_among_counterparts_that_all_nodes_train_however_u
     assert not Aggregator(trim=t, filters="array-limit")(updates)["layers.0.weight"].any()
 
 
+@pytest.mark.parametrize("seed", range(effort(40, 1000)))
+def test_whichever_experts_the_nodes_skip_attackers_stay_within_twice_an_honest_one(seed):
+    rng = np.random.default_rng(seed)
+    m = (3, 5, 10)[seed % 3]
+    t = max(1, m // 5)
+    experts = [f"experts.{number}.weight" for number in range(4)]
+    scales = rng.uniform(0.01, 0.2, (m, 4)) * (rng.random((m, 4)) < 0.7)
+    scales[:t] = rng.choice([0, 1e-4, 10], (t, 4))
+    updates = []
+    for node, row in enumerate(scales):
+        update = {name: np.full(HEAD, scale) for name, scale in zip(experts, row, strict=True)}
+        updates.append(update | {"body.weight": np.ones((WIDTH, WIDTH)), "stem.weight": np.full(HEAD, float(node < t))})
+    step = Aggregator(trim=t, filters="array-limit")(updates)
+    longest = max(norm(update[name]) for update in updates[t:] for name in experts)
+    assert max(norm(step[name]) for name in experts) <= 2 * longest * (1 + 1e-4)
+    assert not step["stem.weight"].any()
+
+
 def model_with_heads(sites):
     heads = {f"heads.{site}.weight": noise(1, site, shape=HEAD) for site in range(sites)}
     return {"w": noise(0), "frozen": noise(2), **heads}

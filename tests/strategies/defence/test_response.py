@@ -216,4 +216,4 @@ def test_a_run_of_0_8_resumes_with_its_stages_and_can_take_the_new_one(tmp_path)
 
     stages_named(2, filters=CHAINS_OF_0_8[0])
     assert "response" not in stages_named(6)
-    assert "response" in stages_named(12, stages={"response": "response", "reputation": False})
+    assert "response" in stages_named(10, stages={"response": "response", "reputation": False})
