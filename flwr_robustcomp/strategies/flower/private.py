@@ -20,8 +20,9 @@ from torch import Tensor
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower.callers import callers
-from flwr_robustcomp.flower.clipping import skipped_arrays
+from flwr_robustcomp.flower.clipping import refused_arrays, skipped_arrays
 from flwr_robustcomp.flower.old_strategies import OLD_PRIVATE
+from flwr_robustcomp.flower.versions import flower_version
 from flwr_robustcomp.packing.conversion import COMPLEX, INTEGERS
 from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, layers_of
 from flwr_robustcomp.strategies.replies.common import Update
@@ -33,8 +34,10 @@ __all__ = [
     "PRIVATE",
     "accountant_of",
     "check_dtypes",
+    "check_integers",
     "check_model",
     "check_wrapped",
+    "is_called_by_privacy",
     "is_clipped",
     "is_private",
     "leave_out",
@@ -92,6 +95,21 @@ def check_dtypes(app_dtypes: Mapping[str, str]) -> None:
             raise ConfigurationError(
                 f"the model must hold floats for Flower's differential privacy, got only integers: send {name!r} as float64"
             )
+
+
+def check_integers(model: Mapping[str, Tensor]) -> None:
+    """Raise `ConfigurationError` if this Flower's differential privacy would raise for the model's integer arrays."""
+    refused = refused_arrays(model)
+    if refused:
+        raise ConfigurationError(
+            f"the model must hold only floats for the differential privacy of Flower {flower_version()}, got the integers "
+            f"{', '.join(refused[:8])}: leave them out of the arrays that the server and the nodes send"
+        )
+
+
+def is_called_by_privacy() -> bool:
+    """Whether one of Flower's privacy wrappers stands around the strategy that is configuring a round."""
+    return any(isinstance(owner, PRIVATE) for _, owner in callers("flwr", {"configure_train"}))
 
 
 def check_model(strategy: Strategy, model: Mapping[str, Tensor]) -> None:

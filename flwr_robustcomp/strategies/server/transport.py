@@ -22,7 +22,7 @@ from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.spared import can_fold_model
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
-from flwr_robustcomp.strategies.flower.private import check_dtypes
+from flwr_robustcomp.strategies.flower.private import check_dtypes, check_integers, is_called_by_privacy
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
 from flwr_robustcomp.strategies.nodes.own_suspects import is_lossy
 from flwr_robustcomp.strategies.nodes.sampling import Need, mark_rare_sampling
@@ -161,6 +161,8 @@ class Transport:
         self.outgoing.private = any(wire.offer.offered(message.content, "clipping_norm") for message in asked[:1])
         self._refuse_asynchronous(self.outgoing.private, _PRIVATE)
         self.history.exclusion.resolve(grid)
+        if not self.history.reports and (self._private or is_called_by_privacy()):
+            check_integers(wire.shared_tensors(arrays))
         if self._private or self.outgoing.private:
             check_dtypes(wire.npy.shared_model(arrays).app_dtypes)
             self.receiver.use_two_bits("differential privacy would clip the noise of fewer bits along with the update")

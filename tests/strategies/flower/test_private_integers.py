@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import sys
 
+import numpy as np
 import pytest
 import torch
+from flwr.app import ConfigRecord
 from flwr.clientapp.mod import fixedclipping_mod
 from flwr.serverapp.strategy import (
     DifferentialPrivacyClientSideFixedClipping,
@@ -14,7 +16,7 @@ from flwr.serverapp.strategy import (
     FedAvg,
 )
 
-from flwr_robustcomp import configured_mod, configured_strategy, from_arrays, to_arrays
+from flwr_robustcomp import Arraywise, NormThreshold, configured_mod, configured_strategy, from_arrays, to_arrays
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import clipping
 from flwr_robustcomp.simulations import InProcessGrid
@@ -48,8 +50,20 @@ def _select_arrays(monkeypatch, select):
 
 @pytest.fixture
 def skipping(monkeypatch):
-    """Imitate Flower 1.45."""
+    """Imitate Flower 1.45, as its changelog describes it."""
     _select_arrays(monkeypatch, lambda arrays: [array for array in arrays if array.dtype.kind == "f"])
+
+
+@pytest.fixture
+def raising(monkeypatch):
+    """Imitate another revision of Flower 1.45."""
+
+    def floats_only(arrays):
+        if any(array.dtype.kind != "f" for array in arrays):
+            raise ValueError("floats only")
+        return arrays
+
+    _select_arrays(monkeypatch, floats_only)
 
 
 def _train(strategy, model=MODEL, *, forged=0, length=1.0, mods=()):
@@ -104,3 +118,36 @@ def test_integers_are_refused_where_flower_would_scale_them(monkeypatch):
     _select_arrays(monkeypatch, lambda arrays: [array.__imul__(1.0) for array in arrays])
     with pytest.raises(ConfigurationError, match=r"got batches \(.*, positions \("):
         _train(fixed())
+
+
+def _clipped_on_nodes(model, place):
+    """Return the model after a run whose client-side wrapper stands inside or outside this package's strategy."""
+    inner = FedAvg() if place == "inside" else NormThreshold(compressor=Arraywise())
+    wrapper = DifferentialPrivacyClientSideFixedClipping(inner, 0.0, CLIP, NODES)
+    with InProcessGrid(app(lambda w: w | {"w": w["w"] + 1}, [configured_mod, fixedclipping_mod]), NODES) as grid:
+        if place == "inside":
+            return from_arrays(configured_strategy(wrapper, {}).start(grid, to_arrays(model), 1).arrays)
+        return from_arrays(wrapper.start(inner.begin(grid), to_arrays(model), 1).arrays)
+
+
+@pytest.mark.usefixtures("raising")
+@pytest.mark.parametrize("place", ["inside", "outside"])
+def test_integers_are_refused_before_training_where_flower_raises_and_the_remedy_works(place):
+    with pytest.raises(ConfigurationError, match="got the integers batches, positions:"):
+        _clipped_on_nodes(MODEL, place)
+    assert _clipped_on_nodes({"w": MODEL["w"]}, place)["w"].norm() > CLIP / 2
+
+
+@pytest.mark.usefixtures("raising")
+def test_an_apps_own_clipping_may_have_integers():
+    config = ConfigRecord({"clipping_norm": CLIP})
+    with InProcessGrid(app(lambda w: w | {"w": w["w"] + 1}, [configured_mod]), NODES) as grid:
+        result = configured_strategy(FedAvg(), {}).start(grid, to_arrays(MODEL), 1, train_config=config)
+    assert from_arrays(result.arrays)["w"].any()
+
+
+def test_asking_what_flower_does_draws_no_noise():
+    np.random.seed(0)  # noqa: NPY002 - Flower draws its noise from the global generator
+    clipping.refused_arrays(MODEL)
+    clipping.skipped_arrays(MODEL)
+    assert np.random.normal() == np.random.RandomState(0).normal()  # noqa: NPY002
