@@ -41,6 +41,10 @@ if ulps.SEED is not None:
 from flwr_robustcomp.flower import assume_identity  # noqa: E402
 from tests.support.command_line import Main, caller  # noqa: E402
 from tests.support.effort import effort  # noqa: E402
+from tests.support.newer_flower import imitate_loop  # noqa: E402
+
+if os.environ.get("FLOWER_LOOP"):
+    imitate_loop()
 
 torch.set_num_threads(1)
 for device in (torch.cuda, torch.xpu):
@@ -77,6 +81,13 @@ def digits_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
     read = functools.cache(datasets.load_digits)
     monkeypatch.setattr(datasets, "load_digits", lambda **options: copy.deepcopy(read(**options)))
+
+
+@pytest.fixture
+def sleepless_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give `Strategy.start` the loop of Flower 1.43, and fail the test if that loop pauses."""
+    imitate_loop(functools.partial(monkeypatch.setattr, raising=False))
+    monkeypatch.setattr("flwr.serverapp.strategy.strategy_utils.sleep", lambda _: pytest.fail("Flower's loop sleeps"))
 
 
 @pytest.fixture

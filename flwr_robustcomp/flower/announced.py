@@ -33,7 +33,7 @@ from flwr_robustcomp.errors import in_words
 from flwr_robustcomp.flower import LOG, SERVER_NODE_ID, error_reply, reply_to, warn_renamed
 from flwr_robustcomp.flower.grids import grids_in, is_in_memory, is_simulated
 
-__all__ = ["Announced", "Most", "announced"]
+__all__ = ["Announced", "Most", "announced", "offline_reply"]
 
 _CLIENTS = ("_client", "_grpc_stub")
 """The Grid attribute that holds the SuperLink client: its name from Flower 1.33 on, and its earlier name."""
@@ -172,6 +172,11 @@ def _reply(what: RecordDict | Error, request: Metadata) -> Message:
     return error_reply(request, what) if isinstance(what, Error) else reply_to(request, what)
 
 
+def offline_reply(request: Metadata) -> Message:
+    """Build the error reply that Flower gives for a node that is offline."""
+    return _reply(Error(_OFFLINE, "Error: Node Unavailable"), request)
+
+
 def _lost(error: Exception, request: Metadata) -> Message:
     return _reply(Error(_UNAVAILABLE, f"the reply cannot be downloaded: {in_words(error)}"), request)
 
@@ -235,7 +240,7 @@ class _Inbox:
                 yield from [_lost(error, request) for request in asked.values()]
                 continue
             if not replies and node not in online:  # until 1.42 the SuperLink answers for such a node
-                yield from [_reply(Error(_OFFLINE, "Error: Node Unavailable"), request) for request in asked.values()]
+                yield from map(offline_reply, asked.values())
             for reply in replies:
                 request = asked[reply.metadata.reply_to_message_id]
                 if self._guarded:

@@ -25,6 +25,13 @@ NAMES = ("first", "second", "third", "slow", "stalls", "unreadable")
 
 ASYNCHRONOUS = "robustcomp.arrivals.asynchronous = true"
 
+FLOWERS = {
+    "installed": "",
+    "renamed": "from tests.flower.renaming import PRIVATE, rename\n\nrename(PRIVATE)\n",
+    "own loop": "from tests.support.newer_flower import imitate_loop\n\nimitate_loop()\n",
+}
+"""Code that an app runs first: for a Flower without any of its private names, and for one with the loop of 1.43."""
+
 DEADLINE = 50.0
 """Seconds, in which the slow node answers two messages on a busy machine, where one can take twenty."""
 
@@ -54,14 +61,11 @@ def _app(folder: Path, settings: str, client: str = "slow:app", server: str = "s
     return app
 
 
-@pytest.mark.parametrize("renamed", [False, True], ids=["installed", "renamed"])
-def test_a_subclass_trains_asynchronously_with_one_attacker(federation, tmp_path, renamed):
-    """If ``renamed``, the server and the nodes find none of Flower's private names."""
+@pytest.mark.parametrize("flower", FLOWERS)
+def test_a_subclass_trains_asynchronously_with_one_attacker(federation, tmp_path, flower):
     deployment, nodes, ids, gate = federation
     app = _app(tmp_path, f"robustcomp.strategy.trim = 1\n{ASYNCHRONOUS}", "own_strategy:client", "own_strategy:server")
-    if renamed:
-        code = "from tests.flower.renaming import PRIVATE, rename\n\nrename(PRIVATE)\n"
-        (app / "quickstart" / "__init__.py").write_text(code, encoding="utf-8")
+    (app / "quickstart" / "__init__.py").write_text(FLOWERS[flower], encoding="utf-8")
     pauses = Pauses(app, (1, 2, 3))
     gate.touch()
     run = deployment.run(app, {"num-server-rounds": 3, "min-nodes": len(NAMES), "fraction-evaluate": 0.0})
@@ -82,7 +86,7 @@ def test_a_subclass_trains_asynchronously_with_one_attacker(federation, tmp_path
     assert ids["slow"] in accounts[2]["robustcomp.late-nodes"]
     assert "rejected node" not in played.log
     assert float(re.findall(r"accuracy after the last round: ([\d.]+)", played.log)[0]) > 0.8
-    assert played.log.count(LIMITS) == renamed
+    assert played.log.count(LIMITS) == (flower == "renamed")
     assert not any("start cold" in node.log for node in nodes)
 
 

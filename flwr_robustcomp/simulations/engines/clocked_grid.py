@@ -10,6 +10,7 @@ from flwr.serverapp import Grid
 
 from flwr_robustcomp.downlink.records import array_bytes
 from flwr_robustcomp.flower.grids import PassingGrid
+from flwr_robustcomp.flower.loop import loops_timeout
 
 __all__ = ["ClockedGrid"]
 
@@ -48,6 +49,8 @@ class ClockedGrid(PassingGrid):
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
         """Return the replies to these messages whose simulated delay has passed, each once."""
+        if loops_timeout() is not None:  # Flower's loop knows no virtual clock, so it gets all, as from send_and_receive
+            return [self._due.pop(key)[1] for key in message_ids]
         return [self._due.pop(key)[1] for key in message_ids if self._due[key][0] <= self._now]
 
     def wait_for_any(self, message_ids: Iterable[str], timeout: float | None) -> bool:

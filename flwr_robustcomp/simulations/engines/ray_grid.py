@@ -16,6 +16,7 @@ from flwr.clientapp import ClientApp
 from flwr_robustcomp.errors import ConfigurationError, NodeError, WorkerError, require
 from flwr_robustcomp.flower import LOG as FLOWER_LOG
 from flwr_robustcomp.flower import Metadata, addressed, envelope
+from flwr_robustcomp.flower.loop import loops_timeout
 from flwr_robustcomp.simulations.engines.grid import LocalGrid
 from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
 from flwr_robustcomp.simulations.engines.parcel import Parcel, seal, unseal
@@ -195,7 +196,7 @@ class RayGrid(LocalGrid):
 
     def _pull(self, wanted: list[str] | None) -> list[Message]:
         ids = [*self._replies, *self._call_of] if wanted is None else wanted
-        self._collect(ids, timeout=0)
+        self._collect(ids, timeout=loops_timeout() or 0)  # Flower's loop would sleep a second before it looks again
         return [self._replies.pop(message_id) for message_id in ids if message_id in self._replies]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:

@@ -13,6 +13,7 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from flwr_robustcomp.flower import LOG, Metadata
+from flwr_robustcomp.flower.callers import callers
 from flwr_robustcomp.flower.grids import grids_in, is_simulated
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing, Sent
@@ -58,6 +59,7 @@ class Collected:
     answered: set[int] = field(default_factory=set)
     streams: list[GridStream] = field(default_factory=list)  # several, if the loop sends in batches
     listed: bool = False  # whether the replies were handed out in lists
+    withheld: GridStream | None = None  # the stream that goes to the strategy past Flower's loop
     arrived: dict[int, float] = field(default_factory=dict)  # when each node replied, by `time.monotonic`
     behind: dict[int, Sent] = field(default_factory=dict)  # the requests that are still being worked on, by node
     busy: set[int] = field(default_factory=set)  # the nodes that are working on this request or an earlier one
@@ -144,11 +146,18 @@ class Collector:
             return self._transport.arrivals.asynchronous
         return self.stand_ins is not None and self.stand_ins.take_late(round_, request, reply)
 
-    def deliver(self, stream: GridStream) -> Iterable[Message]:
-        """Return the stream itself if only the strategy reads it, and otherwise a list of its replies."""
+    def deliver(self, stream: GridStream, *, to_loop: bool) -> Iterable[Message]:
+        """Return the stream itself if only the strategy reads it, and otherwise a list of its replies.
+
+        Flower's loop would make a list of a stream. So in our own ``start`` it gets nothing, and `collect` reads the stream.
+        """
         now = self._now
-        if self._whole or now.listed or now.unsent or self._reader(now.kind) is not None:
+        is_shared = self._whole or now.listed or now.unsent or self._reader(now.kind) is not None
+        if is_shared or (to_loop and not _is_our_start()):
             return [reply for replies in self.read(stream) for reply in replies]
+        if to_loop:
+            now.withheld = stream
+            return []
         return stream
 
     def read(self, stream: GridStream) -> Iterator[list[Message]]:
@@ -175,6 +184,8 @@ class Collector:
     def collect(self, replies: Iterable[Message]) -> Iterable[Message]:
         """Return the nodes' replies among those that the loop passed on. A stream resends the model while it is read."""
         now, grid = self._now, self._grid()
+        if now.withheld is not None:
+            replies = now.withheld
         if now.listed:
             return (reply for reply in replies if grid is None or not grid.is_placeholder(reply))
         if now.kind and self._asked and not now.streams and self._streams and not self.bypassed:
@@ -199,3 +210,9 @@ class Collector:
             if done.kind == "train":
                 self._slow, self._training_pace = done.busy, stream.pace_took
         return done
+
+
+def _is_our_start() -> bool:
+    """Whether Flower's ``start`` is running for a strategy of this package, and not for a wrapper around one."""
+    _, strategy = next(callers("flwr", {"start"}), ("", None))
+    return any(cls.__module__.startswith("flwr_robustcomp.") for cls in type(strategy).__mro__)

@@ -16,8 +16,9 @@ from flwr.serverapp import Grid
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG, Metadata, envelope
-from flwr_robustcomp.flower.announced import Announced, Most, announced
+from flwr_robustcomp.flower.announced import Announced, Most, announced, offline_reply
 from flwr_robustcomp.flower.grids import grids_in, is_simulated, online_since
+from flwr_robustcomp.flower.loop import flowers_loop
 from flwr_robustcomp.protocol.bundling import has_bundles, unbundled
 from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
@@ -209,10 +210,7 @@ class Downloads:
         replies = announced(self._grid, left, self._largest()) if self._guarded else None
         if replies is None:
             self._guarded = False  # so that its warning appears once
-            ids = list(left)
-            self.requests = -(-len(ids) // _AT_ONCE)
-            for start in range(0, len(ids), _AT_ONCE):
-                yield list(self._grid.pull_messages(ids[start : start + _AT_ONCE]))
+            yield from self._pull_unguarded(left)
             return
         self.requests = len({request.dst_node_id for request in left.values()})
         for reply in replies:
@@ -222,6 +220,21 @@ class Downloads:
             if (came := slow.message()) is not None:
                 del self._slow[node]
                 yield [came]
+
+    def _pull_unguarded(self, requests: Mapping[str, Metadata]) -> Iterator[list[Message]]:
+        """Yield what the public Grid has. From Flower 1.43 on, also answer for offline nodes, as Flower's loop would."""
+        offline = {}
+        if requests and flowers_loop() is not None and not is_simulated(self._grid):
+            online = set(self._grid.get_node_ids())  # asked first, so that a node's last reply is found
+            offline = {key: request for key, request in requests.items() if request.dst_node_id not in online}
+        ids = list(requests)
+        self.requests = -(-len(ids) // _AT_ONCE)
+        for start in range(0, len(ids), _AT_ONCE):
+            replies = list(self._grid.pull_messages(ids[start : start + _AT_ONCE]))
+            for reply in replies:
+                offline.pop(reply.metadata.reply_to_message_id, None)
+            yield replies
+        yield list(map(offline_reply, offline.values()))
 
     def _wait(self, reply: Announced) -> Message | None:
         """Wait briefly for a reply to download, and return it. If it is unfinished, return None and let it continue."""
@@ -425,7 +438,7 @@ class GridStream(Stream):
         if self.closed:
             return
         self.closed = True
-        for message in self.held:  # from Flower 1.43 on, the loop answers for an offline node, by the message's id
+        for message in self.held:  # an app's loop may answer for an offline node, by the message's id
             ensure_id(message)
         if self._awaits_replies() and self._patience_ends == self._end < math.inf:
             waited = f"{self._end - self._begun:.0f} s, {self._factor:g} times what most nodes took and {_LEAST:g} s at least"

@@ -9,6 +9,7 @@ from flwr.app import Error, Message
 
 from flwr_robustcomp.flower import answering, envelope, error_reply, sent_again, wanted_ids
 from flwr_robustcomp.flower.grids import PassingGrid, is_simulated
+from flwr_robustcomp.flower.loop import loops_timeout
 from flwr_robustcomp.strategies.streaming.grid import TICKET, GridStream, Link, ensure_id
 
 __all__ = ["Rounds", "RunGrid"]
@@ -26,8 +27,8 @@ class Rounds(Protocol):
     def send(self, stream: GridStream, messages: Sequence[Message]) -> None:
         """Send messages of the round on a stream."""
 
-    def deliver(self, stream: GridStream) -> Iterable[Message]:
-        """Return the stream's replies for `send_and_receive`."""
+    def deliver(self, stream: GridStream, *, to_loop: bool) -> Iterable[Message]:
+        """Return the stream's replies for `send_and_receive`. Flower's loop (``to_loop``) makes a list of them."""
 
     def read(self, stream: GridStream) -> Iterator[list[Message]]:
         """Yield the stream's replies in batches, ready for the app's code."""
@@ -56,8 +57,11 @@ class _Batch:
 class RunGrid(PassingGrid):
     """The Grid of a run. A round waits by the same rules whether its loop calls `send_and_receive`, or pushes and pulls.
 
-    A loop that pulls stops once every message has a reply. So when the round goes on, each late node's message gets an error
-    reply, which the strategy ignores (`is_placeholder`). The app's own messages are pushed and pulled as they are.
+    Flower's own loop pushes and pulls from 1.43 on. Its push does all that `send_and_receive` does, and returns only the ids
+    of the messages that were answered. So that loop never pauses, and waits for no late node.
+
+    An app's loop that pulls stops once every message has a reply. So when the round goes on, each late node's message gets an
+    error reply, which the strategy ignores (`is_placeholder`). The app's own messages are pushed and pulled as they are.
     """
 
     def __init__(self, link: Link, rounds: Rounds, timeout: float | None) -> None:
@@ -69,6 +73,7 @@ class RunGrid(PassingGrid):
         self._round_ids: set[str] = set()
         self._late_ids: set[str] = set()
         self._app_ids: set[str] = set()
+        self._for_loop: list[Message] = []  # replies that Flower's loop is about to pull
 
     def __getattr__(self, name: str) -> Any:
         """Forward an attribute. A simulation's ``wait_for_any`` knows no deadline, so in a round `pull_messages` waits."""
@@ -77,19 +82,25 @@ class RunGrid(PassingGrid):
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
         """Send messages; return their replies."""
+        return self._exchange(messages, timeout, to_loop=False)
+
+    def _exchange(self, messages: Iterable[Message], timeout: float | None, *, to_loop: bool) -> Iterable[Message]:
         if not self._link.streams:
             return self._grid.send_and_receive(messages, timeout=self._link.arrivals.limit(timeout))
         messages = list(messages)
         stream = GridStream(self._link, timeout)
         if any(map(self._rounds.owns, messages)):
             self._rounds.send(stream, messages)
-            return self._rounds.deliver(stream)
+            return self._rounds.deliver(stream, to_loop=to_loop)
         stream.push(messages)
         return list(stream)
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Send messages, or hold those of the round while their nodes are busy; return an id for each."""
         messages = list(messages)
+        if (timeout := loops_timeout()) is not None:
+            self._for_loop = list(self._exchange(messages, timeout, to_loop=True))
+            return [reply.metadata.reply_to_message_id for reply in self._for_loop]
         if not any(map(self._rounds.owns, messages)):
             self._app_ids.update(ids := list(self._grid.push_messages(messages)))
             return ids
@@ -106,6 +117,9 @@ class RunGrid(PassingGrid):
         self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
     ) -> Iterable[Message]:
         """Return the replies that have come to these messages, each once; without ids, to all messages."""
+        if loops_timeout() is not None:
+            replies, self._for_loop = self._for_loop, []
+            return replies
         wanted = wanted_ids(reply_to_message_ids, message_ids)
         for batch in [batch for batch in self._batches if wanted is None or not batch.pending.keys().isdisjoint(wanted)]:
             self._poll(batch)

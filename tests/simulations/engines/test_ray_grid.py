@@ -8,9 +8,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from flwr.app import ConfigRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
+from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import server_context
@@ -322,3 +323,10 @@ def test_at_least_one_worker() -> None:
 
 def test_the_tests_ray_stays_on_loopback(ray: Any) -> None:
     assert {node["NodeManagerAddress"] for node in ray.nodes()} == {"127.0.0.1"}
+
+
+@pytest.mark.usefixtures("sleepless_loop")
+def test_flowers_own_loop_does_not_sleep_while_the_workers_train():
+    with RayGrid(user_app.client_app, 2, num_workers=1) as grid:
+        result = FedAvg(fraction_evaluate=0.0).start(grid, ArrayRecord([np.zeros(3)]), 2)
+    assert result.train_metrics_clientapp[2]["rounds"] == pytest.approx(2)

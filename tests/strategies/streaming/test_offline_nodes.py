@@ -1,6 +1,6 @@
-"""From Flower 1.43 on, the loop of `Strategy.start` answers for a node that goes offline, where the SuperLink used to.
+"""From Flower 1.43 on, the SuperLink does not answer for a node that goes offline, so an app's own loop may.
 
-These loops imitate both ways to do that: between two pulls, and after `send_and_receive`.
+These loops have both ways to do that: between two pulls, and after `send_and_receive`.
 """
 
 import functools
