@@ -8,6 +8,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from torch.utils._device import _device_constructors
 
 import flwr_robustcomp
 
@@ -148,6 +149,22 @@ def test_only_randomness_py_makes_generators() -> None:
 
 def test_randomness_py_does_make_them() -> None:
     assert {"np.random.Generator", "np.random.PCG64"} <= _calls("randomness.py")
+
+
+@pytest.mark.slow
+def test_every_new_tensor_names_its_device() -> None:
+    """Otherwise it lands on the app's default device. A factory that is passed on as a function names none either."""
+    factories = {factory.__name__ for factory in _device_constructors()}
+    unnamed = []
+    for file in FILES:
+        nodes = list(ast.walk(_tree(file)))
+        named = {node.func for node in nodes if isinstance(node, ast.Call) and "device" in [k.arg for k in node.keywords]}
+        for node in nodes:
+            is_factory = isinstance(node, ast.Attribute) and node.attr in factories and ast.unparse(node).startswith("torch.")
+            if is_factory and node not in named:
+                unnamed.append(f"{file}:{node.lineno}")
+        assert not factories & {name.removeprefix("torch.") for name in _imports(file) if name.startswith("torch.")}, file
+    assert unnamed == []
 
 
 def test_bytes_are_read_where_they_may_be() -> None:

@@ -50,7 +50,7 @@ def weighted_sum(
 
     ``spans`` are the vector's separately compressed slices. Each has its own compressor, so ``compressor`` is ignored.
     """
-    total = torch.zeros(layout.dim, dtype=layout.working_dtype)
+    total = torch.zeros(layout.dim, dtype=layout.working_dtype, device="cpu")
     for index, span in enumerate(spans):
         span.compressor.accumulate(total[span.start : span.stop], [update.payloads[index] for update in updates], weights)
     return total

@@ -101,7 +101,7 @@ def _of_filters(advice: Advice, filters: str | None, rule: str) -> str | None:
         root=root if inputs & {"root", "losses"} or WITNESS in named or LEARNT in named else None,
     )
     strategy.check_nodes(advice.nodes)
-    line = strategy.outside_theory(Layout.of({"w": torch.zeros(advice.dimension)}), advice.nodes)
+    line = strategy.outside_theory(Layout.of({"w": torch.zeros(advice.dimension, device="cpu")}), advice.nodes)
     return None if line is None else f"{line[1][0].upper()}{line[1][1:]}."
 
 

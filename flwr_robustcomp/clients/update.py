@@ -99,7 +99,7 @@ def read_update(
     ``model`` holds the received weights, and ``arrays`` the reply's; an array that the reply leaves out gives zeros.
     """
     first = slots[0].start
-    x = torch.empty(slots[-1].stop - first, dtype=layout.working_dtype) if out is None else out
+    x = torch.empty(slots[-1].stop - first, dtype=layout.working_dtype, device="cpu") if out is None else out
     for slot in slots:
         part = x.numpy()[slot.start - first : slot.stop - first]
         if slot.name in arrays:

@@ -203,10 +203,10 @@ class ScaledBlocks(Rotated):
     def decode(self, payload: Payload) -> Tensor:
         """Invert the rotation of the quantised levels exactly, then scale each block. Works in batches to bound memory."""
         work = working_dtype(payload.dtype)
-        out = torch.empty(payload.size, dtype=payload.dtype)
+        out = torch.empty(payload.size, dtype=payload.dtype, device="cpu")
         factors: Floats = self._scales(payload).astype(np.float64 if work == torch.float64 else np.float32)
         for part, blocks in self._parts(payload.size):
-            x = out[part] if payload.dtype == work else torch.empty(part.stop - part.start, dtype=work)
+            x = out[part] if payload.dtype == work else torch.empty(part.stop - part.start, dtype=work, device="cpu")
             self._decode_part(x.numpy(), payload, part.start, factors[blocks])
             if payload.dtype != work:
                 out[part] = x
@@ -233,7 +233,7 @@ class ScaledBlocks(Rotated):
     def _decoded_parts(self, payload: Payload) -> Iterator[tuple[slice, Tensor]]:
         """Yield (coordinates, decoded values) slice by slice, skipping all-zero slices. Each may overwrite the last."""
         parts = list(self._parts(payload.size))
-        buffer = torch.empty(parts[0][0].stop, dtype=working_dtype(payload.dtype))
+        buffer = torch.empty(parts[0][0].stop, dtype=working_dtype(payload.dtype), device="cpu")
         factors = self._scales(payload).astype(buffer.numpy().dtype)
         for part, blocks in parts:
             if factors[blocks].any():

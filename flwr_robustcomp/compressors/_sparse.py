@@ -158,7 +158,7 @@ class Sparsified(Compressor):
 
     def decode(self, payload: Payload) -> Tensor:
         """Scatter the kept values into a dense vector of zeros."""
-        out = torch.zeros(payload.size, dtype=working_dtype(payload.dtype))
+        out = torch.zeros(payload.size, dtype=working_dtype(payload.dtype), device="cpu")
         positions, values = self.entries(payload)
         out.numpy()[positions] = values
         return out.to(payload.dtype)

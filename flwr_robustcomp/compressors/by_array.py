@@ -289,7 +289,7 @@ def _sliced(row: Floats, start: int, stop: int) -> Floats:
 
 def _rounded(read: Reader, dtype: torch.dtype, start: int, stop: int) -> Floats:
     values = read(start, stop)
-    return values if dtype.itemsize >= 4 else as_numpy(torch.tensor(values, dtype=dtype))
+    return values if dtype.itemsize >= 4 else as_numpy(torch.tensor(values, dtype=dtype, device="cpu"))
 
 
 def _arrays(flat: Floats, shapes: Shapes) -> list[Floats]:

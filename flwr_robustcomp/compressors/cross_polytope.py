@@ -155,7 +155,7 @@ class CrossPolytope(Compressor):
 
     def decode(self, payload: Payload) -> Tensor:
         """Return the dense vector. Each sampled coordinate gets a fixed signed magnitude times its number of draws."""
-        out = torch.zeros(payload.size, dtype=payload.dtype)
+        out = torch.zeros(payload.size, dtype=payload.dtype, device="cpu")
         positions, values = self._entries(payload)
         out[positions] = values
         return out

@@ -53,7 +53,7 @@ def live_factors(x: Tensor, rank: int, factor: Callable[[Tensor, int], tuple[Ten
     q[columns, :smaller] = right
     if smaller < rank:
         # Householder's Q is orthonormal whatever columns follow p, so rank unit vectors suffice; n would take n^2 entries.
-        units = torch.eye(x.shape[0], rank, dtype=x.dtype)
+        units = torch.eye(x.shape[0], rank, dtype=x.dtype, device="cpu")
         p = torch.cat([p, torch.linalg.qr(torch.cat([p, units], dim=1)).Q[:, smaller:rank]], dim=1)
     return p, q
 
@@ -268,7 +268,7 @@ class LowRank(ShapeAware):
             raise WireError("a factor has NaN or inf")
         # Rounding to the dtype moves an inner product of unit vectors by eps; the factorisation adds a few of its own.
         slack = 2 * torch.finfo(payload.dtype).eps + 64 * torch.finfo(working_dtype(payload.dtype)).eps
-        if float((p.T @ p - torch.eye(self.rank, dtype=torch.float64)).abs().max()) > slack:
+        if float((p.T @ p - torch.eye(self.rank, dtype=torch.float64, device="cpu")).abs().max()) > slack:
             raise WireError("the first factor must have orthonormal columns")
         with np.errstate(over="ignore"):
             finite = bool(torch.isfinite(self.decode(payload)).all()) and math.isfinite(self.norm(payload))

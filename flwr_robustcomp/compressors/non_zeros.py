@@ -102,7 +102,7 @@ def _behind(entries: Columns, mask: npt.NDArray[np.bool_]) -> Columns:
     """Return a copy of ``entries`` (updates cut down to ``mask``) that scatters its aggregate into a full-length vector."""
 
     def to_model(vector: Tensor) -> Tensor:
-        dense = torch.zeros(mask.size, dtype=vector.dtype)
+        dense = torch.zeros(mask.size, dtype=vector.dtype, device="cpu")
         dense[torch.from_numpy(np.flatnonzero(mask))] = entries.in_model(vector)
         return dense
 
@@ -316,7 +316,8 @@ class NonZeros(AsValues):
         """Add the weighted sum to ``out``. The inner compressor sums each group of payloads with equal support in one call."""
         for chosen, mask, q, inner in self._groups(payloads):
             scale = [weights[i] for i in chosen]
-            q.accumulate(part := out if mask is None else torch.zeros(inner[0].size, dtype=out.dtype), inner, scale)
+            part = out if mask is None else torch.zeros(inner[0].size, dtype=out.dtype, device="cpu")
+            q.accumulate(part, inner, scale)
             if mask is not None:
                 out.numpy()[mask] += part.numpy()
 
@@ -413,7 +414,9 @@ class NonZeros(AsValues):
 
     def compress_rows(self, x: Tensor, rngs: Sequence[np.random.Generator | None]) -> list[Payload]:
         """Compress k tensors. Those without zeros go to the inner compressor as one batch, and the rest one by one."""
-        full = (x.detach().reshape(len(x), -1) != 0).all(dim=1) if x.numel() else torch.zeros(len(x), dtype=torch.bool)
+        if not x.numel():
+            return super().compress_rows(x, rngs)
+        full = (x.detach().reshape(len(x), -1) != 0).all(dim=1)
         if not full.any():
             return super().compress_rows(x, rngs)
         rows, zero_free = x if full.all() else x[full], full.tolist()
@@ -424,7 +427,7 @@ class NonZeros(AsValues):
         """Decode k payloads into rows, shape (k, d). Payloads with equal support are decoded as one batch."""
         if not any(payload.scalars[0] for payload in payloads):  # none of them has a zero
             return self.values.decompress_rows([self.sent_as(payload)[1] for payload in payloads])
-        rows = torch.zeros(len(payloads), payloads[0].size, dtype=payloads[0].dtype)
+        rows = torch.zeros(len(payloads), payloads[0].size, dtype=payloads[0].dtype, device="cpu")
         for chosen, mask, q, inner in self._groups(payloads):
             columns = slice(None) if mask is None else torch.from_numpy(np.flatnonzero(mask))
             for i, row in zip(chosen, q.decompress_rows(inner), strict=True):
@@ -435,7 +438,7 @@ class NonZeros(AsValues):
         """Subtract each Q(x) from its row in place. With a sparse inner compressor, only the kept entries are touched."""
         if isinstance(self.values, Sparsified):
             for row, (positions, values) in zip(rows, map(self._entries, payloads), strict=True):
-                row[torch.tensor(positions)] -= torch.tensor(values)
+                row[torch.tensor(positions, device="cpu")] -= torch.tensor(values, device="cpu")
         else:
             super().subtract(rows, payloads)
 

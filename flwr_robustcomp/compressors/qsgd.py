@@ -220,7 +220,7 @@ class QSGD(Compressor):
     def decode(self, payload: Payload) -> Tensor:
         """Return the integer levels times their bucket's quantisation step."""
         work = working_dtype(payload.dtype)
-        out = torch.zeros(payload.size, dtype=work)
+        out = torch.zeros(payload.size, dtype=work, device="cpu")
         units = self._units(self._norms(payload), payload.size)
         self._form.add(out.numpy(), [self._levels_of(payload)], units[None], self.bucket)
         return out.to(payload.dtype)

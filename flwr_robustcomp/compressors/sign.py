@@ -129,7 +129,7 @@ class _ScaledSigns(Compressor):
 
 def _sign_rows(payloads: Sequence[Payload], scales: npt.NDArray[np.float64]) -> Tensor:
     """Decode k sign payloads into rows of +-scale, shape (k, d). The scales must be exactly representable in their dtype."""
-    rows = torch.empty(len(payloads), payloads[0].size, dtype=payloads[0].dtype)
+    rows = torch.empty(len(payloads), payloads[0].size, dtype=payloads[0].dtype, device="cpu")
     same_size = torch_dtype(f"int{8 * rows.element_size()}")  # which numpy knows for every dtype
     pairs = torch.from_numpy(scales[:, None] * [-1, 1]).to(rows.dtype).view(same_size).numpy()
     for row, payload, pair in zip(rows.view(same_size).numpy(), payloads, pairs, strict=True):

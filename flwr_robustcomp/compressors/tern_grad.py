@@ -257,7 +257,7 @@ class TernGrad(Compressor):
 
     def decode(self, payload: Payload) -> Tensor:
         """Return the signs times their bucket's scale."""
-        out = torch.zeros(payload.size, dtype=working_dtype(payload.dtype))
+        out = torch.zeros(payload.size, dtype=working_dtype(payload.dtype), device="cpu")
         self._form.add(out.numpy(), [self._symbols(payload)], self._scales(payload)[None], self.bucket)
         return out.to(payload.dtype)
 

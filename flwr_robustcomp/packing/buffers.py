@@ -107,7 +107,7 @@ def _variances(positive: Sequence[bool], follows_weights: bool) -> list[int]:
 def is_mask(tensor: Tensor) -> bool:
     """Whether an array holds exactly two distinct values, as attention and pruning masks do."""
     flat = tensor.detach().reshape(-1)
-    if len(flat) <= 2 or len(torch.unique(flat[torch.arange(_MASK_SAMPLE) * _LARGE_PRIME % len(flat)])) > 2:
+    if len(flat) <= 2 or len(torch.unique(flat[torch.arange(_MASK_SAMPLE, device="cpu") * _LARGE_PRIME % len(flat)])) > 2:
         return False  # a sample is enough to rule out weights
     low, high = flat.aminmax()
     return bool(low != high) and bool(((flat == low) | (flat == high)).all())

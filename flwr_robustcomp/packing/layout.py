@@ -171,7 +171,7 @@ class Layout:
         """
         slots = self.compressed if slots is None else slots
         first, stop = slots[0].start, slots[-1].stop
-        flat = torch.empty(stop - first, dtype=self.working_dtype) if out is None else out
+        flat = torch.empty(stop - first, dtype=self.working_dtype, device="cpu") if out is None else out
         for slot in slots:
             flat[slot.start - first : slot.stop - first] = arrays[slot.name].detach().reshape(-1)
         return flat

@@ -89,7 +89,7 @@ def leaked(epsilon: float, mu: float) -> float:
     if mu == 0:
         return 0.0
     a, b = epsilon / mu - mu / 2, epsilon / mu + mu / 2
-    scaled = float(torch.special.erfcx(torch.tensor(b / math.sqrt(2), dtype=torch.float64)))
+    scaled = float(torch.special.erfcx(torch.tensor(b / math.sqrt(2), dtype=torch.float64, device="cpu")))
     return max(0.0, (math.erfc(a / math.sqrt(2)) - math.exp(-(a**2) / 2) * scaled) / 2)
 
 

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp._compat.strategies import byzfl_aliases
+from flwr_robustcomp._internal.device import on_cpu
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.errors import ConfigurationError, require
@@ -147,7 +148,7 @@ class ByzFL(CompressedStrategy):
         """Raise `ConfigurationError` if the configured rules cannot aggregate this number of replies."""
         super().check_nodes(nodes)
         try:
-            self._apply(torch.eye(nodes), trim_of(self.trim, nodes), 0, None)
+            self._apply(torch.eye(nodes, device="cpu"), trim_of(self.trim, nodes), 0, None)
         except Exception as error:
             raise ConfigurationError(f"{self._names()} of {nodes} nodes with trim {self.trim}: {error}") from error
 
@@ -186,7 +187,7 @@ class ByzFL(CompressedStrategy):
         Returns the aggregate and the new ``centre``: CenteredClipping's state between rounds, or None without that rule.
         """
         d = rows.shape[1]
-        with seeded_torch(self.seed, "byzfl", round_=server_round):
+        with seeded_torch(self.seed, "byzfl", round_=server_round), on_cpu():
             for part in self.parts:
                 rule = part.make(f)
                 if part.component.name in _EXHAUSTIVE:

@@ -97,7 +97,7 @@ def _seen(honest: Tensor, byzantine: int, seed: int) -> Seen:
 )
 def _collusion(attack: Collusion, h: int, d: int, b: int, seed: int) -> None:
     noise = 1 + torch.stack([gaussian(d, seed=seed + i) for i in range(h)])
-    for honest in (noise, torch.zeros(h, d), torch.ones(1, d, dtype=torch.float64)):
+    for honest in (noise, torch.zeros(h, d, device="cpu"), torch.ones(1, d, dtype=torch.float64, device="cpu")):
         before, state = honest.clone(), attack.init()
         for _ in range(2):
             crafted, state = attack.craft(_seen(honest, b, seed), state)

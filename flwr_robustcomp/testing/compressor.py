@@ -181,9 +181,9 @@ def _rows(q: Compressor, d: int, dtype: torch.dtype) -> None:
 def _weighted_sum(q: Compressor, d: int, dtype: torch.dtype, m: int) -> None:
     payloads = [q.compress(gaussian(d, dtype, seed), rng(seed)) for seed in range(m)]
     weights = rng(5).random(m).tolist()
-    out = torch.ones(d, dtype=working_dtype(dtype))
+    out = torch.ones(d, dtype=working_dtype(dtype), device="cpu")
     q.accumulate(out, payloads, weights)
-    wanted = torch.ones(d, dtype=torch.float64)
+    wanted = torch.ones(d, dtype=torch.float64, device="cpu")
     for weight, payload in zip(weights, payloads, strict=True):
         wanted += weight * q.decompress(payload).double()
     rel, absolute = (1e-2, 3e-2) if dtype.itemsize == 2 else (1e-5, 1e-5)
@@ -210,15 +210,15 @@ def _norms(q: Compressor, x: Tensor, order: float) -> None:
 
 @promise("the zero vector stays zero, or becomes all ones where no norm is sent", d=st.integers(1, 40))
 def _zero_vector(q: Compressor, d: int) -> None:
-    dense = q.decompress(q.compress(torch.zeros(d), rng()))
-    wanted = torch.zeros(d) if q.embeds_norm or q.keeps_zeros else torch.ones(d)
+    dense = q.decompress(q.compress(torch.zeros(d, device="cpu"), rng()))
+    wanted = torch.zeros(d, device="cpu") if q.embeds_norm or q.keeps_zeros else torch.ones(d, device="cpu")
     hold(torch.equal(dense, wanted), f"Q(0) = {dense}")
 
 
 _BAD = {
-    "x must be finite": [torch.tensor([1.0, math.nan]), torch.tensor([1.0, -math.inf])],
-    "number of entries of x must be at least 1, got 0": [torch.tensor([])],
-    "dtype of x must be one of float16, bfloat16, float32, float64, got torch.int64": [torch.tensor([1, 2])],
+    "x must be finite": [torch.tensor([1.0, math.nan], device="cpu"), torch.tensor([1.0, -math.inf], device="cpu")],
+    "number of entries of x must be at least 1, got 0": [torch.tensor([], device="cpu")],
+    "dtype of x must be one of float16, bfloat16, float32, float64, got torch.int64": [torch.tensor([1, 2], device="cpu")],
 }
 
 
@@ -237,7 +237,7 @@ def _refusals(q: Compressor, message: str) -> None:
     "vectors near the largest number of float32 are compressed, and a transposed tensor as its copy is", seed=st.integers(0, 9)
 )
 def _layout(q: Compressor, seed: int) -> None:
-    hold(q.compress(torch.full((8,), 2e38), rng()).shape == (8,), "a vector of 2e38 has another shape")
+    hold(q.compress(torch.full((8,), 2e38, device="cpu"), rng()).shape == (8,), "a vector of 2e38 has another shape")
     x = gaussian(48, seed=seed).reshape(6, 8)
     hold(q.compress(x.T, rng()) == q.compress(x.T.contiguous(), rng()), "the payload depends on the layout in memory")
 

@@ -54,7 +54,7 @@ def _steps(stage: Stage, updates: Tensor, roles: Sequence[int] = range(_NODES), 
         arrays = to_arrays({"weight": update[:, :-1], "bias": update[:, -1]})
         return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1 + role})}), reply_to=message)
 
-    models = [torch.zeros(_SHAPE)]
+    models = [torch.zeros(_SHAPE, device="cpu")]
     strategy = _strategy(stage)
     with quiet(), InProcessGrid(app, _NODES) as grid:
         for round_ in range(1, _ROUNDS + 1):

@@ -92,7 +92,7 @@ def _play(strategy: CompressedStrategy, seed: int, attackers: int = 0, factor: f
 
     app = _client(strategy, seed, attackers, factor)
     with quiet(), patch.object(strategy, "aggregate", aggregate), InProcessGrid(app, _nodes(strategy)) as grid:
-        strategy.start(grid, to_arrays({"w": torch.zeros(_D)}), num_rounds=2)
+        strategy.start(grid, to_arrays({"w": torch.zeros(_D, device="cpu")}), num_rounds=2)
     return played
 
 

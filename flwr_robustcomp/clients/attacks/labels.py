@@ -120,7 +120,7 @@ class RandomLabels(LabelAttack):
 
     def relabel(self, labels: Tensor, num_classes: int, rng: np.random.Generator) -> Tensor:
         """Return labels drawn uniformly."""
-        return torch.from_numpy(rng.integers(0, num_classes, tuple(labels.shape))).to(labels.dtype)
+        return torch.from_numpy(rng.integers(0, num_classes, tuple(labels.shape))).to(labels)
 
 
 class FlippedLabels(LabelAttack):
@@ -252,8 +252,8 @@ class BackdoorTrigger(LabelAttack):
     def relabel(self, labels: Tensor, num_classes: int, rng: np.random.Generator) -> Tensor:
         """Set the leading fraction ``share`` of the labels, whose images get the trigger, to the class ``target``."""
         require(self.target < num_classes, "target", self.target, f"one of the {num_classes} classes")
-        marked = torch.arange(len(labels)) < self._marked(len(labels))
-        return torch.where(marked.to(labels.device), self.target, labels)
+        marked = torch.arange(len(labels), device=labels.device) < self._marked(len(labels))
+        return torch.where(marked, self.target, labels)
 
     def stamp(self, images: Tensor) -> Tensor:
         """Return the images with the backdoor trigger stamped on the leading fraction ``share`` of them."""

@@ -73,7 +73,7 @@ class PoisonedFL(UpdateAttack):
         """Replace the update by a malicious one. Keep that update, the model and the attack's scale for the next round."""
         model, kept = exchange.layout.flatten(exchange.model), context.state.array_records.get(_RECORD)
         last = {} if kept is None else wire.from_arrays(kept)
-        state = {"anchor": model, "factor": torch.tensor(float(self.factor))} | last | {"model": model}
+        state = {"anchor": model, "factor": torch.tensor(float(self.factor), device="cpu")} | last | {"model": model}
 
         def push(x: Tensor, rng: np.random.Generator) -> Tensor:
             signs = self.transform(torch.ones_like(x), rng)

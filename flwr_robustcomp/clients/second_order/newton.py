@@ -56,7 +56,7 @@ def newton_direction(
     """
     check_newton(damping, iterations, tolerance)
     if isinstance(hessian, Tensor):
-        damped = hessian + damping * torch.eye(len(gradient), dtype=hessian.dtype)
+        damped = hessian + damping * torch.eye(len(gradient), dtype=hessian.dtype, device=hessian.device)
         factor, fault = torch.linalg.cholesky_ex(damped)
         if not fault:
             return torch.cholesky_solve(gradient[:, None], factor)[:, 0]

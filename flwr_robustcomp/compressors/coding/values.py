@@ -75,7 +75,7 @@ def round_to(value: float, dtype: torch.dtype) -> float:
         return value
     if dtype == torch.float32:  # creating a tensor would dominate the cost of a small reply
         return ctypes.c_float(value).value
-    return float(torch.tensor(value, dtype=torch.float64).to(dtype))
+    return float(torch.tensor(value, dtype=torch.float64, device="cpu").to(dtype))
 
 
 def values_to_bytes(flat: Tensor) -> bytes:

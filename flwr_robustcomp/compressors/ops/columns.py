@@ -128,7 +128,7 @@ def column_blocks(
         return
     with _spooled((decode([payload])[0].to(dtype) for payload in payloads), m * size * dtype.itemsize) as file:
         for start in range(0, size, width):
-            block = torch.empty(m, min(width, size - start), dtype=dtype)
+            block = torch.empty(m, min(width, size - start), dtype=dtype, device="cpu")
             for i, payload in enumerate(payloads):
                 if file is None:
                     block[i] = decode([payload])[0, start : start + width]

@@ -98,7 +98,7 @@ def decoded_products(
     decode: Callable[[Sequence[Payload]], Tensor], payloads: Sequence[Payload], size: int
 ) -> npt.NDArray[np.float64]:
     """Return the float64 Gram matrix of m >= 1 payloads, each of which decodes to ``size`` entries."""
-    gram = torch.zeros(len(payloads), len(payloads), dtype=torch.float64)
+    gram = torch.zeros(len(payloads), len(payloads), dtype=torch.float64, device="cpu")
     for _, block in column_blocks(decode, payloads, size):
         for columns in torch.split(block, _COLUMNS, dim=1):
             wide = columns.double()

@@ -403,7 +403,7 @@ def _add_pairs(products: Doubles, signs: Signs, scales: Doubles, pieces: Pieces,
     rows = -(-m // _TILE)
 
     def work(first: int, last: int) -> None:
-        room = torch.empty(rows * _TILE * _ROOM, dtype=torch.int64).numpy()  # torch aligns it to a cache line
+        room = torch.empty(rows * _TILE * _ROOM, dtype=torch.int64, device="cpu").numpy()  # torch aligns it to a cache line
         add(place(products), first, last, *bodies, m, *tables, len(pieces), place(room), _ROOM)
 
     tiles = sum(rows - row for row in range(-(-wanted // _TILE)))

@@ -135,8 +135,8 @@ def _products(a: _Group, b: _Group, d: int, dense: float) -> npt.NDArray[np.floa
     edges = np.arange(0, d + width, width)
     cuts = a.cuts(edges)
     b_cuts = cuts if a is b else b.cuts(edges)
-    out = torch.zeros(len(a), len(b), dtype=torch.float64)
-    right = torch.zeros(width, len(b), dtype=torch.float64)
+    out = torch.zeros(len(a), len(b), dtype=torch.float64, device="cpu")
+    right = torch.zeros(width, len(b), dtype=torch.float64, device="cpu")
     for i, start in enumerate(edges[:-1].tolist()):
         rows, columns, values = left = a.entries(cuts[:, i], cuts[:, i + 1], start)
         b_entries = left if a is b else b.entries(b_cuts[:, i], b_cuts[:, i + 1], start)
@@ -147,12 +147,14 @@ def _products(a: _Group, b: _Group, d: int, dense: float) -> npt.NDArray[np.floa
         if rows.size <= dense * len(a) * width:
             index = torch.from_numpy(np.stack([rows, columns]))
             shape = (len(a), width)
-            sparse = torch.sparse_coo_tensor(index, torch.from_numpy(values), shape, is_coalesced=True, check_invariants=False)
+            sparse = torch.sparse_coo_tensor(
+                index, torch.from_numpy(values), shape, is_coalesced=True, check_invariants=False, device="cpu"
+            )
             out += torch.sparse.mm(sparse, right)
         elif a is b:
             out.addmm_(right.T, right)
         else:
-            block = torch.zeros(len(a), width, dtype=torch.float64)
+            block = torch.zeros(len(a), width, dtype=torch.float64, device="cpu")
             block.numpy()[rows, columns] = values
             out.addmm_(block, right)
         right.numpy()[place] = 0.0

@@ -143,8 +143,8 @@ class Spread(Collusion):
         The colluders form groups, and each group opposes the honest mean on a separate set of coordinates.
         """
         groups = min(self.directions, seen.byzantine)
-        coordinates = torch.arange(seen.honest.shape[1]) % groups
-        nodes = torch.arange(seen.byzantine) % groups
+        coordinates = torch.arange(seen.honest.shape[1], device="cpu") % groups
+        nodes = torch.arange(seen.byzantine, device="cpu") % groups
         parts = -seen.mean * (coordinates[None, :] == nodes[:, None])  # (b, d)
         spectral = Spectral(trim=believed_trim(seen, self.trim), slack=self.slack)
         return largest_quiet(seen, lambda c: seen.own + c * parts, spectral, state)
@@ -189,7 +189,7 @@ class Decoys(Collusion):
         decoys = seen.byzantine // 2
         groups = max(1, min(self.groups, decoys, len(seen.honest)))
         repeated = torch.from_numpy(seen.rng.permutation(len(seen.honest))[:groups])
-        copies = seen.honest[repeated[torch.arange(decoys) % groups]]  # (b // 2, d)
+        copies = seen.honest[repeated[torch.arange(decoys, device="cpu") % groups]]  # (b // 2, d)
         hidden, direction = seen.own[decoys:], -seen.mean
 
         def make(scale: float) -> Tensor:
@@ -240,7 +240,8 @@ class Cliques(Unseen):
         """
         b, size = seen.byzantine, min(self.size, seen.byzantine)
         axes = orthonormal(seen, math.ceil(b / size))
-        pushes = honest_length(seen) * (axes[torch.arange(b) // size] + shared_bias(seen.m, b, size) * against(seen))  # (b, d)
+        cliques = torch.arange(b, device="cpu") // size
+        pushes = honest_length(seen) * (axes[cliques] + shared_bias(seen.m, b, size) * against(seen))  # (b, d)
         if not pushes.any():
             return seen.own, state
         chain = self.chain(seen)
@@ -290,7 +291,7 @@ class ClusterMimic(Unseen):
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
         """Copy the largest cluster of honest updates and add a bias; return the copies, (b, d), and the bias scale as state."""
         members = largest_cluster(seen.honest)
-        copies = seen.honest[members[torch.arange(seen.byzantine) % len(members)]]  # (b, d)
+        copies = seen.honest[members[torch.arange(seen.byzantine, device="cpu") % len(members)]]  # (b, d)
         direction = -seen.mean * thin_coordinates(seen.honest, members, self.share)
         if not direction.any():
             return copies, state
@@ -303,7 +304,7 @@ def largest_cluster(honest: Tensor) -> Tensor:
     lengths = torch.linalg.vector_norm(honest, dim=1, keepdim=True)
     units = honest / torch.where(lengths > 0, lengths, 1.0)  # (h, d)
     cosines = units @ units.T  # (h, h)
-    pairs = cosines[~torch.eye(len(honest), dtype=torch.bool)]
+    pairs = cosines[~torch.eye(len(honest), dtype=torch.bool, device="cpu")]
     near = cosines >= (pairs.median() if len(pairs) else 0.0)
     near.fill_diagonal_(True)
     return near[near.sum(dim=1).argmax()].nonzero().flatten()
@@ -318,6 +319,6 @@ def thin_coordinates(honest: Tensor, members: Tensor, share: float) -> Tensor:
     energy = honest.square()  # (h, d)
     whole = energy.mean(dim=0)
     part = torch.where(whole > 0, energy[members].mean(dim=0) / whole, math.inf)  # (d,)
-    thin = torch.zeros(len(part), dtype=torch.bool)
+    thin = torch.zeros(len(part), dtype=torch.bool, device="cpu")
     thin[part.argsort(stable=True)[: math.ceil(share * len(part))]] = True
     return thin & (whole > 0)

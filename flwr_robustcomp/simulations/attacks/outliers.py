@@ -96,7 +96,7 @@ class RodWithResiduals(Collusion):
         n, dtype = honest_length(seen), seen.honest.dtype
         k = max(1, min(self.rungs, seen.byzantine // 2))
         scales = [self.length ** (1 - j / k) * self.push ** (j / k) for j in range(k)] + [self.push] * (seen.byzantine - k)
-        added = torch.tensor([carried(scale * n, dtype) for scale in scales], dtype=dtype)
+        added = torch.tensor([carried(scale * n, dtype) for scale in scales], dtype=dtype, device="cpu")
         return seen.own + added[:, None] * against(seen), state
 
 

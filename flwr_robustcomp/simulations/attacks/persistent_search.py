@@ -144,8 +144,8 @@ def _flat_model(seen: Seen) -> Tensor:
 
 def _candidates(seen: Seen, direction: Tensor) -> Iterator[Tensor]:
     """Yield the updates to try, each of shape (b, d)."""
-    attackers = torch.arange(seen.byzantine)
-    owners = torch.arange(len(direction)) % seen.byzantine
+    attackers = torch.arange(seen.byzantine, device="cpu")
+    owners = torch.arange(len(direction), device="cpu") % seen.byzantine
     parts = [seen.sketch(unit(direction) * (owners == attacker)) for attacker in attackers]
     shares = unit(torch.stack(parts))  # orthogonal, so they do not look like collusion
     direction = unit(seen.sketch(direction))

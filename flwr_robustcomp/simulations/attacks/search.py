@@ -95,7 +95,7 @@ def orthonormal(seen: Seen, count: int) -> Tensor:
     drawn = torch.from_numpy(seen.rng.standard_normal((d, room))).to(seen.honest.dtype)
     basis: Tensor = torch.linalg.qr(torch.cat([against(seen)[:, None], drawn], dim=1))[0].T  # (min(d, room + 1), d)
     rows = basis[1:] if d > 1 else basis
-    return rows[torch.arange(count) % len(rows)]
+    return rows[torch.arange(count, device="cpu") % len(rows)]
 
 
 CHAIN = "length+loose-clipping+directions+spectral"

@@ -98,7 +98,7 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
     replies: list[Message] = []
     states: list[_States] = []
     size = min(len(messages), max(1, _CHUNK_ENTRIES // layout.dim))
-    buffer = torch.empty(size, layout.dim, dtype=layout.working_dtype)  # reused, so that it stays in the cache
+    buffer = torch.empty(size, layout.dim, dtype=layout.working_dtype, device="cpu")  # reused, so that it stays in the cache
     for start in range(0, len(messages), size):
         now = slice(start, start + size)
         rows = buffer[: len(messages[now])]

@@ -214,7 +214,10 @@ class Classification:
         by_size: dict[int, list[int]] = {}
         for place, number in enumerate(partitions):
             by_size.setdefault(self.num_examples(number), []).append(place)
-        stacked = {name: torch.empty(len(partitions), *tensor.shape, dtype=tensor.dtype) for name, tensor in model.items()}
+        stacked = {
+            name: torch.empty(len(partitions), *tensor.shape, dtype=tensor.dtype, device="cpu")
+            for name, tensor in model.items()
+        }
         placed = self._prepared(model)
         self._module.train()
         for places in by_size.values():

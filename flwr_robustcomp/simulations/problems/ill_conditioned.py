@@ -60,7 +60,7 @@ class IllConditioned(SecondOrder):
         check_size(f"problem.dimension = {dimension}", dimension**2, MAX_PARAMETERS, "entries of a Hessian")
         require(1 <= condition < math.inf, "problem.condition", condition, "at least 1 and finite")
         self._seed = seed
-        self._variances = torch.logspace(0, -math.log10(condition), dimension, dtype=torch.float64)
+        self._variances = torch.logspace(0, -math.log10(condition), dimension, dtype=torch.float64, device="cpu")
         self._solution = torch.from_numpy(generator(seed, "ill-conditioned solution").standard_normal(dimension))
         self._hessian = functools.lru_cache(maxsize=None)(self._draw)
         self._root = functools.lru_cache(maxsize=1)(self._draw_root)

@@ -45,7 +45,7 @@ class LeastSquares(FullBatch):
 
     def initial(self) -> dict[str, Tensor]:
         """Return the initial model, w = 0."""
-        return {"w": torch.zeros(self.dimension, dtype=torch.float64)}
+        return {"w": torch.zeros(self.dimension, dtype=torch.float64, device="cpu")}
 
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
         """Return the node's gradient, (1/n) A_i^T (A_i w - b_i)."""

@@ -69,7 +69,7 @@ class LogisticRegression(SecondOrder):
         self._features, self._labels = load_table(data, data_dir)
         count = len(self._labels)
         require(nodes <= count, "nodes", nodes, f"at most {count}, the number of examples")
-        everything = torch.arange(count)
+        everything = torch.arange(count, device="cpu")
         order = torch.from_numpy(generator(seed, "logistic shares").permutation(count))
         self._shares = [everything] * nodes if replicated else list(torch.tensor_split(order, nodes))
         self._regularization = regularization
@@ -128,4 +128,4 @@ class LogisticRegression(SecondOrder):
 
     def _hessian(self, a: Tensor, w: Tensor) -> Tensor:
         p = torch.sigmoid(a @ w)  # (n,)
-        return (a.T * (p * (1 - p))) @ a / len(a) + self._regularization * torch.eye(a.shape[1], dtype=a.dtype)
+        return (a.T * (p * (1 - p))) @ a / len(a) + self._regularization * torch.eye(a.shape[1], dtype=a.dtype, device="cpu")

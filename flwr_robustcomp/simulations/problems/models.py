@@ -109,7 +109,7 @@ def make_model(spec: ModelSpec, shape: tuple[int, int, int], classes: int, seed:
         module = MODELS[spec.name](spec, shape, classes) if spec.name in MODELS else _imported(spec.name)
         try:
             with torch.no_grad():
-                output = module.eval()(torch.zeros(2, *shape))
+                output = module.eval()(torch.zeros(2, *shape, device="cpu"))
         except (RuntimeError, TypeError, ValueError) as error:
             if _lacks_memory(error):
                 raise

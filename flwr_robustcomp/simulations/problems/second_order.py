@@ -64,8 +64,8 @@ class SecondOrder(ABC):
         """Return the initial model, w = 0, plus a zero Hessian array if the nodes send Hessians."""
         if self.training != "gradient":
             check_size(f"problem.training = {self.training!r}", self.dimension**2, MAX_PARAMETERS, "entries of a Hessian")
-        w = torch.zeros(self.dimension, dtype=torch.float64)
-        return {"w": w, HESSIAN: torch.zeros(len(w), len(w), dtype=w.dtype)} if self.training == "hessian" else {"w": w}
+        w = torch.zeros(self.dimension, dtype=torch.float64, device="cpu")
+        return {"w": w, HESSIAN: w.new_zeros(len(w), len(w))} if self.training == "hessian" else {"w": w}
 
     @abstractmethod
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:

@@ -44,7 +44,7 @@ def by_place(module: nn.Module, parameters: Mapping[str, Tensor]) -> dict[str, T
 def load_saved(module: nn.Module, path: str) -> None:
     """Load a file of weights into the module; `ConfigurationError` unless it has exactly the module's tensors."""
     try:
-        saved = {name: torch.as_tensor(array) for name, array in read_weights(user_path(path))}
+        saved = {name: torch.as_tensor(array, device="cpu") for name, array in read_weights(user_path(path))}
         missing, unexpected = module.load_state_dict(saved, strict=False)
     except Exception as error:  # each library has its own errors for a damaged file
         allowed = "a state dict of problem.model in a .safetensors or .npz file"

@@ -478,7 +478,7 @@ def _stand_in_root(scenario: Scenario) -> dict[str, Any]:
 def _check_transform(attack: UpdateAttack, size: int) -> None:
     """Try the attack on a zero update, and raise `ConfigurationError` unless it returns shape (size,)."""
     try:
-        transformed = attack.transform(torch.zeros(size), generator(0, "trial"))
+        transformed = attack.transform(torch.zeros(size, device="cpu"), generator(0, "trial"))
     except ConfigurationError:
         raise
     except Exception:  # noqa: BLE001 (if it also raises on real updates, its runs fail with the traceback, and others go on)

@@ -256,7 +256,7 @@ class Aggregator:
             weights = layout.flatten(arrays)
         else:
             buffers = {name: torch.zeros_like(array) for name, array in buffers.items()}
-            weights = torch.zeros(layout.dim, dtype=layout.working_dtype) if self._model is None else self._model
+            weights = torch.zeros(layout.dim, dtype=layout.working_dtype, device="cpu") if self._model is None else self._model
         start = buffers | {slot.name: weights[slot.start : slot.stop].reshape(slot.shape) for slot in layout.compressed}
         return {name: start[name] for name in layout.order}
 
@@ -297,7 +297,7 @@ def _aggregate(chain: StageChain, round_: Round, states: dict[str, Any], facts: 
             why = str(skipped)
     count = round_.asked + round_.absent
     require(2 * chain.trim < count, "trim", chain.trim, f"less than half of the {count} vectors")
-    zero = torch.zeros(round_.layout.dim, dtype=round_.layout.dtype)
+    zero = torch.zeros(round_.layout.dim, dtype=round_.layout.dtype, device="cpu")
     buffers = {slot.name: round_.model[slot.name] for slot in round_.layout.uncompressed}
     return Outcome(zero, [0.0] * len(round_), weakened=f"the step is zero, because {why}", buffers=buffers)
 

@@ -48,7 +48,7 @@ class PackedSum:
     def part(self, part: Part, out: Tensor | None = None) -> Tensor:
         """Compute the slice of the sum for one group of arrays (``part``), in the working dtype, into ``out`` if given."""
         size, dtype = part.stop - part.start, self.layout.working_dtype
-        total = torch.zeros(size, dtype=dtype) if out is None else out.zero_()
+        total = torch.zeros(size, dtype=dtype, device="cpu") if out is None else out.zero_()
         used = [i for i, weight in enumerate(self.weights) if weight != 0]
         weights = [float(self.weights[i]) for i in used]
         for index, span in enumerate(part.spans, start=part.first):
@@ -123,7 +123,8 @@ def _clamped_mean(values: list[Tensor], weights: Sequence[float], median: Tensor
 def weighted_mean(values: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
     """Return the weighted mean in the arrays' dtype; an entry on which all agree keeps its exact value."""
     first, total = values[0], sum(weights)
-    mean, agreed = torch.zeros(first.shape, dtype=torch.float64), torch.ones(first.shape, dtype=torch.bool)
+    mean = torch.zeros(first.shape, dtype=torch.float64, device="cpu")
+    agreed = torch.ones(first.shape, dtype=torch.bool, device="cpu")
     for value, weight in zip(values, weights, strict=True):
         if weight:
             mean.add_(value.double(), alpha=weight / total)

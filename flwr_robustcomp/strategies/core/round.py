@@ -262,13 +262,13 @@ class Round:
         ``coefficients``, shape (k, m), float64, holds the weights, as the filters chose them. Returns the aggregate, shape
         (d,), and the fraction of each sum's l1 norm that the rule kept, shape (k,).
         """
-        total = torch.zeros(self.layout.dim, dtype=self.layout.working_dtype)
+        total = torch.zeros(self.layout.dim, dtype=self.layout.working_dtype, device="cpu")
         parts = [rule.combine(total[s.start : s.stop], s.compressor, sent, coefficients, trim) for s, sent in self.by_span()]
         return total, functools.reduce(operator.add, parts).shares
 
     def rows(self, dtype: torch.dtype = torch.float32) -> Tensor:
         """Decompress the updates, one at a time, into the rows of a dense matrix of shape (m, d)."""
-        rows = torch.empty(len(self), self.layout.dim, dtype=dtype)
+        rows = torch.empty(len(self), self.layout.dim, dtype=dtype, device="cpu")
         for row, update in zip(rows, self.updates, strict=True):
             row.copy_(decompress_spans(update.payloads, self.spans, dtype))
         return rows

@@ -107,7 +107,9 @@ class DenseAggregation:
         vars(stock).update({name: value for name, value in attributes_of(core).items() if not hasattr(stock, name)})
         with contextlib.suppress(Exception):  # a subclass may keep its state in another form
             pins = decoded.repairs(wire.float_tensors(self.host.optimise(stock, decoded)).items())
-            buffers = {name: Pin(torch.tensor(True), array) for name, array in for_numpy(dict(decoded.buffers)).items()}
+            buffers = {
+                name: Pin(torch.tensor(True, device="cpu"), array) for name, array in for_numpy(dict(decoded.buffers)).items()
+            }
             hold(core, list(decoded.finish.start), pins | buffers)
         return Handed(decoded, pins, wide=True)
 

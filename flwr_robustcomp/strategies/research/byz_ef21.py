@@ -108,7 +108,7 @@ class ByzEF21(NodeVectors):
         reported, dtype = Estimate.told_by(update.message), round_.layout.working_dtype
         if reported is not None and reported.digest != _name(vector).digest:
             # A late reply can be the difference from an estimate that is gone: by itself it says nothing of the update.
-            return torch.zeros(round_.layout.dim, dtype=dtype) if vector is None else vector
+            return torch.zeros(round_.layout.dim, dtype=dtype, device="cpu") if vector is None else vector
         whole = reported is None or reported.anew
         return moved(None if whole else vector, update.payloads, round_.spans, dtype)
 

@@ -131,7 +131,7 @@ def _coordinates(layout: Layout) -> int | None:
 def _part(round_: Round, vectors: Mapping[int, Tensor], start: int, stop: int) -> Round:
     """Return a copy of the round in which node i's update is ``vectors[i][start:stop]``, treated as a one-array model."""
     dtype = round_.layout.working_dtype
-    layout = Layout.of({"part": torch.zeros((), dtype=dtype).expand(stop - start)}, uncompressed=())
+    layout = Layout.of({"part": torch.zeros((), dtype=dtype, device="cpu").expand(stop - start)}, uncompressed=())
     span = Span(None, (stop - start,), dtype, 0, stop - start, Identity())
     return as_sent(replace(round_, layout=layout, spans=[span]), {node: vector[start:stop] for node, vector in vectors.items()})
 

@@ -131,7 +131,7 @@ def _tensors(returned: object, converted: Collection[str]) -> dict[str, Tensor]:
 
 def _tensor(value: Any, *, convert: bool) -> Tensor:
     if not convert:
-        return torch.as_tensor(value).detach().cpu()
+        return torch.as_tensor(value, device="cpu").detach()
     values = value.numpy(force=True) if isinstance(value, Tensor) else np.asarray(value)
     return torch.from_numpy(to_floats(values).copy())
 
