@@ -9,9 +9,10 @@ import functools
 import hashlib
 import random
 import secrets
+import sys
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 import numpy as np
@@ -25,6 +26,7 @@ __all__ = [
     "check_global_random_state",
     "detach_sampler",
     "distinct_positions",
+    "forked_torch",
     "generator",
     "global_random_state",
     "hashed_places",
@@ -44,6 +46,7 @@ __all__ = [
     "seeded_torch",
     "set_global_random_state",
     "signs_seed",
+    "torch_random_state",
 ]
 
 Sampler = random.Random
@@ -82,17 +85,75 @@ def secret_gaussians(count: int) -> npt.NDArray[np.float64]:
 
 
 @contextmanager
-def seeded_torch(seed: int, purpose: str, *, round_: int = 0, partition: int = 0) -> Iterator[None]:
-    """Temporarily seed torch's global CPU generator, used by weight initialisation and dropout; arguments as for `generator`.
+def forked_torch(seed: int | None = None) -> Iterator[None]:
+    """Save torch's global generators on the CPU and every device, seed them if a ``seed`` is given, and restore them at exit.
 
-    Networks are created on the CPU, so their weights are the same with or without a GPU. Dropout on a GPU is not covered.
+    Reading the state of a GPU would initialise it. So one that is not yet in use is taken to hold the CPU's seed, as it does
+    after `torch.manual_seed`, and gets that seed back. This also holds if the block is the first to use the GPU.
     """
-    before = torch.default_generator.get_state()
-    torch.default_generator.manual_seed(_torch_seed(seed, purpose, round_, partition))
+    outer_seed = torch.initial_seed()
+    cpu_state = torch.get_rng_state()
+    backends = _backends()
+    states = {backend: _device_states(backend) for backend in backends if _is_initialised(backend)}
     try:
+        if seed is not None:
+            torch.default_generator.manual_seed(seed)
+        for backend in backends:
+            if seed is not None:
+                _seed_devices(backend, seed)
+            elif backend not in states:
+                _seed_devices(backend, outer_seed)
         yield
     finally:
-        torch.default_generator.set_state(before)
+        torch.set_rng_state(cpu_state)
+        for backend in _backends():  # the block may have registered another
+            if backend in states:
+                for device, state in enumerate(states[backend]):
+                    backend.set_rng_state(state, device)
+            else:
+                _seed_devices(backend, outer_seed)
+
+
+def torch_random_state() -> list[bytes]:
+    """Return the states of torch's global generators, on the CPU and every device in use, to tell whether code has drawn."""
+    states = [torch.get_rng_state()]
+    for backend in filter(_is_initialised, _backends()):
+        states.extend(_device_states(backend))
+    return [state.numpy(force=True).tobytes() for state in states]
+
+
+def _backends() -> list[Any]:
+    """Return the modules, such as `torch.cuda`, that `torch.manual_seed` seeds and that have a device."""
+    names = ("cuda", "mps", "xpu", "mtia", torch._C._get_privateuse1_backend_name())
+    modules = [sys.modules.get(f"torch.{name}") for name in names]
+    return [module for module in modules if _has_generators(module)]
+
+
+def _has_generators(backend: Any) -> bool:
+    if not hasattr(backend, "get_rng_state") or not backend.device_count():
+        return False
+    return not (hasattr(backend, "_is_in_bad_fork") and backend._is_in_bad_fork())  # a fork cannot use its parent's GPU
+
+
+def _is_initialised(backend: Any) -> bool:
+    return not hasattr(backend, "is_initialized") or bool(backend.is_initialized())  # MPS is always ready
+
+
+def _device_states(backend: Any) -> list[torch.Tensor]:
+    return [backend.get_rng_state(device) for device in range(backend.device_count())]
+
+
+def _seed_devices(backend: Any, seed: int) -> None:
+    """Seed a backend's devices. One that is not initialised keeps the latest seed until its first use."""
+    if hasattr(backend, "manual_seed_all"):
+        backend.manual_seed_all(seed)
+    else:  # MPS has a single device
+        backend.manual_seed(seed)
+
+
+def seeded_torch(seed: int, purpose: str, *, round_: int = 0, partition: int = 0) -> AbstractContextManager[None]:
+    """Temporarily seed torch's global generators, used by weight initialisation and dropout; arguments as for `generator`."""
+    return forked_torch(_torch_seed(seed, purpose, round_, partition))
 
 
 @contextmanager
@@ -170,7 +231,7 @@ def seed_globals(seed: int, purpose: str, *, round_: int = 0, partition: int = 0
 
 @contextmanager
 def seeded_globals(seed: int, purpose: str, *, round_: int = 0, partition: int = 0) -> Iterator[None]:
-    """Temporarily seed the global generators of Python, NumPy and torch's CPU; arguments as for `generator`."""
+    """Temporarily seed the global generators of Python, NumPy and torch; arguments as for `generator`."""
     before = np.random.get_state()  # noqa: NPY002
     np.random.seed(_torch_seed(seed, purpose, round_, partition) % 2**32)  # noqa: NPY002
     try:
@@ -194,7 +255,7 @@ def isolated_globals(occasion: str) -> Iterator[None]:
         restore.callback(np.random.set_state, np.random.get_state(legacy=False))  # noqa: NPY002
         np.random.seed(_hashed_seed(occasion, np.random.bytes(32)) % 2**32)  # noqa: NPY002
         if torch_is_loaded():
-            _isolate_torch(occasion, restore)
+            restore.enter_context(forked_torch(_hashed_seed(occasion, _next_torch_draws())))
         else:
             restore.callback(_reseed_torch_if_loaded)
         yield
@@ -204,23 +265,11 @@ def _hashed_seed(occasion: str, draws: bytes) -> int:
     return int(hashlib.blake2b(draws + occasion.encode(), digest_size=7).hexdigest(), 16)
 
 
-def _isolate_torch(occasion: str, restore: ExitStack) -> None:
-    """Seed torch for an occasion until ``restore`` closes. That includes the GPUs, which `torch.manual_seed` also seeds."""
-    app_seed = torch.initial_seed()
-    restore.callback(torch.set_rng_state, torch.get_rng_state())
-    seed = _hashed_seed(occasion, torch.randint(2**62, (4,), device="cpu").numpy().tobytes())
-    torch.default_generator.manual_seed(seed)
-    for backend in (torch.cuda, torch.xpu):
-        if backend.is_initialized():
-            for device in range(backend.device_count()):
-                restore.callback(backend.set_rng_state, backend.get_rng_state(device), device)
-            backend.manual_seed_all(seed)
-        elif backend.device_count():  # reading a state would open the GPU, but it has drawn nothing since the app's seed
-            restore.callback(backend.manual_seed_all, app_seed)
-            backend.manual_seed_all(seed)
-    if torch.backends.mps.is_available():
-        restore.callback(torch.mps.set_rng_state, torch.mps.get_rng_state())
-        torch.mps.manual_seed(seed)
+def _next_torch_draws() -> bytes:
+    """Return the next numbers of torch's CPU generator, without advancing it."""
+    twin = torch.Generator()
+    twin.set_state(torch.get_rng_state())
+    return torch.randint(2**62, (4,), generator=twin, device="cpu").numpy().tobytes()
 
 
 def _reseed_torch_if_loaded() -> None:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 
-import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp.typing import ClientAppCallable
 from torch import Tensor
@@ -19,7 +19,7 @@ from flwr_robustcomp.compressors.coding.values import is_finite
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, addressed
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
-from flwr_robustcomp.randomness import generator, global_random_state, set_global_random_state
+from flwr_robustcomp.randomness import forked_torch, generator, global_random_state, set_global_random_state, torch_random_state
 
 __all__ = ["FULL_BATCH", "PAGE", "wants_full_batch"]
 
@@ -58,9 +58,9 @@ class PAGE(TrainingMod):
     key : str, optional
         As for `CompressionMod`.
     rewind : bool, optional
-        True rewinds the global generators of Python, NumPy and torch's CPU before the second call. Never set it where training
-        or an inner mod adds privacy noise, as Opacus and ``LocalDpMod`` do: the noise would cancel. False and None do not
-        rewind; None warns if training draws from these generators.
+        True rewinds the global generators of Python, NumPy and torch, on every device, before the second call. Never set it
+        where training or an inner mod adds privacy noise, as Opacus and ``LocalDpMod`` do: the noise would cancel. False and
+        None do not rewind; None warns if training draws from these generators.
 
     Raises
     ------
@@ -123,23 +123,17 @@ class PAGE(TrainingMod):
         last = context.state.get(_MODEL)
         if not isinstance(last, ArrayRecord) or not _fits(last, message) or self._is_full(message, context):
             return super().train(_asking_for_all(message), context, call_next)
-        draws, torch_draws = global_random_state(), torch.get_rng_state()
-        answer = self.ask(message, context, call_next)
+        with _rewound() if self.rewind else nullcontext():
+            answer = self.ask(message, context, call_next)
         if answer.has_error():
             return answer
         now = self.exchange(message, answer)
         kept = _ESTIMATE.load(context.state, now.layout.dim, now.layout.working_dtype)
         if kept is None:  # stored by an app with other uncompressed arrays
             return super().train(_asking_for_all(message), context, call_next)
-        if self.rewind:
-            set_global_random_state(draws)
-            torch.set_rng_state(torch_draws)
-        elif self.rewind is None and not self._warned:
-            self._warned = draws != global_random_state() or not torch.equal(torch_draws, torch.get_rng_state())
-            if self._warned:
-                LOG.warning(_OTHER_MINIBATCH)
         earlier = addressed(RecordDict({**message.content, now.received: ArrayRecord(dict(in_memory(last)))}), message.metadata)
-        answer = self.ask(earlier, context, call_next)
+        with self._warning_of_draws():  # around the second call, because the first may have initialised a GPU
+            answer = self.ask(earlier, context, call_next)
         if answer.has_error():
             return answer
         before = self.exchange(earlier, answer)
@@ -153,6 +147,18 @@ class PAGE(TrainingMod):
     def rewrite(self, exchange: Exchange, context: Context) -> None:
         """Store the reply's full-batch gradient as the node's new gradient estimate, and leave the reply unchanged."""
         _keep(dense_update(exchange.layout, exchange.model, exchange.arrays, self.reply)[0], exchange, context)
+
+    @contextmanager
+    def _warning_of_draws(self) -> Iterator[None]:
+        """Warn, once and only if ``rewind`` is unset, if the block moves a global generator."""
+        if self.rewind is not None or self._warned:
+            yield
+            return
+        before = (global_random_state(), torch_random_state())
+        yield
+        self._warned = before != (global_random_state(), torch_random_state())
+        if self._warned:
+            LOG.warning(_OTHER_MINIBATCH)
 
     def _is_full(self, message: Message, context: Context) -> bool:
         """Whether this round uses the full batch: a random draw seeded by the round number, or True if that is unknown."""
@@ -173,6 +179,15 @@ def wants_full_batch(message: Message) -> bool:
     ...     batch_size = 10_000 if wants_full_batch(message) else 32
     """
     return any(record.get(FULL_BATCH) is True for record in message.content.config_records.values())
+
+
+@contextmanager
+def _rewound() -> Iterator[None]:
+    """Set the global generators back afterwards, so that the next call draws the same numbers."""
+    state = global_random_state()
+    with forked_torch():
+        yield
+    set_global_random_state(state)
 
 
 def _asking_for_all(message: Message) -> Message:
