@@ -155,20 +155,48 @@ class FewWeights(UpdateAttack):
 
 
 def collected_gradients(train: Callable[[], object]) -> list[tuple[Tensor, Tensor]]:
-    """Run ``train`` with its optimiser steps suppressed; return each parameter with the sum of its gradients."""
+    """Run ``train`` with its optimiser steps suppressed; return each parameter with the sum of its unscaled gradients.
+
+    Steps whose gradients have overflowed are left out, as under `torch.amp.GradScaler`.
+    """
     sums: dict[Tensor, Tensor] = {}
     thread = threading.get_ident()
 
     def collect(optimiser: torch.optim.Optimizer, *_: object) -> None:
-        for group in optimiser.param_groups if threading.get_ident() == thread else ():  # the hook is process-wide
-            for parameter in group["params"]:
-                if parameter.grad is not None:
-                    gradient, parameter.grad = parameter.grad.detach().to_dense().cpu(), None
-                    sums[parameter] = sums[parameter] + gradient if parameter in sums else gradient
+        if threading.get_ident() != thread:  # the hook is process-wide
+            return
+        for parameter, gradient in _unscaled(_take_gradients(optimiser), optimiser).items():
+            sums[parameter] = sums[parameter] + gradient if parameter in sums else gradient
 
     with register_optimizer_step_pre_hook(collect):
         train()
     return [(parameter.detach().cpu().clone(), gradient) for parameter, gradient in sums.items()]
+
+
+def _take_gradients(optimiser: torch.optim.Optimizer) -> dict[Tensor, Tensor]:
+    """Move the gradients of an optimiser's parameters to the CPU, so that its step changes nothing."""
+    gradients = {}
+    for group in optimiser.param_groups:
+        for parameter in group["params"]:
+            if parameter.grad is not None:
+                gradient = parameter.grad.detach().to_dense().cpu()
+                gradients[parameter] = gradient.float() if gradient.dtype == torch.float16 else gradient  # sums would overflow
+                parameter.grad = None
+    return gradients
+
+
+def _unscaled(gradients: dict[Tensor, Tensor], optimiser: torch.optim.Optimizer) -> dict[Tensor, Tensor]:
+    """Divide a step's gradients by the loss scale; return none after an overflow.
+
+    A scaler does both before a plain optimiser's step. It leaves them to a fused one, on which it sets ``found_inf`` and
+    ``grad_scale``.
+    """
+    if getattr(optimiser, "found_inf", False) or not all(gradient.isfinite().all() for gradient in gradients.values()):
+        return {}
+    scale = getattr(optimiser, "grad_scale", None)
+    if scale is None:
+        return gradients
+    return {parameter: gradient / float(scale) for parameter, gradient in gradients.items()}
 
 
 def gradients_by_name(gradients: Sequence[tuple[Tensor, Tensor]], model: Mapping[str, Tensor]) -> dict[str, Tensor]:
