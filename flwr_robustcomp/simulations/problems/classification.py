@@ -20,7 +20,7 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.randomness import generator, seeded_torch
 from flwr_robustcomp.simulations.problems.base import Relabel, root_sample, stamped
 from flwr_robustcomp.simulations.problems.images import Split
-from flwr_robustcomp.simulations.problems.models import MODELS, ModelSpec, make_model
+from flwr_robustcomp.simulations.problems.models import MODELS, ModelSpec, device_of, make_model
 from flwr_robustcomp.simulations.problems.partition import PartitionSpec, partition
 from flwr_robustcomp.simulations.problems.sites import Sites, load_sites
 from flwr_robustcomp.simulations.problems.sources import SOURCES, load_images
@@ -74,7 +74,7 @@ class Classification:
     eval_examples : int, optional
         The size of the fixed training and test subsets for evaluation; by default all images are used.
     device : str
-        A torch device, or "auto" for a GPU if there is one.
+        A torch device, or "auto" for the GPU that holds the network already, or else CUDA if it is available.
 
     Notes
     -----
@@ -148,7 +148,7 @@ class Classification:
         require(optimizer == "sgd" or training == "local", "problem.optimizer", optimizer, 'given with training = "local" only')
         order: Literal["newton", "cubic"] = "newton" if training == "newton" else "cubic"
         self._step = SecondOrderStep(order=order, damping=damping, smoothness=smoothness, products=products)
-        self._device = _device(device)
+        chosen_device = None if device == "auto" else _device(device)
         self._seed = seed
         sites = _sites(data, data_dir, seed, label, site, features)
         self._images = load_images(data, data_dir) if sites is None else sites.examples
@@ -165,11 +165,12 @@ class Classification:
                 f"problem.model {model!r} needs images, got rows of {self._images.shape[2]} values, whose shape is ambiguous: "
                 "save them as (n, height, width, channels)"
             )
-        module = make_model(network, self._images.shape, self._images.classes, seed)
+        module = make_model(network, self._images.shape, self._images.classes, seed, chosen_device)
         if weights is not None:
             load_saved(module, weights)
-        self._initial = {name: tensor.detach().clone() for name, tensor in state_of(module).items()}
-        self._module = module.to(self._device)
+        self._initial = {name: tensor.detach().to("cpu", copy=True) for name, tensor in state_of(module).items()}
+        self._module = module
+        self._device = device_of(module)
         self._buffers = frozenset(name for name, _ in module.named_buffers() if name in self._initial)
         self._unsaved = {name: own.clone() for name, own in module.named_buffers() if name not in self._initial}
         self._frozen = {name: self._initial[name] for name, own in module.named_parameters() if not own.requires_grad}
@@ -374,8 +375,6 @@ def _some(split: Split, count: int | None, rng: np.random.Generator) -> Split:
 
 
 def _device(name: str) -> torch.device:
-    if name == "auto":
-        return torch.device("cuda" if torch.cuda.is_available() else "cpu")
     try:
         device = torch.device(name)
         torch.zeros(1, device=device)

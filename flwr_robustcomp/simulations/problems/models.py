@@ -11,12 +11,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from flwr_robustcomp._internal.device import on_cpu
 from flwr_robustcomp._internal.logits import logits_of
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import seeded_torch
 from flwr_robustcomp.simulations.problems.limits import MAX_PARAMETERS, check_size
 
-__all__ = ["MODELS", "ModelSpec", "ResidualBlock", "make_model", "resnet"]
+__all__ = ["MODELS", "ModelSpec", "ResidualBlock", "device_of", "make_model", "resnet"]
 
 
 class ResidualBlock(nn.Module):
@@ -93,8 +94,12 @@ class ModelSpec:
             require(1 <= value <= limit, f"problem.{name}", value, f"at least 1 and at most {limit:,}")
 
 
-def make_model(spec: ModelSpec, shape: tuple[int, int, int], classes: int, seed: int) -> nn.Module:
-    """Build a network with initial weights from ``seed``, leaving torch's global generator unchanged.
+def make_model(
+    spec: ModelSpec, shape: tuple[int, int, int], classes: int, seed: int, device: torch.device | None = None
+) -> nn.Module:
+    """Build a network with initial weights from ``seed``, leaving torch's global generators unchanged.
+
+    It is moved to ``device``. Without one, a network on a GPU stays there, and any other goes to CUDA if that is available.
 
     Raises
     ------
@@ -106,10 +111,16 @@ def make_model(spec: ModelSpec, shape: tuple[int, int, int], classes: int, seed:
             count = sum(parameter.numel() for parameter in MODELS[spec.name](spec, shape, classes).parameters())
         check_size(f"problem.model = {spec.name!r}", count, MAX_PARAMETERS, "parameters")
     with seeded_torch(seed, "weights"), _within_memory(spec.name):
-        module = MODELS[spec.name](spec, shape, classes) if spec.name in MODELS else _imported(spec.name)
+        if spec.name in MODELS:
+            with on_cpu():  # so that the weights are the same with or without a GPU
+                module = MODELS[spec.name](spec, shape, classes)
+        else:
+            module = _imported(spec.name)
+        if device is None:
+            device = _automatic_device(module)
         try:
             with torch.no_grad():
-                output = module.eval()(torch.zeros(2, *shape, device="cpu"))
+                output = module.to(device).eval()(torch.zeros(2, *shape, device=device))
         except (RuntimeError, TypeError, ValueError) as error:
             if _lacks_memory(error):
                 raise
@@ -121,6 +132,18 @@ def make_model(spec: ModelSpec, shape: tuple[int, int, int], classes: int, seed:
         if isinstance(layer, nn.modules.batchnorm._BatchNorm):
             _LoneExample(layer)
     return module
+
+
+def device_of(module: nn.Module) -> torch.device:
+    """Return the device of a network's first parameter; the CPU if it has none."""
+    return next((parameter.device for parameter in module.parameters()), torch.device("cpu"))
+
+
+def _automatic_device(module: nn.Module) -> torch.device:
+    device = device_of(module)
+    if device.type in ("cpu", "meta"):  # weights on "meta" have no values, and moving them raises
+        return torch.device("cuda" if torch.cuda.is_available() else "cpu")
+    return device
 
 
 class _LoneExample:
