@@ -1,7 +1,8 @@
 """Keeps tensors on the CPU, whatever default device an app has set.
 
 This package names the device of every tensor that it creates, and a test holds that. So it need not change the default, which
-an app's callbacks rely on. `on_cpu` is for code that names no device but must compute on the CPU, such as ByzFL's rules.
+an app's callbacks rely on. `on_cpu` is for code that names no device but must compute on the CPU, such as ByzFL's rules
+or a user's compressor on a node.
 """
 
 from __future__ import annotations

@@ -127,8 +127,9 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
     if not refers and HELD not in context.state:
         initial_arrays.warn_if_unused(context)
     try:
+        content = _resolved(message.content, context) if refers else message.content  # may call the app's function
         with on_cpu():
-            received = receive(_resolved(message.content, context) if refers else message.content, context.state)
+            received = receive(content, context.state)
     except initial_arrays.Lacking as error:
         return _ask_again(message, _held_version(context.state), error, lacks=error.digests)
     except Unreadable as error:
