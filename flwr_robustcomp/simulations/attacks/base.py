@@ -145,7 +145,7 @@ class Seen:
     total_size: float = 0.0
     array_sizes: tuple[int, ...] = ()
     oracle: Oracle | None = None
-    sketch: Callable[[Tensor], Tensor] = field(default=Tensor.detach, kw_only=True)
+    sketch: Callable[[Tensor], Tensor] = field(default=torch.detach, kw_only=True)
 
     @property
     def m(self) -> int:
