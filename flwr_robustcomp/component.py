@@ -9,12 +9,14 @@ import re
 import types
 import typing
 from collections.abc import Callable, Collection, Mapping
+from contextlib import nullcontext
 from typing import Any, TypeVar
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError, model_validator
 
 from flwr_robustcomp._internal.lazy import Registry
 from flwr_robustcomp._internal.signatures import annotations_of, signature_of, type_hints
+from flwr_robustcomp.construction import constructing
 from flwr_robustcomp.errors import ConfigurationError, MissingParameterError, UnknownKeyError, did_you_mean
 
 __all__ = [
@@ -142,7 +144,9 @@ def build(
             wanted = " or ".join(dict.fromkeys(_allowed(item) for item in error.errors()))
             raise ConfigurationError(f"{field}.{name} must be {wanted}, got {value!r}") from error
     try:
-        return factory(*args, **given, **params)
+        # `object` admits a scenario's problem, whose data may come from the global generators, and whose noise is no secret.
+        with nullcontext() if base is object else constructing(factory):
+            return factory(*args, **given, **params)
     except MissingParameterError as error:
         raise ConfigurationError(error.in_toml(field, component.name)) from error
     except ConfigurationError as error:

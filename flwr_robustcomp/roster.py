@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp._internal.user_files import parse_toml, user_path
+from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable, require, require_one_of
 
 __all__ = ["PARTITION", "Roster", "RosterSource", "Site", "fingerprint", "is_inline", "load_roster", "node_key", "quoted"]
@@ -122,7 +123,7 @@ class Roster:
         for node, aliases in (known_as or {}).items():
             if entries := [key for key in aliases if key in self.sites and bearers[key] == 1]:
                 keys[node] = entries[0]
-        return replace(self, keys=keys)
+        return replaced(self, keys=keys)
 
     def inline(self) -> str:
         """Return the entries as a TOML inline table, which `load_roster` reads."""

@@ -15,7 +15,7 @@ PACKAGE = Path(flwr_robustcomp.__file__).parent
 FILES = sorted(path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*.py"))
 
 PUBLIC_FLOWER = ("flwr.app", "flwr.clientapp", "flwr.serverapp")
-FREE_OF_FLOWER = ("compressors/", "theory/", "packing/", "randomness.py", "errors.py")
+FREE_OF_FLOWER = ("compressors/", "theory/", "packing/", "construction.py", "randomness.py", "errors.py")
 
 RANDOM_MODULES = ("random", "np.random", "numpy.random", "torch.random", "secrets")
 GENERATORS = {
@@ -127,6 +127,7 @@ def test_mathematics_does_not_import_flwr() -> None:
                 "_internal",
                 "component",
                 "compressors",
+                "construction",
                 "errors",
                 "kernels",
                 "packing",

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from flwr_robustcomp._compat.deprecation import Alias, Class, warn, with_members
+from flwr_robustcomp.construction import replaced
 
 __all__ = [
     "adapt_underscored",
@@ -39,7 +40,7 @@ def _row_by_row(self: Any, x: Any, rngs: Sequence[Any]) -> list[Any]:
 
 def _of_packing(name: str) -> Alias:
     def assign(owner: Any, value: object) -> None:
-        owner.packing = dataclasses.replace(owner.packing, **{name: value})
+        owner.packing = replaced(owner.packing, **{name: value})
 
     return Alias(f"packing.{name}", lambda owner: getattr(owner.packing, name), assign)
 
@@ -128,10 +129,10 @@ def reads_unbucketed(*helpers: str) -> Callable[[Class], Class]:
 def _writer_of(self: Any, scalars: Sequence[float]) -> Any:
     if scalars[0] == self._word:
         return self
-    unbucketed = dataclasses.replace(self, bucket=None)
-    writers = [unbucketed, dataclasses.replace(unbucketed, contraction=True)]
+    unbucketed = replaced(self, bucket=None)
+    writers = [unbucketed, replaced(unbucketed, contraction=True)]
     if getattr(self, "levels", None) == 32:
-        writers += [dataclasses.replace(writer, levels=16) for writer in writers]
+        writers += [replaced(writer, levels=16) for writer in writers]
     return next((writer for writer in writers if writer._word == scalars[0]), self)
 
 

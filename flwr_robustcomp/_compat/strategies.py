@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 import inspect
 import pkgutil
@@ -17,6 +16,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._compat.deprecation import Alias, warn, with_members
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.compressors import Compressor
+from flwr_robustcomp.construction import copied
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spans import Span
@@ -119,7 +119,7 @@ def _one_compressor(request: Any) -> Any:
     by_kind = {span.compressor.wants_matrices: span.compressor for span in request.spans}
     if len(by_kind) == 1:
         return request.spans[0].compressor
-    both = copy.copy(by_kind[True])
+    both = copied(by_kind[True])
     vars(both)["vectors"] = by_kind[False]
     return both
 

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from flwr_robustcomp.clients.node import LABEL_RECORD
 from flwr_robustcomp.component import find_subclass
+from flwr_robustcomp.construction import constructed
 from flwr_robustcomp.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ def poison_of(message: Message) -> Poison | None:
     attack = find_subclass(LabelAttack, name)  # type: ignore[type-abstract]
     if attack is None:
         raise ConfigurationError(f"label attack must be a LabelAttack that this app lists as a mod, got {name!r}")
-    return Poison(attack(**params), int(seed), int(partition))  # type: ignore[arg-type]
+    return Poison(constructed(attack, **params), int(seed), int(partition))
 
 
 def training_labels(labels: Tensor, num_classes: int, message: Message, context: Context) -> Tensor:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 import math
 import struct
@@ -21,6 +20,7 @@ from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.ops.products import dense_dots, dense_products, widened
 from flwr_robustcomp.compressors.ops.signs import SignCounts, dense_counts
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, Payload, dtype_name, working_dtype
+from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import WireError, require
 
 if TYPE_CHECKING:
@@ -389,7 +389,7 @@ class Compressor(ABC):
         old = getattr(self, name)
         if old is value or (not isinstance(value, Compressor) and old == value):  # equal compressors may differ in their round
             return self
-        other = copy.copy(self)
+        other = copied(self)
         for cached in [key for key in vars(other) if isinstance(getattr(type(self), key, None), functools.cached_property)]:
             del vars(other)[cached]
         object.__setattr__(other, name, value)

@@ -29,6 +29,7 @@ from flwr_robustcomp.compressors.ops.hadamard import (
 from flwr_robustcomp.compressors.ops.norms import array_norm, magnitudes, squares
 from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots, sign_products
 from flwr_robustcomp.compressors.payload import Payload
+from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import WireError
 
 if TYPE_CHECKING:
@@ -105,7 +106,7 @@ class Drive(ScaledBlocks):
 
     def with_scale(self, *, unbiased: bool) -> Drive:
         """Return this compressor with ``unbiased_scale`` set to ``unbiased``, keeping its round."""
-        return self if unbiased == self.unbiased_scale else replace(self, unbiased_scale=unbiased).for_round(self.round_)
+        return self if unbiased == self.unbiased_scale else replaced(self, unbiased_scale=unbiased).for_round(self.round_)
 
     @property
     def projects(self) -> bool:  # type: ignore[override]

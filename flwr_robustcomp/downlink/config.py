@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 from flwr_robustcomp import compressors
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors import Arraywise, Compressor
+from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import require
 
 __all__ = [
@@ -177,7 +178,7 @@ class Downlink:
     def sparing(self, patterns: Sequence[str]) -> Downlink:
         """Return a copy that also sends arrays matching ``patterns`` exactly. An empty ``uncompressed`` opts out of this."""
         added = [pattern for pattern in patterns if pattern not in self.uncompressed]
-        return replace(self, uncompressed=(*self.uncompressed, *added)) if added and self.uncompressed else self
+        return replaced(self, uncompressed=(*self.uncompressed, *added)) if added and self.uncompressed else self
 
     @property
     def negotiates(self) -> bool:

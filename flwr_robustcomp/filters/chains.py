@@ -6,10 +6,11 @@ import itertools
 import math
 import operator
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import numpy as np
 
+from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters.base import Filter, trim_of
 from flwr_robustcomp.filters.selection import selection
@@ -105,7 +106,7 @@ def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool], 
             if not yields:
                 raise ConfigurationError(needs[len(applied)])
             trim = next((t for t in range(trim, 0, -1) if stage.least(t) <= left), 0)
-            stage = replace(stage, trim=trim and trim + taken)
+            stage = replaced(stage, trim=trim and trim + taken)
         applied.append(stage)
         step = (stage._lean_combine if lean else stage.combine)(vectors, trim) if stage.least(trim) <= left else np.eye(left)
         if np.ndim(step) != 2 or np.shape(step)[1] != left:
@@ -152,7 +153,7 @@ def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = No
         )  # earlier drops reduce the trim and the inputs equally
         if isinstance(stage.trim, float) if shares is None else shares[i]:
             trim = next((t for t in range(trim, 0, -1) if stage.least(t) <= room), 0)
-        result.append(replace(stage, trim=trim))
+        result.append(replaced(stage, trim=trim))
         kept = stage.left(left, max(0, trim - spent) if stage.shares else trim)
         spent += left - kept if stage.spends else 0
         left = kept

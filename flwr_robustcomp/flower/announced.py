@@ -17,7 +17,6 @@ the replies. No node has a part in that trial, so none can switch the limits off
 from __future__ import annotations
 
 import contextlib
-import copy
 import json
 import math
 import threading
@@ -29,6 +28,7 @@ from weakref import WeakValueDictionary
 from flwr.app import Array, Error, Message, Metadata, RecordDict
 from flwr.serverapp import Grid
 
+from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import in_words
 from flwr_robustcomp.flower import LOG, SERVER_NODE_ID, error_reply, reply_to, warn_renamed
 from flwr_robustcomp.flower.grids import grids_in, is_in_memory, is_simulated
@@ -262,7 +262,7 @@ def _client(grid: Grid) -> Any:
 
 def _announcements(grid: Grid, client: Any, ids: list[str]) -> list[Any]:
     """Ask ``client`` which replies to these requests are ready. A copy of the Grid builds the query, whose form varies."""
-    asking, question = copy.copy(grid), _Question(client)
+    asking, question = copied(grid), _Question(client)
     vars(asking).update(dict.fromkeys(_CLIENTS, question))
     list(asking.pull_messages(ids))
     return list(question.answer.messages_list)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections import ChainMap
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, Self, cast, get_args
 
 from flwr_robustcomp import compressors
@@ -17,6 +17,7 @@ from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Arraywise, ByShape
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.base import Composed
 from flwr_robustcomp.compressors.choice import is_matrix
+from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED, Layout, checked_patterns, shared_layout
 from flwr_robustcomp.packing.spans import Span
@@ -115,7 +116,7 @@ class Packing:
         if is_instance(compressor, "LowRank"):
             low_rank = cast("compressors.LowRank", compressor)
             if low_rank.vectors is not None:
-                return ByShape(replace(low_rank, vectors=None), low_rank.vectors)
+                return ByShape(replaced(low_rank, vectors=None), low_rank.vectors)
         if isinstance(compressor, Compressor) and compressor.wants_matrices:
             return ByShape(matrices=compressor)
         return compressor
@@ -144,7 +145,7 @@ class Packing:
             return None
         if compressor.unbiased_scale or not compressor.rotate:
             return None
-        return replace(self, compressor=compressor.with_scale(unbiased=True))
+        return replaced(self, compressor=compressor.with_scale(unbiased=True))
 
     @property
     def may_be_unbiased(self) -> bool:
@@ -155,7 +156,7 @@ class Packing:
     def fallback(self) -> Packing:
         """A copy with `Drive` in place of `Arraywise`, for servers that lack `Arraywise`; ``self`` for other compressors."""
         if isinstance(self.compressor, Arraywise):
-            return replace(self, compressor=compressors.Drive())
+            return replaced(self, compressor=compressors.Drive())
         return self
 
     @property
@@ -167,19 +168,19 @@ class Packing:
         """Return a copy whose `Arraywise` folds so many times; ``self`` for other compressors, which cannot."""
         if folds == self.folds or not isinstance(self.compressor, Arraywise):
             return self
-        return replace(self, compressor=self.compressor.folded(folds))
+        return replaced(self, compressor=self.compressor.folded(folds))
 
     def with_bits(self, bits: int | None) -> Packing:
         """Return a copy whose `Arraywise` sends so many bits; ``self`` for None, and for other compressors."""
         if bits is None or not isinstance(self.compressor, Arraywise) or bits == self.compressor.bits:
             return self
-        return replace(self, compressor=self.compressor.with_bits(bits))
+        return replaced(self, compressor=self.compressor.with_bits(bits))
 
     def for_offer(self, subspace: Subspace) -> Packing:
         """Return a copy whose `Arraywise` folds as a server asks; ``self`` for other compressors, which cannot."""
         if subspace.folds == self.folds == 1 or not isinstance(self.compressor, Arraywise):
             return self
-        return replace(self, compressor=self.compressor.for_offer(subspace))
+        return replaced(self, compressor=self.compressor.for_offer(subspace))
 
     @property
     def adaptive(self) -> bool:

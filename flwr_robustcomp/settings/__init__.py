@@ -13,13 +13,13 @@ the client lists a mod that reads the same table, ``ClientApp(mods=[configured_m
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any, Self
 
 from pydantic import model_validator
 
 from flwr_robustcomp.clients.mods.configured import TABLE, ClientSettings, configured_mod
 from flwr_robustcomp.component import Component, build, parameters_of
+from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.downlink import DOWNLINKS, Downlink
 from flwr_robustcomp.downlink.config import negotiated_replica
 from flwr_robustcomp.errors import ConfigurationError, require
@@ -181,7 +181,7 @@ class Settings(ClientSettings):
             return downlink
         if self.bits == "auto" or self.bits < 1:  # it folds with the uplink
             return downlink
-        return replace(downlink, replica=negotiated_replica(bits=int(self.bits)).rungs)
+        return replaced(downlink, replica=negotiated_replica(bits=int(self.bits)).rungs)
 
     def make_policy(self) -> Policy:
         """Build the `Policy`: the quorum, and the quarantine of nodes whose replies are rejected."""

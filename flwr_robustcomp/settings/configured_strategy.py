@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 import inspect
 from collections.abc import Mapping
@@ -13,6 +12,7 @@ from flwr.serverapp.strategy import FedAvg, Strategy
 
 from flwr_robustcomp import strategies
 from flwr_robustcomp.component import Component
+from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, OldApiStrategy
 from flwr_robustcomp.protocol.old_api_records import numbers_of
@@ -228,7 +228,8 @@ def _settings_override(stock: Any, settings: Settings, options: Mapping[str, Any
         return True
     if not (_is_plain(stock, _MEANS) and is_optimiser(stock)):
         return False
-    factory = find_strategy(f"{TABLE}.strategy", settings.strategy.name)
+    with settings._isolated(settings.strategy):
+        factory = find_strategy(f"{TABLE}.strategy", settings.strategy.name)
     takes_optimiser = isinstance(factory, type) and issubclass(factory, RobustCompressed)
     if takes_optimiser and settings.step is None and "step" not in options:
         return False
@@ -266,7 +267,7 @@ def _voiding_privacy(strategy: Any, settings: Settings, options: Mapping[str, An
 
 def _with_options(stock: Any, options: Mapping[str, Any]) -> Any:
     """Copy a Flower strategy and set ``options`` as its attributes; an old-API strategy gets them under their old names."""
-    other = copy.copy(stock)
+    other = copied(stock)
     for name, value in options.items():
         if name in _METRICS and value is None:
             vars(other)[name] = median_metrics

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import functools
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -20,6 +19,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._compat.strategies import adapt_aggregate_train, own_ending, strategy_aliases
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.compressors import Choice, Compressor
+from flwr_robustcomp.construction import copied
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
 from flwr_robustcomp.filters.base import trim_of
@@ -386,7 +386,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def with_trim(self, trim: int) -> Self:
         """Return a shallow copy that expects ``trim`` Byzantine nodes: for checking node counts, not for running rounds."""
-        other = copy.copy(self)
+        other = copied(self)
         other.trim = trim
         return other
 

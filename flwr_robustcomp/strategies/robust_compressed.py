@@ -20,6 +20,7 @@ from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.compressors.by_array import has_ranges
 from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.compressors.payload import Adversary
+from flwr_robustcomp.construction import constructed, replaced
 from flwr_robustcomp.errors import require, require_one_of
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix
 from flwr_robustcomp.filters.base import check_trim, trim_of
@@ -202,7 +203,7 @@ class RobustCompressed(CompressedStrategy):
         self._connected: list[int] = []
 
         if not isinstance(rule, Rule):
-            rule = resolve("rule", RULES, rule, base=Rule)()
+            rule = constructed(resolve("rule", RULES, rule, base=Rule))
         self._chain = StageChain(trim, strict, rule, sketch, stages).built(self._facts(), filters, weighting, length_screen)
         checked_root(root, self.filters, self._chain.root_stage)
         self.memory = checked_memory(memory, self.filters)
@@ -280,8 +281,8 @@ class RobustCompressed(CompressedStrategy):
     def with_trim(self, trim: int) -> Self:
         """Return a copy in which the strategy, its filters and its stages all expect ``trim`` Byzantine nodes."""
         other = super().with_trim(trim)
-        other.filters = tuple(replace(stage, trim=trim) for stage in self.filters)
-        other.defence_stages = tuple(replace(stage, trim=trim) for stage in self.defence_stages)
+        other.filters = tuple(replaced(stage, trim=trim) for stage in self.filters)
+        other.defence_stages = tuple(replaced(stage, trim=trim) for stage in self.defence_stages)
         return other
 
     def norm_bound(self, nodes: int) -> float:

@@ -18,6 +18,7 @@ from flwr_robustcomp._internal.lazy import is_instance, torch
 from flwr_robustcomp.component import find_subclass
 from flwr_robustcomp.compressors import COMPRESSORS, Arraywise, Compressor, Identity, Payload, dtype_name
 from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.construction import constructing
 from flwr_robustcomp.errors import ConfigurationError, WireError
 
 __all__ = [
@@ -267,7 +268,8 @@ def compressor_of(array: Array) -> Compressor:
         raise WireError(f"data must be at least {header_size} bytes, got {len(array.data)}")
     scalars = struct.unpack_from(header, array.data)
     try:
-        return outer.from_payload(scalars, array.data[header_size:], inner)
+        with constructing(outer, *inner):
+            return outer.from_payload(scalars, array.data[header_size:], inner)
     except ConfigurationError as error:
         raise WireError(f"the header of {array.stype[:64]!r} is not one that it can have: {error}") from error
 

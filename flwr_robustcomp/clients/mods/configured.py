@@ -8,7 +8,7 @@ import functools
 import json
 import re
 from collections.abc import Collection, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from typing import Any, Literal, Self
 
 from flwr.app import Context, Message
@@ -20,10 +20,10 @@ from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.component import Component, one_line, unflatten
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.compressors.arraywise import Arraywise, check_bits
+from flwr_robustcomp.construction import constructing
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
 from flwr_robustcomp.packing import Granularity, Packing, build_compressor, component_name, reported_norm, with_own_compressor
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
-from flwr_robustcomp.randomness import isolated_globals
 
 __all__ = ["TABLE", "ClientSettings", "configured_mod"]
 
@@ -113,9 +113,7 @@ class ClientSettings(BaseModel):
     @staticmethod
     def _isolated(component: Component) -> AbstractContextManager[None]:
         """Protect the global generators if a component may hold an import path, whose module or constructor could seed them."""
-        if re.search(r"\w:\w", str(component.model_dump())):
-            return isolated_globals(f"building {component.name}")
-        return nullcontext()
+        return constructing(*re.findall(r"\w+:\w+", str(component.model_dump())))
 
     def make_compressor(self) -> Compressor | Choice:
         """Build the uplink compressor."""

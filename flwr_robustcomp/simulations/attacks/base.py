@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from flwr_robustcomp._internal.logits import logits_of
+from flwr_robustcomp.construction import ANY_CLASS, constructing
 from flwr_robustcomp.errors import ConfigurationError, require
 
 __all__ = ["AttackerData", "Collusion", "Model", "Oracle", "Seen", "Tried", "crafted", "oracle_of"]
@@ -49,7 +50,8 @@ class AttackerData:
         cross-entropy, or without that scaling, spends its effort on the model's confidence, and costs far less accuracy.
         For a ``backdoor``, whose examples must already be marked, the loss is the cross-entropy.
         """
-        network = copy.deepcopy(module).eval()
+        with constructing(ANY_CLASS):
+            network = copy.deepcopy(module).eval()
 
         def loss(model: Model) -> Tensor:
             unknown = network.load_state_dict(model, strict=False).unexpected_keys  # a model may lack frozen and tied arrays

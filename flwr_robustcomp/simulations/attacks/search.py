@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.component import resolve
+from flwr_robustcomp.construction import constructed
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix, Vectors, chain
 from flwr_robustcomp.simulations.attacks.base import Collusion, Seen
@@ -147,7 +148,7 @@ def _filters(filters: str, trim: int) -> list[Filter]:
     made = []
     for name in filters.split("+"):
         options = {"factor": LENGTH_SCREEN} if name == "length" else {}
-        made.append(resolve("filters", FILTERS, name, base=Filter)(trim, **options))
+        made.append(constructed(resolve("filters", FILTERS, name, base=Filter), trim, **options))
     return made
 
 

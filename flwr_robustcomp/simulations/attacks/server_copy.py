@@ -14,6 +14,7 @@ from flwr.app import ArrayRecord, Message
 from flwr.serverapp import Grid
 
 from flwr_robustcomp.checkpoints import Checkpointed
+from flwr_robustcomp.construction import ANY_CLASS, constructing
 from flwr_robustcomp.errors import ConfigurationError, in_words
 from flwr_robustcomp.flower import ClientManager, ClientProxy
 from flwr_robustcomp.flower.grids import PassingGrid
@@ -72,8 +73,9 @@ class ServerCopy:
         layers: list[Any] = layers_of(strategy)
         self.name, self._seed = type(layers[-1]).__name__, seed
         try:
-            self._frozen = _Frozen(strategy)
-            self._variables = Variables(self._frozen.code, dimension)
+            with constructing(ANY_CLASS):
+                self._frozen = _Frozen(strategy)
+                self._variables = Variables(self._frozen.code, dimension)
         except Exception as error:
             names = (name for layer in reversed(layers) for name, value in vars(layer).items() if not _copies(value))
             culprit = ".".join(filter(None, (self.name, next(names, None))))
@@ -90,7 +92,8 @@ class ServerCopy:
 
 def _copies(value: object) -> bool:
     try:
-        _Frozen(value)
+        with constructing(ANY_CLASS):
+            _Frozen(value)
     except Exception:  # noqa: BLE001 - the app's own __reduce__ or __getstate__ may raise anything
         return False
     return True

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -13,6 +12,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Identity
+from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import check_trim
 from flwr_robustcomp.flower import LOG
@@ -166,7 +166,7 @@ class Aggregator:
             If half of the vectors or sizes are malformed, for a wrong model or id, or for too few vectors for ``trim``. The
             call then changes nothing.
         """
-        before = copy.copy(self)
+        before = copied(self)
         result = self._advance(vectors, model, sizes, nodes)
         for node, why in self._rejected.items():
             if node not in before._rejected:
@@ -186,7 +186,7 @@ class Aggregator:
         nodes: Iterable[Hashable] | None = None,
     ) -> Any:
         """Return what a call would return, and remember nothing. An adaptive attack tries its vectors with this."""
-        return copy.copy(self)._advance(vectors, model, sizes, nodes)
+        return copied(self)._advance(vectors, model, sizes, nodes)
 
     def _advance(
         self, vectors: Iterable[Arrays], model: Arrays | None, sizes: Iterable[float] | None, nodes: Iterable[Hashable] | None

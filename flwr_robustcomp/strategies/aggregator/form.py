@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import math
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -13,6 +12,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name
+from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing.conversion import COMPLEX, INTEGERS, app_dtype_of, to_floats
 
@@ -96,7 +96,7 @@ class Form:
             return _converted(torch.cat([tensors[name].reshape(-1) for name in self.shapes]), like)
         arrays = {name: _converted(tensors[name], array) for name, array in _arrays_of(like).items()}
         if isinstance(like, dict):
-            state_dict = copy.copy(like)  # with its class, and PyTorch's versions of the modules
+            state_dict = copied(like)  # with its class, and PyTorch's versions of the modules
             state_dict.update(arrays)
             return state_dict
         if isinstance(like, Mapping):

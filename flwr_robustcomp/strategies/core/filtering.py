@@ -12,6 +12,7 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
+from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Filter, Matrix, Vectors
 from flwr_robustcomp.filters.base import trim_of
@@ -154,7 +155,7 @@ def run_filters(filters: Sequence[Filter], vectors: Vectors, budget: Budget, ask
     Otherwise `ConfigurationError` is raised. With fractions, a round may instead continue undefended if ``asked``, the number
     of sampled nodes that did not abstain, is at most three.
     """
-    full, charged = ([replace(stage, trim=budget.left(stage.trim, scarce=s)) for stage in filters] for s in (False, True))
+    full, charged = ([replaced(stage, trim=budget.left(stage.trim, scarce=s)) for stage in filters] for s in (False, True))
     wanted = full if full == charged or _are_enough(len(vectors), full) else charged
     result = walk(wanted, vectors, [True] * len(filters), lean=True)
     if not result.needs:

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from flwr_robustcomp.component import Component, build, resolve
+from flwr_robustcomp.construction import constructed, replaced
 from flwr_robustcomp.errors import UnknownKeyError, did_you_mean, printable, require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.defence.comparison import Comparison
@@ -72,7 +73,7 @@ def _built(field: str, table: Mapping[str, Any]) -> Stage:
     name = parameters.pop("name")
     require(isinstance(name, str), f"{field}.name", name, "a stage's name or import path")
     stage_class = resolve(field, STAGES, name, base=Stage)
-    return _with_parameters(field, name, stage_class(), parameters)  # type: ignore[no-any-return]
+    return _with_parameters(field, name, constructed(stage_class), parameters)  # type: ignore[no-any-return]
 
 
 def _with_parameters(field: str, name: str, part: Any, parameters: Mapping[str, Any]) -> Any:
@@ -87,4 +88,4 @@ def _with_parameters(field: str, name: str, part: Any, parameters: Mapping[str, 
     hidden = [known.name for known in dataclasses.fields(part) if not known.repr]
     set_by_chain = [key for key in hidden if not dataclasses.is_dataclass(getattr(part, key))]
     checked = build(field, {name: type(part)}, Component(name=name, **values), reserved=set_by_chain)
-    return dataclasses.replace(part, **{key: getattr(checked, key) for key in values})
+    return replaced(part, **{key: getattr(checked, key) for key in values})

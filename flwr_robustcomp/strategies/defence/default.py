@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any
 
 from flwr_robustcomp._internal.lazy import Registry
 from flwr_robustcomp._internal.user_files import MAX_NESTING
 from flwr_robustcomp.component import resolve
+from flwr_robustcomp.construction import constructed, replaced
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.filters import FILTERS, Filter
 from flwr_robustcomp.strategies.defence.catch_up import CatchUp
@@ -121,7 +121,7 @@ def _with_comparison(ordered: list[Stage], sketch: int | None) -> list[Stage]:
         return ordered
     position = min(ordered.index(comparison), ordered.index(reader or comparison))
     ordered.remove(comparison)
-    ordered.insert(position, replace(comparison, sketch=comparison.sketch or sketch))
+    ordered.insert(position, replaced(comparison, sketch=comparison.sketch or sketch))
     return ordered
 
 
@@ -163,14 +163,14 @@ def _build_member(member: Filter | Stage | str, trim: int | float) -> Filter | S
         require(isinstance(getattr(member, "name", None), str), "filters", member, "a class with the attribute name")
         if member.trim:
             return member
-        return replace(member, trim=trim)
+        return replaced(member, trim=trim)
     require(isinstance(member, str), "filters", member, "instances of Filter or Stage, or their names")
     require(member.count(":") <= MAX_NESTING, "filters", printable(member, 40), f"nested at most {MAX_NESTING} deep")
     over_time, colon, name = member.partition(":")
     if colon and over_time == "over-time":
         inner = _build_member(name, 0)
         require(isinstance(inner, Filter), "filters", member, "a filter after over-time")
-        return replace(FILTERS[over_time](trim), filter=inner)  # type: ignore[call-arg]
+        return replaced(FILTERS[over_time](trim), filter=inner)
     cls = resolve("filters", ChainMap[str, Any](FILTERS, STAGES), member, base=(Filter, Stage))
-    built: Filter | Stage = cls(trim)
+    built: Filter | Stage = constructed(cls, trim)
     return built

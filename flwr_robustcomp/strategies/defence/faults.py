@@ -10,6 +10,7 @@ from itertools import compress
 from pathlib import Path
 from typing import Any
 
+from flwr_robustcomp.construction import ANY_CLASS, constructing, copied
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.core.round import SkippedRound
@@ -33,7 +34,9 @@ def run_stage(stage: Stage, survivors: Survivors, state: Any) -> tuple[Survivors
     def run_on(kept: Collection[int]) -> tuple[Survivors, Any]:
         rest = survivors.without(set(nodes).difference(kept), stage.name)
         # The others may be honest. A stage that expected fewer attackers could also skip its faulty code.
-        return stage.run(replace(rest, budget=survivors.budget), copy.deepcopy(state))
+        with constructing(ANY_CLASS):
+            untouched_state = copy.deepcopy(state)
+        return stage.run(replace(rest, budget=survivors.budget), untouched_state)
 
     def passes(kept: Collection[int]) -> bool:
         try:
@@ -43,7 +46,7 @@ def run_stage(stage: Stage, survivors: Survivors, state: Any) -> tuple[Survivors
         return True
 
     try:
-        return stage.run(survivors, copy.copy(state))
+        return stage.run(survivors, copied(state))
     except SkippedRound:
         raise
     except Exception as error:

@@ -13,6 +13,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import in_words, printable, where
 from flwr_robustcomp.flower import LOG, private_copy
 from flwr_robustcomp.strategies.core.finish import NextModel
@@ -112,7 +113,7 @@ class Host:
         """Run ``strategy`` from now on."""
         self.strategy = strategy
         if self.private:  # the noise and the accountant count on a fixed number of sampled nodes
-            self._ledger.policy = replace(self._ledger.policy, quarantine_after=None)
+            self._ledger.policy = replaced(self._ledger.policy, quarantine_after=None)
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for pickling, without the arguments of the call in progress, which may hold a Grid."""

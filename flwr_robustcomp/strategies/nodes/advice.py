@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
+from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.roster import Roster, quoted
 from flwr_robustcomp.strategies.finding import ROOT, Finding
 from flwr_robustcomp.strategies.nodes.symptoms import OTHER_INPUTS
@@ -126,5 +127,5 @@ def _trust(nodes: Collection[int], roster: Roster) -> str:
         return _TRUST_IN_ROSTER
     sites = dict(roster.sites)
     for node in sorted(nodes):
-        sites[roster.key(node)] = replace(roster[node], trusted=True)
+        sites[roster.key(node)] = replaced(roster[node], trusted=True)
     return f"put this in the run config: robustcomp.strategy.roster = {quoted(Roster(sites).inline())}"

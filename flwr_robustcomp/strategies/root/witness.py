@@ -15,6 +15,7 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.compressors.coding.masks import Mask
+from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
@@ -149,7 +150,7 @@ class RootWitness(Stage):
     def for_chain(self, chain: Sequence[Stage], context: RunContext) -> Stage:
         """Return the stage with the run's root, and with the chain's limits for its candidate."""
         limits = tuple(stage for stage in chain if stage.is_limit)
-        return replace(self, root=cast("TrustedRoot", context.root), limits=limits)
+        return replaced(self, root=cast("TrustedRoot", context.root), limits=limits)
 
     @np.errstate(over="ignore")  # a ratio of hostile norms may be infinite, and is then clipped
     def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:

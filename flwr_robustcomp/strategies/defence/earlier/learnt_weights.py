@@ -13,6 +13,7 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.compressors.implicit_gram import rough_dots
+from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix, Opposition, Vectors
 from flwr_robustcomp.filters.base import shortening
@@ -94,7 +95,7 @@ class LearntWeights(Stage):
     def for_chain(self, chain: Sequence[Stage], context: RunContext) -> Stage:
         """Return the stage with the run's root and settings."""
         root = cast("TrustedRoot", context.root)
-        return replace(self, root=root, step_size=context.step_size, reads_sizes=context.reads_sizes)
+        return replaced(self, root=root, step_size=context.step_size, reads_sizes=context.reads_sizes)
 
     def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
         """Try the present weights on the root, and revise them. If it fails, run the stages that this one replaces."""
