@@ -59,6 +59,7 @@ def compare_command(
     from flwr_robustcomp.simulations.comparison.compare import compare, load_suite
     from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
     from flwr_robustcomp.simulations.records.provenance import note_start
+    from flwr_robustcomp.simulations.runs.reuse import Reuse
     from flwr_robustcomp.simulations.runs.run import quiet_flower
     from flwr_robustcomp.simulations.runs.sweep import SweepError
 
@@ -77,6 +78,7 @@ def compare_command(
         _say_what_would_run(cells, out)
         return
     names = {cell.scenario.key: f"{name}/{cell.name}" for name, members in cells.items() for cell in members}
+    reuse = Reuse()
     try:
         with quiet_flower(), interruptible(out), tensorboard(board, names) as write, Bar("comparing", total) as bar:
             note_start(out, sys.argv[1:], loaded)
@@ -88,13 +90,15 @@ def compare_command(
                 advance=bar.advance,
                 observe=write,
                 finished=telling(lambda scenario: names[scenario.key], verbose=verbose),
+                reuse=reuse,
             )
     except SweepError as error:
         _print_findings(error.findings)
+        say(*reuse.summary(out))
         raise
     _print_findings(findings)
     report_command = shell_command("robustcomp", "report", out)
-    say("", f"For an HTML report: {report_command}", f"Every round of every run: {out / ROUNDS_FILE}")
+    say("", *reuse.summary(out), f"For an HTML report: {report_command}", f"Every round of every run: {out / ROUNDS_FILE}")
 
 
 def _print_findings(findings: Sequence[Finding]) -> None:
@@ -123,7 +127,10 @@ def _say_what_would_run(cells: Mapping[str, Sequence[SuiteCell]], out: Path) -> 
         runs = {cell.scenario.key: cell.scenario.rounds for cell in members}
         index = RunIndex(out, {cell.scenario.key: cell.scenario for cell in members})
         done = sum(index.is_done(key) for key in runs)
-        say(f"{name}: would run {len(runs) - done} of {len(runs)} runs of {max(runs.values()):,} rounds; {done} are in {out}")
+        line = f"{name}: would run {len(runs) - done} of {len(runs)} runs of {max(runs.values()):,} rounds; {done} are in {out}"
+        if unchecked := sum(index.needs_check(key) for key in runs):
+            line += f", and {unchecked} of those would run too if their first round gives another result"
+        say(line)
 
 
 def _table(finding: Finding, byzantine: int, attack: str) -> Table:

@@ -65,10 +65,11 @@ def run(
     from flwr_robustcomp.simulations.records.caveats import caveats_of
     from flwr_robustcomp.simulations.records.cell_index import check_folder, in_words
     from flwr_robustcomp.simulations.records.cost import COSTS_FILE, Meter
+    from flwr_robustcomp.simulations.records.first_round import Probe
     from flwr_robustcomp.simulations.records.inputs import RunFiles
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.records.resolved import as_checkpointed
-    from flwr_robustcomp.simulations.records.run_index import RunIndex
+    from flwr_robustcomp.simulations.records.run_index import Evidence, RunIndex
     from flwr_robustcomp.simulations.runs.run import Engine, run_scenario
     from flwr_robustcomp.simulations.scenario import Scenario
     from flwr_robustcomp.simulations.scenario.location import located
@@ -99,12 +100,12 @@ def run(
     resumes = checkpoint is not None and (checkpoint / CHECKPOINT_FILE).exists() and config.key in index.lines
     enter = index.resume if resumes else index.begin
     if not resumes:  # the index must go on describing the checkpoint
-        index.restore()
+        index.restore(runs)
     stays_current = index.is_current(config.key)  # so the folder stays as it is until this run has finished
     if not stays_current:
         enter(runs)
     files = RunFiles(config)
-    observed = engine == "inprocess"
+    probe = Probe()
     earlier_inputs = files.present(index.lines[config.key].inputs or ()) if resumes else {}
     with (
         interruptible(out),
@@ -125,7 +126,7 @@ def run(
             if not stays_current and record["round"] < config.rounds:
                 recorder({"cell": config.key, **record})
                 if record["round"] == 1:  # for a run that resumes after an edit
-                    index.note_inputs(config.key, files.used(observed=observed))
+                    index.note_inputs(config.key, files.used())
             write(config.key, record)
             value = format_metric(metric, number(record.get(metric)))
             # A resumed run starts after its checkpoint's round.
@@ -140,13 +141,14 @@ def run(
             ray_address=ray_address,
             checkpoint=checkpoint,
             checkpoint_every=checkpoint_every,
+            probe=probe if files.is_users else None,
         )
     if stays_current:
         enter(runs)
     # After resuming with another --out, or after a crash, the early rounds exist only in the checkpoint.
     known = {record["round"] for record in read_curves(out).get(config.key, ())}
     missing = [record for record in records if record["round"] not in known]
-    index.finish(config.key, warnings, earlier_inputs | files.used(observed=observed), missing)
+    index.finish(config.key, warnings, Evidence(earlier_inputs | files.used(), probe.fingerprint), missing)
     with Recorder(out / COSTS_FILE) as costs:
         costs({"cell": config.key, **meter.cost()})
     caveats = [f"warning: {caveat}" for caveat in caveats_of(config, index.lines[config.key], records)]

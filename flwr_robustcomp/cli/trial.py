@@ -24,6 +24,7 @@ from flwr_robustcomp.errors import ConfigurationError, require
 
 if TYPE_CHECKING:
     from flwr_robustcomp.simulations.report.trial import Verdict
+    from flwr_robustcomp.simulations.runs.reuse import Reuse
     from flwr_robustcomp.simulations.scenario import Scenario
     from flwr_robustcomp.simulations.trial.plan import Trial
 
@@ -61,13 +62,14 @@ def trial_command(
 ) -> None:
     """Measure what your own Flower app gains and loses with the plugin, and print the diff that adds it."""
     from flwr_robustcomp.flower.apps import parse_run_config
-    from flwr_robustcomp.records.curves import read_curves
     from flwr_robustcomp.simulations.apps.versions import with_recorded_app
     from flwr_robustcomp.simulations.comparison.compare import compare
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.report import report
     from flwr_robustcomp.simulations.report.study import read_study
     from flwr_robustcomp.simulations.report.trial import SUITE, verdict_of
+    from flwr_robustcomp.simulations.runs.dispatch import Workers
+    from flwr_robustcomp.simulations.runs.reuse import Reuse
     from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
     from flwr_robustcomp.simulations.trial.plan import FEWER_BITS, plan
 
@@ -80,13 +82,15 @@ def trial_command(
     trial = plan(app, nodes, seeds, search=search, root_partition=root_partition)
     trial = replace(trial, suite=with_recorded_app(trial.suite, out))
     failure = None
+    reuse = Reuse()
     with interruptible(out, resumes=True):
         note_start(out, sys.argv[1:], {SUITE: trial.suite})
-        facts, recorded = trial.facts, read_curves(out)
-        left = [cell.scenario for cell in trial.suite.cells() if len(recorded.get(cell.scenario.key, ())) <= facts.rounds]
+        facts = trial.facts
         say(f"{facts.strategy}, {facts.dimension:,} parameters, judged by {trial.app.metric} after round {facts.rounds}.")
         if facts.differences and "robustcomp.reply" not in trial.app.run_config:
             say("""The replies look like updates. If they are no weights, add --run-config "robustcomp.reply='update'".""")
+        checkers = Workers(_parallel(trial.suite.size * facts.round_seconds, jobs), ray_address)
+        left = reuse.left([cell.scenario for cell in trial.suite.cells()], out, checkers)
         parallel = _announce(left, facts.rounds * facts.round_seconds, jobs, "round")
         _write_notes(trial, out)
         run_seconds = facts.rounds * facts.round_seconds
@@ -94,24 +98,24 @@ def trial_command(
             # Run the unmodified app alone first: a late failure then occurs once, and the timing includes its set-up.
             began = time.monotonic()
             with Bar("first run", facts.rounds) as bar:
-                run_cells(left[:1], out, advance=bar.advance)
+                run_cells(left[:1], out, advance=bar.advance, reuse=reuse)
             run_seconds = time.monotonic() - began
             parallel = _announce(left[1:], run_seconds, jobs, "run")
             if trial.may_use_fewer_bits:
                 say(f"Then come up to {len(FEWER_BITS) * (1 + len(trial.suite.attacks))} runs with fewer bits.")
         try:
             with Bar("all recipes", trial.suite.size * facts.rounds) as bar:
-                compare({SUITE: trial.suite}, out, jobs=parallel, ray_address=ray_address, advance=bar.advance)
+                compare({SUITE: trial.suite}, out, jobs=parallel, ray_address=ray_address, advance=bar.advance, reuse=reuse)
         except SweepError as error:
             failure = error
         try:
             while (further := _with_fewer_bits(trial, out)) is not None:
                 trial = further
-                _run_last_recipe(trial, out, run_seconds, jobs, ray_address)
+                _run_last_recipe(trial, out, run_seconds, jobs, ray_address, reuse)
         except SweepError as error:
             failure = failure or error
         try:
-            _repeat(trial, out, run_seconds, jobs, ray_address)
+            _repeat(trial, out, run_seconds, jobs, ray_address, reuse)
         except SweepError as error:
             failure = failure or error
     if verdict := verdict_of(read_study(out)):
@@ -124,7 +128,7 @@ def trial_command(
                 apply = ["git", "-C", str(path), "apply", diff]
             run = ["flwr", "run", str(path), "--stream", "--federation-config", f"num-supernodes={nodes}", *overrides]
             say("", f"Apply:  {shell_command(*apply)}", *([] if node_config else [f"Run:    {shell_command(*run)}"]))
-    say(f"Report: {report(out)[0]}")
+    say(*reuse.summary(out), f"Report: {report(out)[0]}")
     if failure:
         raise failure
     if root_partition is not None:
@@ -159,7 +163,9 @@ def _with_fewer_bits(trial: Trial, out: Path) -> Trial | None:
     return trial.with_bits(recipe.name, untried[0])
 
 
-def _run_last_recipe(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None) -> None:
+def _run_last_recipe(
+    trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None, reuse: Reuse
+) -> None:
     """Run the first seed of the recipe that has just joined the plan."""
     from flwr_robustcomp.simulations.comparison.compare import compare
     from flwr_robustcomp.simulations.records.provenance import note_start
@@ -170,7 +176,7 @@ def _run_last_recipe(trial: Trial, out: Path, run_seconds: float, jobs: int | No
     label = str(trial.suite.strategies[-1].label)
     parallel = _parallel((1 + len(trial.suite.attacks)) * run_seconds, jobs)
     with Bar(label, trial.suite.size * trial.facts.rounds) as bar:
-        compare({SUITE: trial.suite}, out, jobs=parallel, ray_address=ray_address, advance=bar.advance)
+        compare({SUITE: trial.suite}, out, jobs=parallel, ray_address=ray_address, advance=bar.advance, reuse=reuse)
 
 
 def _check_root(out: Path) -> None:
@@ -185,7 +191,7 @@ def _check_root(out: Path) -> None:
                 raise ConfigurationError(f"the app does not work as the server's root: {finding.seen}")
 
 
-def _repeat(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None) -> None:
+def _repeat(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None, reuse: Reuse) -> None:
     """Rerun the most promising plugin configurations with more seeds, to compare them reliably on the user's app.
 
     The default, the best configuration and any with a root go first. If another one then ranks best, it is rerun too, and so
@@ -210,7 +216,7 @@ def _repeat(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_a
         note_start(out, sys.argv[1:], {REPEATS: suite})
         with Bar("further seeds", suite.size * trial.facts.rounds) as bar:
             scenarios, parallel = [cell.scenario for cell in suite.cells()], _parallel(runs * run_seconds, jobs)
-            run_cells(scenarios, out, jobs=parallel, ray_address=ray_address, advance=bar.advance)
+            run_cells(scenarios, out, jobs=parallel, ray_address=ray_address, advance=bar.advance, reuse=reuse)
 
 
 def _parallel(seconds: float, jobs: int | None) -> int:

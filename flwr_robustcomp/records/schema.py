@@ -10,13 +10,14 @@ from flwr_robustcomp.errors import printable
 
 __all__ = ["BY_ROUND", "DEPLOYMENT_FORMAT", "FORMAT", "CellLine", "CostLine", "ProblemFacts", "RoundLine", "StartLine"]
 
-FORMAT = 6
+FORMAT = 7
 """The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``; absent means 0.
 
 Format 2 adds ``node_findings`` and ``node_weights``, and format 3 findings about the root, under the node -1.
 Format 4 adds ``best_so_far`` and ``rolled_back``. Earlier readers would skip every round that has them.
 Format 5 adds a run's ``inputs``, ``warnings`` and ``failure``, without which earlier readers would show a plain figure.
 Format 6 gives each digest a second part, for which earlier releases would delete the run, and adds ``previous-runs``.
+Format 7 adds a run's ``fingerprint``. Its ``inputs`` are only the named files, so earlier releases would reuse a stale run.
 """
 
 DEPLOYMENT_FORMAT = 5
@@ -156,6 +157,7 @@ class CellLine(_Line):
     guaranteed_delta: Annotated[float, Field(ge=0, le=1)] | None = None
     projects: bool | None = None
     inputs: dict[str, str] | None = None  # the digests of the user's modules and data
+    fingerprint: list[list[_Number]] | None = None  # of the first two models, in a run with the user's code or data
     warnings: list[str] = []
     failure: str | None = None
 

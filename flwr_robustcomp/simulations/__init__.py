@@ -11,7 +11,6 @@ from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.engines.grid import LocalGrid, run_server_app
 from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
 from flwr_robustcomp.simulations.engines.ray_grid import RayGrid
-from flwr_robustcomp.simulations.records import audit as _audit  # noqa: F401 (installs its hook)
 from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 

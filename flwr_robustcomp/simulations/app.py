@@ -30,6 +30,7 @@ from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batc
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.engines.incidents import is_refusal, traceback_of
 from flwr_robustcomp.simulations.problems import StampedProblem, draws_minibatches, true_labels
+from flwr_robustcomp.simulations.records.first_round import Probe
 from flwr_robustcomp.simulations.records.resolved import resolved
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.attacker_data import attacker_data
@@ -144,6 +145,7 @@ def serve(
     checkpoint: str | Path | None = None,
     checkpoint_every: int = 1,
     run: str | None = None,
+    probe: Probe | None = None,
 ) -> list[RoundRecord]:
     """Run the server side of a simulation scenario on a grid, and return each round's metrics and statistics.
 
@@ -162,6 +164,8 @@ def serve(
     run : str, optional
         The id of the run in the checkpoint; by default the scenario's hash. If `as_checkpointed` changed the scenario, pass the
         hash from before that change.
+    probe : Probe, optional
+        Takes the run's fingerprint.
 
     Returns
     -------
@@ -178,6 +182,8 @@ def serve(
     require(type(checkpoint_every) is int and checkpoint_every >= 1, name, checkpoint_every, "an integer from 1")
     setup = setup_of(context.run_config)
     strategy = make_strategy(setup.scenario)
+    if probe is not None and probe.is_repeat:
+        strategy.history.on_round = None
     partition_of: dict[int, int] = getattr(grid, "partition_of", {})
     byzantine = byzantine_partitions(setup.scenario)
     if setup.collusion is not None:
@@ -198,6 +204,8 @@ def serve(
         return float(kept.notes[-1]["virtual_seconds"]) if kept is not None and kept.notes else 0.0
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord:
+        if probe is not None:
+            probe.add(server_round, arrays)
         model = wire.shared_tensors(arrays)
         metrics = setup.problem.evaluate(model)
         trigger = setup.backdoor

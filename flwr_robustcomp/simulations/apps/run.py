@@ -13,6 +13,7 @@ from flwr_robustcomp.simulations.apps.session import AppError, Session
 from flwr_robustcomp.simulations.apps.survey import survey
 from flwr_robustcomp.simulations.engines.incidents import is_refusal, traceback_of
 from flwr_robustcomp.simulations.engines.shard import node_id_of
+from flwr_robustcomp.simulations.records.first_round import Probe
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 
@@ -21,9 +22,10 @@ __all__ = ["run_app"]
 _Observe = Callable[[RoundRecord], None]
 
 
-def run_app(app: FlowerApp, scenario: Scenario, observe: _Observe) -> list[RoundRecord]:
+def run_app(app: FlowerApp, scenario: Scenario, observe: _Observe, probe: Probe | None = None) -> list[RoundRecord]:
     """Run an app and return the records of rounds 0 to T. A crash under attack counts as divergence; other failures raise."""
     run = _Recording(app, scenario, observe, **_roster(app, scenario))
+    run.probe = probe
     records = run.records
     try:
         run.run()

@@ -49,6 +49,7 @@ from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.attacks.server_copy import Aggregator
 from flwr_robustcomp.simulations.engines.grid import run_server_app
 from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
+from flwr_robustcomp.simulations.records.first_round import Probe
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import PEER, UNCHANGED, FlowerApp
 from flwr_robustcomp.simulations.scenario.setup import (
@@ -96,6 +97,8 @@ class Session:
         The plugin's inner strategy, which exchanges the messages.
     rounds, dimension : int
         The app's number of rounds, and the number of coordinates in its model.
+    probe : Probe or None
+        Set it to take the run's fingerprint.
     """
 
     def __init__(self, app: FlowerApp, scenario: Scenario, **strategy_options: Any) -> None:
@@ -104,6 +107,7 @@ class Session:
         self.plugin: Any = None
         self.server: Any = None
         self.rounds = self.dimension = 0
+        self.probe: Probe | None = None
         self._running = False
         self._trained: list[Mapping[str, Any]] = []
         self._evaluated: dict[int, Evaluation] = {}
@@ -258,11 +262,15 @@ class Session:
                 self._metrics[f"{source}.{name}"] = float(number) if math.isfinite(number) else None
 
     def _off_the_clock(self, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        """Call ``function``, the app's central evaluation, without counting its CPU time as the server's."""
+        """Call ``function``, such as the app's central evaluation, without counting its CPU time as the server's."""
         began = time.process_time()
         result = function(*args, **options)
         self._cpu_mark += time.process_time() - began
         return result
+
+    def _note_model(self, server_round: int, arrays: object) -> None:
+        if self.probe is not None and isinstance(arrays, ArrayRecord):
+            self._off_the_clock(self.probe.add, server_round, arrays)
 
     def _end_round(self, server_round: int) -> None:
         calls, self._nodes.calls = self._nodes.calls, []
@@ -314,6 +322,7 @@ class Session:
             if begun == self.rounds:
                 raise Stop from ConfigurationError(f"the app must train once in each of its {self.rounds} rounds, got more")
             self.dimension = sum(math.prod(array.shape) for array in arrays.values())
+            self._note_model(begun, arrays)
             self._end_round(begun)
             begun += 1
             return configure(server_round, arrays, *args, **options)
@@ -339,6 +348,7 @@ class Session:
         result: Result = strategy.start(*[*named.values()][: len(args)], **{name: named[name] for name in options})
         if not begun:
             raise ConfigurationError(f"{type(stock).__name__}.start must build its requests with configure_train")
+        self._note_model(begun, getattr(result, "arrays", None))
         self._end_round(begun)
         self._running = False
         return result
@@ -355,6 +365,8 @@ class Session:
             if result := self._off_the_clock(central, server_round, parameters):
                 self._note("server", {"loss": result[0], **result[1]})
                 self._attackers.central = functools.partial(evaluation_of, own_central, server_round)
+            if server_round <= 1:
+                self._note_model(server_round, model_of(parameters))
             if server_round == 0:
                 self.dimension = sum(tensor.numel() for tensor in wire.shared_tensors(model_of(parameters)).values())
                 self._end_round(0)

@@ -18,6 +18,7 @@ from flwr_robustcomp.simulations.apps.versions import with_recorded_app
 from flwr_robustcomp.simulations.comparison.plots import Line, Panel, draw
 from flwr_robustcomp.simulations.comparison.summary import Row, curves_of, headline, summarize, worst_cases
 from flwr_robustcomp.simulations.records.caveats import MARK, caveats_of
+from flwr_robustcomp.simulations.runs.reuse import Reuse
 from flwr_robustcomp.simulations.runs.sweep import Finished, SweepError, run_cells
 from flwr_robustcomp.simulations.scenario.location import located
 from flwr_robustcomp.simulations.scenario.setup import check_all, make_problem, metric_of
@@ -69,6 +70,7 @@ def compare(
     advance: Callable[[int], None] = lambda rounds: None,
     observe: Observe = lambda key, record: None,
     finished: Finished = lambda scenario, record: None,
+    reuse: Reuse | None = None,
 ) -> list[Finding]:
     """Run every scenario of the suites, and return a table, a plot and a summary for each, or for each point of its sweep.
 
@@ -88,6 +90,8 @@ def compare(
         Called with a run's key and the record of each of its rounds.
     finished : callable
         Called with each newly finished scenario and the record of its last round.
+    reuse : Reuse, optional
+        Collects which runs are reused, as in `run_cells`.
 
     Raises
     ------
@@ -98,7 +102,7 @@ def compare(
     scenarios = [cell.scenario for suite in suites.values() for cell in suite.cells()]
     try:
         curves = run_cells(
-            scenarios, out, jobs=jobs, ray_address=ray_address, advance=advance, observe=observe, finished=finished
+            scenarios, out, jobs=jobs, ray_address=ray_address, advance=advance, observe=observe, finished=finished, reuse=reuse
         )
     except SweepError as error:
         error.findings = _findings(suites, read_curves(out), out)

@@ -3,25 +3,50 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import functools
 import hashlib
 import os
+import stat
 import warnings
 from collections.abc import Iterable, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from flwr_robustcomp.records.schema import CellLine
-from flwr_robustcomp.simulations.records.audit import Stamp, stamp_of
 
-__all__ = ["OUTDATED", "UNKNOWN", "differing", "newest_digests", "of_file", "of_files", "of_source", "syntax"]
+__all__ = [
+    "OUTDATED",
+    "UNCHECKED",
+    "UNKNOWN",
+    "Stamp",
+    "differing",
+    "newest_digests",
+    "of_file",
+    "of_files",
+    "of_source",
+    "stamp_of",
+    "syntax",
+]
 
 OUTDATED = "it used an earlier version of "
 """Begins the warning of a run whose files had already changed when it ended."""
+
+UNCHECKED = "its first round was not checked after that of a run with the same code had changed"
+"""The warning of a run that a sweep did not ask for, when it found others outdated."""
 
 UNKNOWN = "unknown:unknown"
 """Stands for a version of a file that cannot be read, or no longer."""
 
 _TEXT = (".csv", ".json", ".toml", ".tsv", ".txt", ".yaml", ".yml")
+
+
+class Stamp(NamedTuple):
+    """A file's size and its times in nanoseconds, which tell its versions apart."""
+
+    size: int
+    modified: int
+    changed: int
 
 
 def differing(recorded: Mapping[str, str], present: Mapping[str, str]) -> list[str]:
@@ -39,14 +64,23 @@ def newest_digests(index: Iterable[CellLine]) -> dict[str, str]:
     """Return each file's latest digest in a folder's index."""
     newest: dict[str, str] = {}
     for line in index:
-        if not any(warning.startswith(OUTDATED) for warning in line.warnings):
+        if not any(warning.startswith((OUTDATED, UNCHECKED)) for warning in line.warnings):
             newest |= line.inputs or {}
     return newest
 
 
-def of_file(file: Path, stamp: Stamp | None = None) -> str:
-    """Return the digest of a file as it is, or as it was when it had this stamp."""
-    return _of_version(file, stamp or stamp_of(file))
+def stamp_of(file: Path) -> Stamp | None:
+    """Return the stamp of a regular file, and None for any other path."""
+    with contextlib.suppress(OSError, ValueError):
+        status = file.stat()
+        if stat.S_ISREG(status.st_mode):
+            return Stamp(status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+    return None
+
+
+def of_file(file: Path) -> str:
+    """Return the digest of a file."""
+    return _of_version(file, stamp_of(file))
 
 
 def of_files(digests: Mapping[str, str]) -> str:
@@ -83,7 +117,7 @@ def syntax(source: bytes) -> list[ast.AST]:
 
 @functools.cache
 def _of_version(file: Path, stamp: Stamp | None) -> str:
-    if stamp is None or stamp != stamp_of(file):
+    if stamp is None:
         return UNKNOWN
     try:
         with file.open("rb") as stream:

@@ -10,6 +10,7 @@ import inspect
 import marshal
 import os
 import sys
+import time
 import warnings
 from collections.abc import Iterator
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -18,11 +19,17 @@ from types import CodeType, FunctionType, ModuleType
 from typing import NamedTuple
 
 from flwr_robustcomp.simulations.records import digests
-from flwr_robustcomp.simulations.records.audit import MODULES, is_local
 
-__all__ = ["Module", "loaded_digest", "modules_of"]
+__all__ = ["Module", "is_local", "loaded_digest", "modules_of"]
 
 _PYC_HEADER = 16
+_SYSTEM = ("/dev/", "/proc/", "/sys/", f"{Path(__file__).parents[2]}{os.sep}", f"{Path(contextlib.__file__).parent}{os.sep}")
+
+_LOADED_EARLIER = frozenset(sys.modules)
+_STARTED = time.time_ns() - 2 * 10**9  # a file's times may be rounded down by two seconds
+
+_imported: dict[Path, tuple[object, bytes]] = {}
+"""Each module's source when it was first seen loaded, after its spec, which a reload replaces. A script stands for its spec."""
 
 
 class Module(NamedTuple):
@@ -32,6 +39,11 @@ class Module(NamedTuple):
     file: Path
     label: str
     strings: frozenset[str]
+
+
+def is_local(path: str) -> bool:
+    """Whether a path is the user's, and not part of the system, of Python or of an installed library."""
+    return not path.startswith(_SYSTEM) and not {"site-packages", "dist-packages"} & set(path.split(os.sep))
 
 
 def modules_of(named: str) -> Iterator[Module]:
@@ -58,23 +70,35 @@ def loaded_digest(module: Module) -> str:
     loaded = sys.modules.get(module.name)
     if loaded is None or module.file.suffix != ".py":
         return digests.of_file(module.file)
-    use = MODULES[module.file]
-    source = module.file.read_bytes() if use.source is None else use.source
-    # Other loaders may rewrite the code, and another build of Python may have compiled a library.
-    if type(loaded.__loader__) is SourceFileLoader and is_local(str(module.file)):
-        running = [use.code] if use.code else _remaining_code(loaded)
-        if not _compiled(source).issuperset(running):
+    identity = loaded.__spec__ or loaded
+    seen, source = _imported.get(module.file, (None, b""))
+    if seen is not identity:
+        source = module.file.read_bytes()
+        # Other loaders may rewrite the code, and another build of Python may have compiled a library.
+        is_comparable = type(loaded.__loader__) is SourceFileLoader and is_local(str(module.file))
+        running = list(_cached_code(loaded))
+        if _may_be_edited(module):  # only then, since a decorator may have compiled a function anew
+            running += _functions(loaded)
+        if is_comparable and not _compiled(source).issuperset(running):
             return digests.UNKNOWN
-    use.source = source
+        _imported[module.file] = identity, source
     return digests.of_source(source)
 
 
-def _remaining_code(module: ModuleType) -> Iterator[CodeType]:
-    """Yield the functions and the cached bytecode of a module whose import the audit hook has not seen."""
+def _may_be_edited(module: Module) -> bool:
+    """Whether a module's file may have changed since its import."""
+    stamp = digests.stamp_of(module.file)
+    return stamp is None or module.name in _LOADED_EARLIER or max(stamp.modified, stamp.changed) >= _STARTED
+
+
+def _functions(module: ModuleType) -> Iterator[CodeType]:
     for value in list(vars(module).values()):
         for member in vars(value).values() if inspect.isclass(value) else [value]:
             if isinstance(member, FunctionType) and member.__code__.co_filename == module.__file__:
                 yield member.__code__
+
+
+def _cached_code(module: ModuleType) -> Iterator[CodeType]:
     cached = module.__spec__ and module.__spec__.cached
     if cached and not sys.dont_write_bytecode and os.access(cached, os.W_OK):  # otherwise it may be older than the import
         with contextlib.suppress(OSError, EOFError, ValueError):

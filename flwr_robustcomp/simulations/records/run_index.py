@@ -12,7 +12,7 @@ import logging
 import os
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
 
 from flwr_robustcomp._internal.files import open_regular, replacing, sync_folder
 from flwr_robustcomp.errors import require
@@ -20,13 +20,14 @@ from flwr_robustcomp.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells, 
 from flwr_robustcomp.records.record import Recorder, RoundRecord, decoded, read_records, writing
 from flwr_robustcomp.records.schema import FORMAT, CellLine, RoundLine
 from flwr_robustcomp.simulations.records.cell_index import cell_lines
-from flwr_robustcomp.simulations.records.digests import OUTDATED, differing, newest_digests, of_files
+from flwr_robustcomp.simulations.records.digests import OUTDATED, UNCHECKED, differing, newest_digests, of_files
+from flwr_robustcomp.simulations.records.first_round import Fingerprint, FirstRound
 from flwr_robustcomp.simulations.records.inputs import Inputs, checked_files
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import too_small_a_trim
 from flwr_robustcomp.strategies.report import listed
 
-__all__ = ["PREVIOUS_FOLDER", "RunIndex"]
+__all__ = ["PREVIOUS_FOLDER", "Evidence", "RunIndex"]
 
 PREVIOUS_FOLDER = "previous-runs"
 """Holds ``KEY.jsonl`` for each finished run whose repeat has not finished: its line of the index, and then its rounds."""
@@ -34,6 +35,13 @@ PREVIOUS_FOLDER = "previous-runs"
 _NO_FILES = of_files({}).partition(":")[0]  # what format 5 has for data in a folder of records
 
 _LOG = logging.getLogger(__name__)  # not Flower's, which the command line silences
+
+
+class Evidence(NamedTuple):
+    """The digests of a run's inputs and the fingerprint of its first round, by which a later sweep judges it."""
+
+    inputs: Inputs
+    fingerprint: Fingerprint | None = None
 
 
 class RunIndex:
@@ -63,9 +71,24 @@ class RunIndex:
         """Whether a run is current, or will be after `restore`."""
         return self.is_current(key) or self._restorable(key) is not None
 
-    def restore(self) -> None:
-        """Bring back the finished runs whose repeat has not finished, if their files are as they were."""
-        runs = {key: run for key in self._scenarios if (run := self._restorable(key)) and not self.is_current(key)}
+    def needs_check(self, key: str) -> bool:
+        """Whether a run is done as far as digests can tell, but has the user's code or data."""
+        return self._files[key].is_users and self.is_done(key)
+
+    def first_round(self, key: str) -> FirstRound:
+        """Return the first round of a run that was found done, from where `restore` would leave it."""
+        previous = None if self.is_current(key) else self._restorable(key)
+        line, records = previous or (self.lines.get(key), self.curves.get(key, []))
+        return FirstRound(records[:2], line.fingerprint if line else None)
+
+    def metric(self, key: str) -> str:
+        """Return the name of a run's main metric; empty if its line is too old to say."""
+        facts = self.lines[key].problem if key in self.lines else None
+        return facts.metric if facts else ""
+
+    def restore(self, keys: Collection[str]) -> None:
+        """Bring back these finished runs, if their repeat has not finished and their files are as they were."""
+        runs = {key: run for key in keys if (run := self._restorable(key)) and not self.is_current(key)}
         self._delete_rounds(runs)
         for key, (line, records) in runs.items():
             self._write(line.model_dump(exclude_unset=True))
@@ -93,9 +116,9 @@ class RunIndex:
         for key in filter(self.lines.__contains__, runs):
             line = self.lines[key]
             inputs = self._present(key)
-            warnings = [warning for warning in line.warnings if not warning.startswith(OUTDATED)]
+            warnings = [warning for warning in line.warnings if not warning.startswith((OUTDATED, UNCHECKED))]
             if line.inputs is None:
-                inputs = self._files[key].used(observed=False)
+                inputs = self._files[key].used()
                 warnings += _known_ahead(runs[key])
             unrecorded = [name for name in sorted(inputs) if line.inputs is None or line.inputs.get(name) == _NO_FILES]
             if unrecorded:
@@ -103,8 +126,21 @@ class RunIndex:
                 warnings.append(f"an older release did not record which version of {files} it ran; use another --out")
             if changed := self._changed(line):
                 warnings.append(f"its checkpoint is from before {listed(changed)} changed")
-            if inputs or warnings:
+            if inputs or warnings or line.warnings:
                 self._amend(key, warnings, inputs=inputs)
+
+    def add_fingerprints(self, fingerprints: Mapping[str, Fingerprint | None]) -> None:
+        """Give the runs that lack a fingerprint, as those of earlier releases do, that of their repeat."""
+        for key, fingerprint in fingerprints.items():
+            if fingerprint and key in self.lines and self.lines[key].fingerprint is None:
+                self._amend(key, self.lines[key].warnings, fingerprint=fingerprint)
+
+    def mark_related(self, outdated: Collection[str], known: Collection[str]) -> None:
+        """Warn of the folder's other runs that share a module or an app with the ``outdated``, except the ``known`` ones."""
+        sources = {source for key in outdated if key in self.lines for source in _sources(self.lines[key])}
+        for key, line in list(self.lines.items()):
+            if key not in self._scenarios and key not in known and sources & _sources(line):
+                self._amend(key, [*line.warnings, UNCHECKED])
 
     def note_inputs(self, key: str, inputs: Inputs) -> None:
         """Note what an unfinished run has used so far."""
@@ -114,14 +150,18 @@ class RunIndex:
         """Note a run's warnings, and the error that ended it."""
         self._amend(key, [*self.lines[key].warnings, *warnings], failure=failure)
 
-    def finish(self, key: str, warnings: Sequence[str], used: Inputs, records: Sequence[RoundRecord]) -> None:
-        """Note a run's warnings and inputs, and write its remaining ``records``, among which must be the last round."""
+    def finish(self, key: str, warnings: Sequence[str], evidence: Evidence, records: Sequence[RoundRecord]) -> None:
+        """Note a run's warnings and evidence, and write its remaining ``records``, among which must be the last round."""
+        used = self._files[key].without_outputs(evidence.inputs)
         present = self._files[key].present(used)
         inputs = {name: digest for name, digest in used.items() if name in present}  # only a worker may have the others
         warnings = [*self.lines[key].warnings, *warnings]
         if outdated := differing(inputs, present):
             warnings.append(OUTDATED + listed(outdated))
-        self._amend(key, warnings, inputs=inputs, failure=None)
+        fields: dict[str, Any] = {"inputs": inputs, "failure": None}
+        if evidence.fingerprint:
+            fields["fingerprint"] = evidence.fingerprint
+        self._amend(key, warnings, **fields)
         self._complete(key, records)
 
     def _has_last_round(self, key: str) -> bool:
@@ -191,7 +231,7 @@ class RunIndex:
             with Recorder(self._out / CELLS_FILE) as index:
                 index(fields)
         self.lines[line.cell] = line
-        self._newest |= inputs
+        self._newest |= newest_digests([line])
 
     def _delete_rounds(self, keys: Collection[str]) -> None:
         path = self._out / ROUNDS_FILE
@@ -205,6 +245,13 @@ class RunIndex:
                 new.write(text)
             _sync(new)
         self.curves = {key: records for key, records in self.curves.items() if key not in keys}
+
+
+def _sources(line: CellLine) -> set[str]:
+    app = line.scenario.get("app")
+    folders = [str(app.get("path"))] if isinstance(app, dict) else []
+    modules = [name for name in line.inputs or () if name.endswith(".py")]
+    return {*modules, *folders}
 
 
 def _sync(file: BinaryIO) -> None:

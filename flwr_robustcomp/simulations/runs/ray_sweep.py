@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import time
 import uuid
@@ -25,10 +26,10 @@ from flwr_robustcomp.simulations.engines.ray_workers import (
     on_every_machine,
     within,
 )
-from flwr_robustcomp.simulations.records.inputs import Inputs, RunFiles
-from flwr_robustcomp.simulations.runs.attempt import Attempt, attempt
-from flwr_robustcomp.simulations.runs.run import run_scenario
+from flwr_robustcomp.simulations.records.run_index import Evidence
+from flwr_robustcomp.simulations.runs.attempt import Attempt, attempt, run_with_evidence
 from flwr_robustcomp.simulations.scenario import Scenario
+from flwr_robustcomp.simulations.scenario.setup import forget_problems
 
 __all__ = ["Keep", "run_on_ray"]
 
@@ -65,12 +66,22 @@ class _Sweep(NamedTuple):
     folder: str
     apps: dict[str, bytes]  # as ZIP files, by their paths on the driver
     progress: Any  # the actor of a queue of `_Rounds`. They are also in the `_Result`, so it may lose them.
+    repeats: bool
 
 
 def run_on_ray(
-    todo: dict[str, Scenario], keep: Keep, end: Callable[[str, Attempt], None], jobs: int, ray_address: str | None
+    todo: dict[str, Scenario],
+    keep: Keep,
+    end: Callable[[str, Attempt], None],
+    jobs: int,
+    ray_address: str | None,
+    *,
+    repeats: bool = False,
 ) -> None:
-    """Run scenarios on Ray, up to ``jobs`` at a time, and call ``end`` with each one's key and how it went."""
+    """Run scenarios on Ray, up to ``jobs`` at a time, and call ``end`` with each one's key and how it went.
+
+    ``repeats`` stop after round 1.
+    """
     with ray_session(ray_address, num_cpus=jobs) as ray, contextlib.ExitStack() as stack:
         if on_cluster := is_cluster(ray, ray_address):
             check_workers(ray, todo.values())
@@ -80,7 +91,7 @@ def run_on_ray(
         progress = _Progress(ray, keep)
         stack.callback(ray.kill, progress.queue.actor)
         apps = {folder: archive(Path(folder)) for folder in folders if on_cluster}
-        sweep = ray.put(_Sweep(name, driver_folder(ray), apps, progress.queue.actor))
+        sweep = ray.put(_Sweep(name, driver_folder(ray), apps, progress.queue.actor, repeats))
         share = gpu_share(ray, jobs)
         gpus_of = {key: share * may_use_gpu(scenario) for key, scenario in todo.items()}
         tasks = {gpus: _task(ray, gpus) for gpus in set(gpus_of.values())}
@@ -161,6 +172,12 @@ class _Progress:
             self._keep(rounds.key, new)
 
 
+@functools.lru_cache(maxsize=1)
+def _join(sweep: str) -> None:
+    """Drop the problems that this worker has built for an earlier sweep, whose data may have changed since."""
+    forget_problems()
+
+
 def _run(sweep: _Sweep, key: str, config: dict[str, Any]) -> _Result:
     """Run a scenario on a worker, and report its rounds a few times a second.
 
@@ -168,6 +185,7 @@ def _run(sweep: _Sweep, key: str, config: dict[str, Any]) -> _Result:
     need not import this package.
     """
     torch.set_num_threads(1)
+    _join(sweep.name)
     rounds, told, told_at = _Rounds(key, uuid.uuid4().hex, []), 0, time.monotonic()
 
     def observe(record: RoundRecord) -> None:
@@ -177,13 +195,11 @@ def _run(sweep: _Sweep, key: str, config: dict[str, Any]) -> _Result:
             sweep.progress.put_nowait.remote((key, rounds.attempt, rounds.records[told:]))
             told, told_at = len(rounds.records), time.monotonic()
 
-    def run(observe: Callable[[RoundRecord], None]) -> Inputs:
+    def run(observe: Callable[[RoundRecord], None]) -> Evidence:
         with within(sweep.folder):
             scenario = Scenario.parse(config)
             if scenario.app:
                 workspace(scenario.app, sweep.apps.get(scenario.app.path), sweep.name)
-            files = RunFiles(scenario)
-            run_scenario(scenario, observe=observe)
-            return files.used()
+            return run_with_evidence(scenario, observe, is_repeat=sweep.repeats)
 
     return _Result(rounds, attempt(run, observe))

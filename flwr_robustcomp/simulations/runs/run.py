@@ -19,6 +19,7 @@ from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
 from flwr_robustcomp.simulations.engines.ray_grid import RayGrid
 from flwr_robustcomp.simulations.engines.ray_session import is_cluster, ray_session
 from flwr_robustcomp.simulations.engines.ray_workers import check_workers, may_use_gpu
+from flwr_robustcomp.simulations.records.first_round import Probe
 from flwr_robustcomp.simulations.records.resolved import as_checkpointed
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components
@@ -40,6 +41,7 @@ def run_scenario(
     ray_address: str | None = None,
     checkpoint: str | Path | None = None,
     checkpoint_every: int = 1,
+    probe: Probe | None = None,
 ) -> list[RoundRecord]:
     """Simulate a scenario, and return the record of every round.
 
@@ -59,6 +61,8 @@ def run_scenario(
         Folder to save the run in. An existing checkpoint is resumed, on either engine.
     checkpoint_every : int
         Rounds between checkpoints. The last round is always saved.
+    probe : Probe, optional
+        Takes the fingerprint by which a sweep can check the run before it reuses it.
 
     Returns
     -------
@@ -79,7 +83,7 @@ def run_scenario(
     if scenario.app:
         require(engine == "inprocess", "engine", engine, "inprocess for an app: Ray takes its runs whole, in compare")
         require(checkpoint is None, "checkpoint", checkpoint, "left out for an app")
-        return run_app(scenario.app, scenario, observe or (lambda record: None))
+        return run_app(scenario.app, scenario, observe or (lambda record: None), probe)
     config = scenario.to_run_config()
     grid: LocalGrid
     with ExitStack() as stack:
@@ -95,7 +99,7 @@ def run_scenario(
         stack.enter_context(grid)
         stack.enter_context(_collecting_once_a_round(scenario.asked))
         context = server_context(grid.run.run_id, grid.run_config)
-        return serve(grid, context, observe, checkpoint=checkpoint, checkpoint_every=checkpoint_every, run=key)
+        return serve(grid, context, observe, checkpoint=checkpoint, checkpoint_every=checkpoint_every, run=key, probe=probe)
 
 
 @contextmanager

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -10,12 +11,13 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.records.curves import ROUNDS_FILE, Curves, Observe, read_curves
 from flwr_robustcomp.records.record import Recorder, RoundRecord, SkippedLine
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
-from flwr_robustcomp.simulations.records.inputs import Inputs, RunFiles
+from flwr_robustcomp.simulations.records.first_round import FirstRound
 from flwr_robustcomp.simulations.records.resolved import as_recorded
 from flwr_robustcomp.simulations.records.run_index import RunIndex
-from flwr_robustcomp.simulations.runs.attempt import Attempt, attempt
-from flwr_robustcomp.simulations.runs.ray_sweep import Keep, run_on_ray
-from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
+from flwr_robustcomp.simulations.runs.attempt import Attempt
+from flwr_robustcomp.simulations.runs.dispatch import Workers
+from flwr_robustcomp.simulations.runs.reuse import Reuse
+from flwr_robustcomp.simulations.runs.run import quiet_flower
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_all
 
@@ -44,11 +46,12 @@ def run_cells(
     advance: Callable[[int], None] = lambda rounds: None,
     observe: Observe = lambda key, record: None,
     finished: Finished = lambda scenario, record: None,
+    reuse: Reuse | None = None,
 ) -> Curves:
     """Run many scenarios and return the round records of each, reusing complete runs that are recorded in ``out``.
 
-    A recorded run is repeated if the user's modules or data files that it used have changed. It stays in the folder
-    until the repeat has finished.
+    A recorded run with the user's code or data runs again if a file of its own has changed, or if its first round now gives
+    another result. No callback sees that check. The old run stays in the folder until the new one has finished.
 
     Parameters
     ----------
@@ -66,6 +69,8 @@ def run_cells(
         Called with a scenario's key (its hash) and the record of each of its rounds, as they come in.
     finished : callable
         Called with each newly run scenario and the record of its last round.
+    reuse : Reuse, optional
+        Collects which runs are reused. Share it between the sweeps of one command, so that no run is checked twice.
 
     Returns
     -------
@@ -85,64 +90,99 @@ def run_cells(
     cells = {scenario.key: scenario for scenario in scenarios}
     index = RunIndex(out, cells)
     resumed = as_recorded(cells, index.started(), out)
-    todo = {key: cell for key, cell in resumed.items() if not index.is_done(key)}
-    with quiet_flower():  # validation builds every strategy, and Flower's strategies log when built
-        check_all(todo.values())
-    index.restore()
-    known = index.curves
-    index.reuse({key: cell for key, cell in resumed.items() if key not in todo})
-    if reused := sum(cell.rounds for key, cell in cells.items() if key not in todo):
-        advance(reused)
-    if todo:
-        index.begin(todo)  # in the order asked for: a report lists runs in the order of the index
-        failures: dict[str, Attempt] = {}
-        with Recorder(out / ROUNDS_FILE) as recorder, Recorder(out / COSTS_FILE) as costs:
-            seen = dict.fromkeys(todo, -1)
-            last_rounds: dict[str, list[RoundRecord]] = {}
-
-            def announce(key: str, records: list[RoundRecord]) -> None:
-                new = [record for record in records if record["round"] > seen[key]]  # Ray may repeat a run
-                for record in new:
-                    seen[key] = record["round"]
-                    observe(key, record)
-                    if record["round"] == cells[key].rounds:
-                        finished(cells[key], record)
-                if new:
-                    advance(sum(record["round"] > 0 for record in new))
-
-            def keep(key: str, records: list[RoundRecord]) -> None:
-                earlier = [record for record in records if record["round"] < cells[key].rounds]
-                last_rounds[key] = [record for record in records if record["round"] == cells[key].rounds]
-                for record in earlier:
-                    recorder({"cell": key, **record})
-                announce(key, earlier)
-
-            def end(key: str, result: Attempt) -> None:
-                last = last_rounds.pop(key, [])
-                if result.failure is None:
-                    index.finish(key, result.warnings, result.inputs, last)
-                    costs({"cell": key, **result.cost})
-                    announce(key, last)
-                else:
-                    index.fail(key, result.warnings, result.failure)
-                    failures[key] = result
-
-            if jobs == 1 and ray_address is None:
-                for key, scenario in todo.items():
-                    end(key, _run_here(key, scenario, keep))
-            else:
-                run_on_ray(todo, keep, end, min(jobs, len(todo)), ray_address)
-        if failures:
-            error = SweepError(_in_one_line({key: str(result.failure) for key, result in failures.items()}))
-            error.details = "\n".join(dict.fromkeys(result.traceback for result in failures.values() if result.traceback))
-            raise error
-        torn: list[SkippedLine] = []
-        known = read_curves(out, torn.append)
-        for key in todo:
-            if len(known.get(key, ())) < cells[key].rounds + 1:  # for example, a metric of an unreadable type
-                why = f", for example {torn[-1]}" if torn else ""
-                raise SweepError(f"cell {key}: its record does not read back whole: {len(torn)} lines are skipped{why}")
+    reuse = reuse or Reuse()
+    workers = Workers(jobs, ray_address)
+    todo = {key: cell for key, cell in resumed.items() if key in reuse.outdated or not index.is_done(key)}
+    _check_all(todo.values())
+    with ExitStack() as stack:
+        if unchecked := reuse.unchecked(index, resumed):
+            stack.enter_context(workers.session(len(todo) + len(unchecked)))
+            reuse.check(index, unchecked, workers)
+            stale = {key for key in unchecked if key in reuse.outdated or not index.is_done(key)}  # a repeat may write files
+            _check_all(resumed[key] for key in stale)
+            todo = {key: cell for key, cell in resumed.items() if key in todo or key in stale}
+        kept = {key: cell for key, cell in resumed.items() if key not in todo}
+        index.restore(kept)
+        index.mark_related(reuse.outdated.keys() & todo.keys(), reuse.finished | reuse.confirmed.keys())
+        index.reuse(kept)
+        index.add_fingerprints({key: reuse.confirmed.get(key) for key in kept})
+        reuse.reused |= kept.keys() - reuse.finished
+        known = index.curves
+        if kept:
+            advance(sum(cell.rounds for cell in kept.values()))
+        if todo:
+            known = _run(todo, cells, out, index, reuse, workers, advance=advance, observe=observe, finished=finished)
     return {key: known[key][: cell.rounds + 1] for key, cell in cells.items()}
+
+
+def _check_all(scenarios: Iterable[Scenario]) -> None:
+    with quiet_flower():  # validation builds every strategy, and Flower's strategies log when built
+        check_all(scenarios)
+
+
+def _run(
+    todo: dict[str, Scenario],
+    cells: Mapping[str, Scenario],
+    out: Path,
+    index: RunIndex,
+    reuse: Reuse,
+    workers: Workers,
+    *,
+    advance: Callable[[int], None],
+    observe: Observe,
+    finished: Finished,
+) -> Curves:
+    """Run and record the scenarios in ``todo``, and return the folder's curves. ``cells`` has them as they were asked for."""
+    index.begin(todo)  # in the order asked for: a report lists runs in the order of the index
+    failures: dict[str, Attempt] = {}
+    with Recorder(out / ROUNDS_FILE) as recorder, Recorder(out / COSTS_FILE) as costs:
+        seen = dict.fromkeys(todo, -1)
+        last_rounds: dict[str, list[RoundRecord]] = {}
+        first_rounds: dict[str, dict[int, RoundRecord]] = {key: {} for key in todo}
+
+        def announce(key: str, records: list[RoundRecord]) -> None:
+            new = [record for record in records if record["round"] > seen[key]]  # Ray may repeat a run
+            for record in new:
+                seen[key] = record["round"]
+                observe(key, record)
+                if record["round"] == todo[key].rounds:
+                    finished(cells[key], record)
+            if new:
+                advance(sum(record["round"] > 0 for record in new))
+
+        def keep(key: str, records: list[RoundRecord]) -> None:
+            earlier = [record for record in records if record["round"] < todo[key].rounds]
+            last_rounds[key] = [record for record in records if record["round"] == todo[key].rounds]
+            first_rounds[key] |= {record["round"]: record for record in records if record["round"] <= 1}
+            for record in earlier:
+                recorder({"cell": key, **record})
+            announce(key, earlier)
+
+        def end(key: str, result: Attempt) -> None:
+            last = last_rounds.pop(key, [])
+            if result.failure is None:
+                index.finish(key, result.warnings, result.evidence, last)
+                first_round = FirstRound(list(first_rounds.pop(key).values()), result.evidence.fingerprint)
+                reuse.note_run(key, first_round, index.metric(key))
+                costs({"cell": key, **result.cost})
+                announce(key, last)
+            else:
+                index.fail(key, result.warnings, result.failure)
+                failures[key] = result
+
+        workers.run(todo, keep, end)
+    reuse.explain_irreproducible()
+    if failures:
+        error = SweepError(_in_one_line({key: str(result.failure) for key, result in failures.items()}))
+        error.details = "\n".join(dict.fromkeys(result.traceback for result in failures.values() if result.traceback))
+        raise error
+    torn: list[SkippedLine] = []
+    known = read_curves(out, torn.append)
+    for key in todo:
+        if len(known.get(key, ())) < todo[key].rounds + 1:  # for example, a metric of an unreadable type
+            why = f", for example {torn[-1]}" if torn else ""
+            raise SweepError(f"cell {key}: its record does not read back whole: {len(torn)} lines are skipped{why}")
+    return known
 
 
 def _in_one_line(failures: dict[str, str]) -> str:
@@ -153,12 +193,3 @@ def _in_one_line(failures: dict[str, str]) -> str:
     return "; ".join(
         f"cell {first}{f' and {len(others)} more' if others else ''}: {cause}" for cause, (first, *others) in by_cause.items()
     )
-
-
-def _run_here(key: str, scenario: Scenario, keep: Keep) -> Attempt:
-    def run(observe: Callable[[RoundRecord], None]) -> Inputs:
-        files = RunFiles(scenario)
-        run_scenario(scenario, observe=observe)
-        return files.used()
-
-    return attempt(run, lambda record: keep(key, [record]))

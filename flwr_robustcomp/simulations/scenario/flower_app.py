@@ -47,7 +47,8 @@ class FlowerApp(BaseModel):
 
     The app runs without output or logging, in a temporary copy, with fresh modules and files for each run. Top-level folders
     named ``data``, ``dataset``, ``datasets`` or ``*cache`` persist between runs. Changing the app's files, run config or metric
-    starts new runs. Changes to Python's comments, line ends, Markdown, logs, diffs and outside data go unnoticed.
+    starts new runs. Python's comments, line ends, Markdown, logs and diffs are no edit. Outside data count if they change the
+    first round.
 
     A scenario's seed sets the generators of Python, NumPy and PyTorch, and is added to an integer ``seed`` in the run config.
     """

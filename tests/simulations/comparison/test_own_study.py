@@ -272,28 +272,36 @@ def test_data_beside_the_records_count_and_a_report_does_not():
 
 
 @pytest.mark.parametrize("change", [("own_rule.py", "mean", "sum"), ("scale.txt", "5", "7")])
-def test_a_run_during_which_a_file_is_edited_is_marked_and_repeated(change):
+def test_a_run_during_which_a_file_is_edited_is_repeated(change):
     name, old, new = change
     run_cells(
         [RUNS["rule"]],
         OUT,
         observe=lambda _, record: record["round"] == 1 and Path(name).write_text(FILES[name].replace(old, new)),
     )
-    assert name in run_table(read_study(OUT)).rows[0][-1]
+    assert name != "own_rule.py" or name in run_table(read_study(OUT)).rows[0][-1]  # a data file may be the run's output
     restart()
     assert "rule" in repeated()[0]
 
 
-@pytest.mark.parametrize("before_the_hook", [False, True])
-def test_a_process_that_still_has_the_old_code_is_refused(before_the_hook):
+@pytest.mark.parametrize("has_run", [False, True])
+def test_a_process_that_still_has_the_old_code_is_refused(has_run):
     module = importlib.import_module("own_rule")
-    if before_the_hook:
-        sys.modules["flwr_robustcomp.simulations.records.audit"].MODULES.pop(Path(module.__file__))
-    Path("own_rule.py").write_text(FILES["own_rule.py"].replace("mean", "sum"))
+    if has_run:  # then even an edit outside the functions shows
+        run_cells([RUNS["rule"]], Path("earlier"))
+    source = FILES["own_rule.py"]
+    Path("own_rule.py").write_text(source + "LIMIT = 1" if has_run else source.replace("mean", "sum"))
     with pytest.raises(ConfigurationError, match="reload own_rule"):
         repeated()
     importlib.reload(module)
     assert repeated()[0] == list(RUNS)
+
+
+def test_a_function_that_was_compiled_anew_is_no_edit(monkeypatch):
+    function = importlib.import_module("own_rule").Rule.aggregate
+    function.__code__ = function.__code__.replace(co_firstlineno=99)  # as type checkers' decorators do
+    monkeypatch.setattr("flwr_robustcomp.simulations.records.modules._STARTED", float("inf"))  # the file is older
+    assert RUNS["rule"].key in run_cells([RUNS["rule"]], OUT)
 
 
 def test_the_digests_of_format_5_still_count():

@@ -13,7 +13,7 @@ from flwr_robustcomp.records.record import Recorder, RecordError, RoundRecord, r
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
-from flwr_robustcomp.simulations.runs import sweep
+from flwr_robustcomp.simulations.runs import attempt
 from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario
 from tests.simulations.kit import nothing_left_running, small
@@ -28,9 +28,9 @@ class Runs:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.seeds: list[int] = []
         self.broken: int | None = None
-        monkeypatch.setattr(sweep, "run_scenario", self)
+        monkeypatch.setattr(attempt, "run_scenario", self)
 
-    def __call__(self, scenario: Scenario, observe: Callable[[RoundRecord], None]) -> list[RoundRecord]:
+    def __call__(self, scenario: Scenario, observe: Callable[[RoundRecord], None], probe: None) -> list[RoundRecord]:
         self.seeds.append(scenario.seed)
         if scenario.seed == self.broken:
             raise RuntimeError("no luck")
@@ -148,11 +148,11 @@ def test_a_record_that_cannot_be_written_ends_all_cells_at_once(
 
 
 def test_a_cell_whose_record_does_not_read_back_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def words(scenario: Scenario, observe: Callable[[RoundRecord], None]) -> None:
+    def words(scenario: Scenario, observe: Callable[[RoundRecord], None], probe: None) -> None:
         for round_ in range(scenario.rounds + 1):
             observe({"round": round_, "error": "small"})
 
-    monkeypatch.setattr(sweep, "run_scenario", words)
+    monkeypatch.setattr(attempt, "run_scenario", words)
     with pytest.raises(SweepError, match=f"cell {CELLS[0].key}: its record does not read back whole: .* line 4: error: "):
         run_cells(CELLS[:1], tmp_path)
 
