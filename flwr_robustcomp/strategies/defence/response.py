@@ -35,7 +35,7 @@ _MOST_NODES = 2048
 """Beyond so many, the nodes that have not replied for longest are forgotten."""
 
 _ERRORS = 3.0
-"""A response is negative only from so many of its standard errors on, which are large in a small model."""
+"""The cosine of a whole update is negative only from so many of its standard errors on, which are large in a small model."""
 
 _DEVIATIONS = 4.0
 """It must also be so many observed standard deviations below the usual one. Few nodes give only a rough estimate of these."""
@@ -67,15 +67,15 @@ class _NodePasts(NamedTuple):
         return cls(nodes, replies, debts=scalars, norms=scalars, updates=zeros, models=zeros, responses=scalars)
 
     @np.errstate(all="ignore")  # a node without a past, or whose products overflow, has not grown
-    def after(self, updates: Floats, model: Floats, arrays: Sequence[slice]) -> tuple[Self, Floats]:
-        """Return the pasts with one more reply each, and the new responses' standard errors. ``arrays`` divide the sample."""
+    def after(self, updates: Floats, model: Floats, arrays: Sequence[slice]) -> tuple[Self, Mask]:
+        """Return the pasts with one more reply each, and whose cosine is surely negative. ``arrays`` divide the sample."""
         norms = _norms(updates)
         along_mean = np.vecdot(updates, self.updates) / np.vecdot(self.updates, self.updates)
         growth = np.nan_to_num(np.minimum(norms / self.norms, along_mean), posinf=0)
         mean_updates = self.updates * np.where(growth > _JUMP, growth, 1)[:, None]
         update_changes = updates - mean_updates
         model_changes = model - self.models
-        responses, errors = _responses(update_changes, model_changes, arrays)
+        responses, is_sure = _responses(update_changes, model_changes, arrays)
 
         has_turned = along_mean < 0
         replies = np.where(has_turned, 1, self.replies + 1)
@@ -85,7 +85,7 @@ class _NodePasts(NamedTuple):
         mean_models += self.models
         debts = np.where(has_turned, 0, self.debts)
         responses = np.where(replies > 1, responses, 0)
-        return type(self)(self.nodes, replies, debts, norms, mean_updates, mean_models, responses), errors
+        return type(self)(self.nodes, replies, debts, norms, mean_updates, mean_models, responses), is_sure
 
     def take(self, rows: Mask | Integers | slice) -> Self:
         return type(self)._make(field[rows] for field in self)
@@ -133,7 +133,7 @@ class Response(Stage):
     lately changed from one reply to the next, and the mean of the node's last two must be beyond it. The node returns when its
     later responses have paid back its *debt*, or when the usual one is no longer positive. That affects at most t nodes. A
     sound node can be dropped for a few rounds, above all near a plateau. So a drop counts towards the finding "climbs" only
-    while the usual response is above twice the tolerance, and the debt above that.
+    while the node's response stays below -``tolerance``, the usual one is above twice the tolerance, and the debt above that.
 
     It reads the same secret sample of up to 32,768 coordinates in every round, and thins that out as more nodes reply. The
     means take at most 4 MiB, for up to 2,048 nodes, and a server also keeps those of the round before. A late reply has no
@@ -182,13 +182,13 @@ class Response(Stage):
         nodes = np.array([update.node_id for update in fresh], np.uint64)
         sample, pasts = _within_memory(state, len(np.union1d(nodes, state.pasts.nodes)), rng)
         others, past = pasts.split(nodes)
-        present, errors = past.after(sample.of_updates(round_, fresh), sample.of_model(round_), sample.ranges(round_))
+        present, is_sure = past.after(sample.of_updates(round_, fresh), sample.of_model(round_), sample.ranges(round_))
 
         responses = present.responses
         has_past = past.replies > 0
         usual = _usual_response(responses[has_past], present.norms[has_past], attackers)
         deviation = _deviation(state.deviation, (responses - past.responses)[has_past], attackers)
-        is_negative = responses < -np.maximum(self.tolerance, _ERRORS * errors)
+        is_negative = is_sure & (responses < -self.tolerance)
         last_two = (responses + past.responses) / 2
         is_beyond_chance = last_two < min(0.0, usual - _DEVIATIONS * deviation)
         is_climbing = is_negative & is_beyond_chance & (usual > self.tolerance)
@@ -206,7 +206,9 @@ class Response(Stage):
         if not debts:
             return survivors
         excused = survivors.note(ExcusedDrops) or ExcusedDrops()
-        excused = excused.including([node for node, debt in debts.items() if not 2 * self.tolerance < usual < debt])
+        still_negative = set(pasts.nodes[pasts.responses < -self.tolerance].tolist())
+        proven = {node for node, debt in debts.items() if 2 * self.tolerance < usual < debt and node in still_negative}
+        excused = excused.including(debts.keys() - proven)
         return survivors.weighted(dict.fromkeys(debts, 0.0), self.name).with_note(excused)
 
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
@@ -298,10 +300,11 @@ def _norms(rows: Floats) -> Floats:
     return np.asarray(np.nan_to_num(np.sqrt(np.vecdot(rows, rows))))
 
 
-def _responses(update_changes: Floats, model_changes: Floats, arrays: Sequence[slice]) -> tuple[Floats, Floats]:
+def _responses(update_changes: Floats, model_changes: Floats, arrays: Sequence[slice]) -> tuple[Floats, Mask]:
     """Return the cosine of each pair of rows, or that of their median array by size if it is higher.
 
-    Also return the standard error that it would have if the signs of the coordinates were random.
+    Also return where the former is more negative than random signs of the coordinates explain. That standard error says nothing
+    about the median array, because a few large coordinates of a small one can make up most of it.
     """
     pairs = [(update_changes[:, array], model_changes[:, array]) for array in arrays]
     products = np.array([np.vecdot(update, model) for update, model in pairs])  # (arrays, N)
@@ -314,7 +317,7 @@ def _responses(update_changes: Floats, model_changes: Floats, arrays: Sequence[s
 
     sizes = np.array([array.stop - array.start for array in arrays], float)
     median = np.quantile(by_array, 1 / 2, axis=0, weights=sizes, method="inverted_cdf")
-    return np.maximum(whole, median), errors.clip(max=1)
+    return np.maximum(whole, median), whole < -_ERRORS * errors.clip(max=1)
 
 
 def _cosines(products: Floats, norm_products: Floats) -> Floats:

@@ -100,6 +100,21 @@ def test_a_loss_that_curves_downwards_in_a_small_array_is_no_reversal(sign, drop
     assert [node for node, weight in aggregate.weights.items() if weight == 0] == dropped
 
 
+@pytest.mark.parametrize("seed", range(effort(3, 50)))
+def test_a_faint_reversal_in_most_weights_counts_beside_a_few_large_coordinates(seed):
+    aggregate = Aggregator(seed=seed, filters=[Response()])
+    model = {"body": np.zeros(D), "head": np.zeros(50)}
+    optimum = {"body": 0.6 * noise(seed, shape=D), "head": 1000 * noise(seed, shape=50)}
+    for round_ in range(1, 7):
+        updates = [{name: 0.1 * (array - optimum[name]) for name, array in model.items()} for _ in range(10)]
+        for node, update in enumerate(updates):
+            update["body"] += 0.1 * noise(seed, node, round_, shape=D)
+        updates[0] = {name: -array for name, array in updates[0].items()}
+        step = aggregate(updates)
+        model = {name: model[name] - step[name] for name in model}
+    assert [node for node, weight in aggregate.weights.items() if weight == 0] == [0]
+
+
 def test_nodes_that_have_nearly_stopped_do_not_outvote_those_whose_updates_grow():
     def factor(node, round_):
         return 1.2**round_ / 5 if node < 4 or round_ < 4 else 0.02
@@ -171,6 +186,17 @@ def test_a_resumed_run_drops_the_same_nodes_and_names_them(compressor):
         assert (finding.kind, finding.level) == ("climbs", "broken") and "climb its own loss" in finding.seen
     assert len(whole.report.findings) == 2
     assert not any("trust" in (report.roster_warning or "") for report in whole.strategy.reports)
+
+
+def test_a_node_that_only_owes_a_debt_is_dropped_but_not_called_broken():
+    run, sent = Run(None), []
+    for round_ in range(1, 9):
+        updates = [descent(run.model["w"].numpy().ravel(), node, round_) for node in range(10)]
+        updates[0] = -updates[0] if round_ <= 3 else np.mean(sent, axis=0) + 0.02 * noise(round_, shape=D)
+        sent.append(updates[0])
+        run.play(updates)
+    assert run.report.filtered[1000].filter == "response"
+    assert "climbs" not in [finding.kind for report in run.strategy.reports for finding in report.findings]
 
 
 @pytest.mark.parametrize("factor", [1e-30, 1e14, 1e30])
