@@ -69,6 +69,14 @@ FEDERATIONS = {
     "small-model": _federation(20, 30, partition="dirichlet", alpha=0.3, batch_size=16, learning_rate=0.5),
     "hospitals": _federation(4, data="csv", data_dir="hospitals", label="disease", model="logistic"),
 }
+ADJUSTED = "-adjusted"
+"""After a federation's name, it makes the nodes train with the logit-adjusted loss."""
+
+SKEWED = ("dirichlet-0.1", "two-classes", "cnn-dirichlet-0.1")
+FEDERATIONS |= {
+    name + ADJUSTED: FEDERATIONS[name] | {"problem": FEDERATIONS[name]["problem"] | {"loss": "logit-adjusted"}}
+    for name in (*SKEWED, "dirichlet-0.5", "shakespeare", "hospitals")
+}
 BACKDOORED = ("equal", "dirichlet-0.5", "cnn-equal-long", "cnn-dirichlet-0.5-long")
 ATTACKED = ("equal", "dirichlet-0.1", "dirichlet-0.5", "silos")
 
@@ -170,16 +178,16 @@ def cells(federation: str) -> Iterator[Cell]:
         yield from every(("default", "root", *BYZFL, "fed-trimmed-avg"), untargeted)
         yield from every(("default", "root"), VARIED_SEARCHES)
         yield from every(("root",), [MAJORITY + attack for attack in untargeted])
-    if federation == "two-classes":
+    elif federation.removesuffix(ADJUSTED) in SKEWED:
         yield Cell(federation, "fedavg", "absent")
-        yield Cell(federation, "default", "reversed")
+        yield from every(("default", "byzfl", "fed-trimmed-avg"), (*UNTARGETED, *SEARCHES))
     if federation in ("equal", "dirichlet-0.5"):
         yield from every(("fedavg",), ("wide-absent", "backdoor", "wide-backdoor"))
         yield from every(("byzfl",), BACKDOORS)
     if federation == "equal":
         yield from every(("root",), ("backdoor", "wide-backdoor"))
     yield from every(VARIANTS, [attack for name, attack in ABLATED if name == federation])
-    if FEDERATIONS[federation]["problem"].get("data_dir") == _FASHION["data_dir"]:
+    if FEDERATIONS[federation]["problem"].get("data_dir") == _FASHION["data_dir"] and not federation.endswith(ADJUSTED):
         yield from every(ROOTED, ("none",))
     if federation == "dirichlet-0.1":
         yield from every(("fl-trust",), ("search", f"{MAJORITY}search"))

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from flwr_robustcomp.clients.label_skew import logit_offsets
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems import Classification
 from flwr_robustcomp.simulations.problems.base import Relabel, root_sample
@@ -92,10 +93,11 @@ class QuickProblem(Classification):
         inputs, classes, size = images.flatten(1).numpy()[order], labels.numpy()[order], self._sgd.batch_size
         trained = {name: array.clone() for name, array in model.items()}
         first, first_bias, second, second_bias = (array.numpy() for array in trained.values())
+        offsets = 0 if self._prior is None else logit_offsets(labels, self.classes, self._prior).astype(np.float32)
         for start in range(0, len(order), size):
             x = inputs[start : start + size]
             hidden = np.maximum(x @ first.T + first_bias, 0)
-            logits = hidden @ second.T + second_bias
+            logits = hidden @ second.T + second_bias + offsets
             error = np.exp(logits - logits.max(axis=1, keepdims=True))
             error /= error.sum(axis=1, keepdims=True)
             error[np.arange(len(x)), classes[start : start + size]] -= 1

@@ -22,6 +22,7 @@ from benchmarks.accuracy.faults import FAULTS
 from benchmarks.accuracy.site_federation import Site, SiteFederation, Training
 from benchmarks.pretrained.apps import RESULTS, run_once
 from flwr_robustcomp import configured_strategy
+from flwr_robustcomp.clients import logit_adjusted_loss
 
 ROUNDS = 20
 _LAST = 3
@@ -66,6 +67,9 @@ LATE = "late-"
 
 _ONSET = 6
 
+ADJUSTED = ("adjusted", "adjusted-without-prior")
+"""The cases from scratch in which the sites train with the logit-adjusted loss. The prior is the mix of all their examples."""
+
 SERVERS: dict[str, Callable[[int], Any]] = {
     "fedavg": lambda seed: FedAvg(fraction_evaluate=0.0),
     "fedavgm": lambda seed: FedAvgM(fraction_evaluate=0.0, server_momentum=0.5),
@@ -101,11 +105,19 @@ def _first_network(data_set: DataSet, sites: Sequence[Site], *, trained: bool) -
     return network
 
 
+def _training(data_set: DataSet, sites: Sequence[Site], case: str) -> Training:
+    if case not in ADJUSTED:
+        return data_set.training
+    counts = torch.cat([site.labels for site in sites]).bincount()
+    prior = counts if case == "adjusted" else None
+    return replace(data_set.training, loss_of=functools.partial(logit_adjusted_loss, num_classes=len(counts), prior=prior))
+
+
 def measure(data: Path, name: str, case: str, server: str, seed: int) -> Scores:
     """Train from "scratch", "cut" in two by a new server, or from a model that was "trained" without the newcomer.
 
     Any other case is a trained start at which one of the old sites has that one of the `FAULTS`, or is "absent".
-    A `LATE` fault begins during a run from scratch.
+    A `LATE` fault begins during a run from scratch, and the `ADJUSTED` cases begin there too.
     """
     data_set = DATA_SETS[name]
     sites = _sites(data, name)
@@ -118,8 +130,8 @@ def measure(data: Path, name: str, case: str, server: str, seed: int) -> Scores:
     curve: list[list[float]] = []  # by round, then by site
     federation = SiteFederation(
         sites,
-        _first_network(data_set, sites, trained=not is_late and case not in ("scratch", "cut")),
-        [data_set.training] * len(sites),
+        _first_network(data_set, sites, trained=not is_late and case not in ("scratch", "cut", *ADJUSTED)),
+        [_training(data_set, sites, case)] * len(sites),
         seed,
         round_seed=lambda round_: 10_000 * seed + 100 * len(curve),
         faults={odd: FAULTS[case]} if case in FAULTS else {},
@@ -181,7 +193,7 @@ def _summary(options: argparse.Namespace, name: str, case: str) -> str:
         return f"the sound sites alone {sound:.1f}; {pooled}; the largest loss of a site: {losses}"
     runs = {server: mean(case, server) for server in SERVERS}
     pooled = _listed({server: run.pooled for server, run in runs.items()})
-    if case == "scratch":
+    if case in ("scratch", *ADJUSTED):
         return f"{pooled}; the worst site: " + _listed({server: min(run.sites) for server, run in runs.items()})
     newcomer = DATA_SETS[name].newcomer
     return f"{pooled}; the new site: " + _listed({server: run.sites[newcomer] for server, run in runs.items()})
@@ -201,7 +213,7 @@ def main() -> None:
     parser.add_argument("--faults", nargs="+", choices=[*FAULTS, *(LATE + fault for fault in FAULTS)], default=PUBLISHED_FAULTS)
     options = parser.parse_args()
     for name in DATA_SETS:
-        for case in ("scratch", "cut", "trained", *options.faults):
+        for case in ("scratch", "cut", "trained", *ADJUSTED, *options.faults):
             if re.search(options.only, f"{name}/{case}"):
                 folder = DATA_SETS[name].folder
                 if not (options.data / folder).is_dir():

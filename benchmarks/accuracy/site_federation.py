@@ -15,6 +15,7 @@ from torch.nn import functional
 
 from benchmarks.accuracy.faults import SOUND, Fault
 from flwr_robustcomp import configured_mod
+from flwr_robustcomp.clients.label_skew import Loss
 from flwr_robustcomp.simulations import InProcessGrid
 
 
@@ -35,14 +36,16 @@ class Training:
     rate: float
     batches: Callable[[Tensor], Iterable[Tensor]]
     epochs: int = 1
+    loss_of: Callable[[Tensor], Loss] = lambda labels: functional.cross_entropy  # from all of the site's labels
 
     def fit(self, network: nn.Module, inputs: Tensor, labels: Tensor, rate_factor: float = 1.0) -> None:
         """Train a network in place."""
         optimiser = self.optimiser(network.train().parameters(), self.rate * rate_factor)
+        loss = self.loss_of(labels)
         for _ in range(self.epochs):
             for batch in self.batches(torch.randperm(len(labels))):
                 optimiser.zero_grad()
-                functional.cross_entropy(network(inputs[batch]), labels[batch]).backward()
+                loss(network(inputs[batch]), labels[batch]).backward()
                 optimiser.step()
 
 

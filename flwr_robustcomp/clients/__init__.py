@@ -34,6 +34,7 @@ if TYPE_CHECKING:
         UpdateAttack,
         Zero,
     )
+    from flwr_robustcomp.clients.label_skew import logit_adjusted_loss
     from flwr_robustcomp.clients.mods.compression import CompressionMod
     from flwr_robustcomp.clients.mods.configured import configured_mod
     from flwr_robustcomp.clients.mods.local_privacy import LocalPrivacy
@@ -79,6 +80,7 @@ __all__ = [
     "configured_mod",
     "cubic_direction",
     "cubic_weights",
+    "logit_adjusted_loss",
     "newton_direction",
     "newton_weights",
     "old_client",

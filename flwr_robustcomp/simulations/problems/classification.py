@@ -14,6 +14,7 @@ from torch.nn import functional
 from flwr_robustcomp._compat.overrides import grown_method
 from flwr_robustcomp._internal.logits import logits_of
 from flwr_robustcomp.clients.attacks.labels import with_trigger
+from flwr_robustcomp.clients.label_skew import Loss, logit_adjusted_loss
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.packing.layout import Layout
@@ -31,6 +32,8 @@ __all__ = ["Classification", "Training"]
 
 Training = Literal["gradient", "minibatch", "local", "newton", "cubic"]
 """How a node trains: a full-batch or minibatch gradient, or new weights after local epochs, a Newton step or a cubic step."""
+
+LossName = Literal["cross-entropy", "logit-adjusted"]
 
 _EVALUATED_AT_ONCE = 1000
 
@@ -67,6 +70,8 @@ class Classification:
     training : {"gradient", "minibatch", "local", "newton", "cubic"}
         Nodes reply with a gradient, or with weights after local epochs or one second-order step. For weights, the strategy's
         step_size is 1.
+    loss : {"cross-entropy", "logit-adjusted"}
+        What the nodes and the root train on. The prior of `logit_adjusted_loss` is the mix of all training examples.
     epochs, batch_size, learning_rate, momentum, optimizer, weight_decay, learning_rate_decay
         Options of "local"; see `LocalSGD`. "minibatch" draws ``batch_size`` images in each round.
     damping, smoothness, products
@@ -85,6 +90,7 @@ class Classification:
     metric = "accuracy"
     better = "higher"
     labelled = True
+    _prior: Tensor | None = None  # the counts of the classes, if the loss is adjusted
     _round = 0  # in which `train` calls `gradient`, so that dropout differs between rounds
 
     def __init__(
@@ -111,6 +117,7 @@ class Classification:
         rare_nodes: int | None = None,
         rare_classes: int | None = None,
         training: Training = "gradient",
+        loss: LossName = "cross-entropy",
         epochs: int = 1,
         batch_size: int = 32,
         learning_rate: float = 0.1,
@@ -125,6 +132,7 @@ class Classification:
         device: str = "auto",
     ) -> None:
         require_one_of(get_args(Training), "problem.training", training)
+        require_one_of(get_args(LossName), "problem.loss", loss)
         require(eval_examples is None or eval_examples >= 1, "problem.eval_examples", eval_examples, "at least 1")
         network = ModelSpec(name=model, hidden=hidden, width=width, blocks=blocks)
         spec = PartitionSpec(
@@ -175,6 +183,9 @@ class Classification:
         self._unsaved = {name: own.clone() for name, own in module.named_buffers() if name not in self._initial}
         self._frozen = {name: self._initial[name] for name, own in module.named_parameters() if not own.requires_grad}
         self.batches_nodes = model in MODELS  # a user's network may draw random numbers, or not work under vmap
+        if loss == "logit-adjusted":
+            self._prior = torch.bincount(self._images.train.labels, minlength=self._images.classes).clamp(min=1)
+            self.batches_nodes = False  # each node has a loss of its own
         self._aside = frozenset(slot.name for slot in Layout.of(self._initial).uncompressed)
         self._shares = [torch.from_numpy(share) for share in shares]
         self._held: dict[int, Split] = {}
@@ -195,7 +206,7 @@ class Classification:
         return len(self._shares[partition])
 
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
-        """Return the gradient of the node's mean cross-entropy by array name. ``relabel`` may poison the labels.
+        """Return the gradient of the node's mean loss by array name. ``relabel`` may poison the labels.
 
         Buffers have no gradient. A buffer's entry is its value after the forward pass or, if the buffer is to be compressed,
         its old value minus that value.
@@ -203,9 +214,17 @@ class Classification:
         with seeded_torch(self._seed, "gradient", round_=self._round, partition=partition):
             return self._gradient(model, *self._own(partition, relabel))
 
-    def _gradient(self, model: dict[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
+    def _loss(self, labels: Tensor) -> Loss:
+        """Return the loss of a node or a root, from all of its labels."""
+        if self._prior is None:
+            return functional.cross_entropy
+        return logit_adjusted_loss(labels, self.classes, self._prior)
+
+    def _gradient(
+        self, model: dict[str, Tensor], images: Tensor, labels: Tensor, batch: Tensor | slice = slice(None)
+    ) -> dict[str, Tensor]:
         self._module.train()
-        update = gradient(self._module, self._prepared(model), images, labels)
+        update = gradient(self._module, self._prepared(model), images[batch], labels[batch], self._loss(labels))
         for name in self._buffers - self._aside:
             update[name] = model[name].to(update[name].device) - update[name]
         return {name: tensor.cpu() for name, tensor in update.items()}
@@ -249,7 +268,7 @@ class Classification:
             if self.minibatches:
                 images, labels = self._own(partition, relabel)
                 drawn = torch.from_numpy(rng.permutation(len(labels))[: self._sgd.batch_size]).to(labels.device)
-                return self._gradient(model, images[drawn], labels[drawn])
+                return self._gradient(model, images, labels, drawn)
             return self._trained(model, *self._own(partition, relabel), rng, self._sgd, round_)
 
     def _trained(
@@ -257,9 +276,9 @@ class Classification:
     ) -> dict[str, Tensor]:
         self._module.train()
         if self.training == "local":
-            weights = local_weights(self._module, self._prepared(model), images, labels, sgd, rng, round_)
+            weights = local_weights(self._module, self._prepared(model), images, labels, sgd, rng, round_, self._loss(labels))
         else:
-            weights = self._step.weights(self._module, self._prepared(model), images, labels)
+            weights = self._step.weights(self._module, self._prepared(model), images, labels, self._loss(labels))
         weights |= {name: model[name] for name in self._frozen}
         return {name: tensor.cpu() for name, tensor in weights.items()}
 

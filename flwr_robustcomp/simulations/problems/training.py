@@ -18,6 +18,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from flwr_robustcomp._internal.logits import logits_of
 from flwr_robustcomp.clients import cubic_weights, newton_weights
+from flwr_robustcomp.clients.label_skew import Loss
 from flwr_robustcomp.clients.second_order.cubic import check_smoothness
 from flwr_robustcomp.clients.second_order.newton import check_newton
 from flwr_robustcomp.errors import require, require_one_of
@@ -75,15 +76,17 @@ class LocalSGD:
         return torch.optim.SGD(module.parameters(), lr=rate, momentum=self.momentum, weight_decay=self.weight_decay)
 
 
-def gradient(module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
-    """Return the gradient of the mean cross-entropy for each parameter, and each buffer's value after the forward pass.
+def gradient(
+    module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor, loss: Loss = functional.cross_entropy
+) -> dict[str, Tensor]:
+    """Return the gradient of the ``loss`` for each parameter, and each buffer's value after the forward pass.
 
     ``module`` supplies the architecture and must be in training mode. ``model`` supplies parameters and buffers. A frozen or
     unused parameter gets zeros. ``images`` has shape (n, channels, height, width), and ``labels`` shape (n,), int64.
     """
     load(module, model)
     module.zero_grad()
-    functional.cross_entropy(logits_of(module(images)), labels).backward()  # type: ignore[no-untyped-call]
+    loss(logits_of(module(images)), labels).backward()  # type: ignore[no-untyped-call]
     return {name: _derivative(tensor) for name, tensor in state_of(module).items()}
 
 
@@ -117,6 +120,7 @@ def local_weights(
     sgd: LocalSGD,
     rng: np.random.Generator,
     round_: int = 1,
+    loss: Loss = functional.cross_entropy,
 ) -> dict[str, Tensor]:
     """Train from ``model`` for the local epochs, and return the new parameters and buffers.
 
@@ -128,14 +132,14 @@ def local_weights(
         order = torch.from_numpy(rng.permutation(len(labels))).to(labels.device)
         for batch in torch.split(order, sgd.batch_size):
             optimizer.zero_grad()
-            functional.cross_entropy(logits_of(module(images[batch])), labels[batch]).backward()  # type: ignore[no-untyped-call]
+            loss(logits_of(module(images[batch])), labels[batch]).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
     return {name: tensor.detach().clone() for name, tensor in state_of(module).items()}
 
 
 @dataclass(frozen=True, kw_only=True)
 class SecondOrderStep:
-    """Settings of one full-batch second-order step on a node, computed with Hessian-vector products of the cross-entropy.
+    """Settings of one full-batch second-order step on a node, computed with Hessian-vector products of its loss.
 
     Attributes
     ----------
@@ -159,21 +163,28 @@ class SecondOrderStep:
         check_smoothness(self.smoothness)
         require(self.products >= 1, "problem.products", self.products, "at least 1")
 
-    def weights(self, module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
+    def weights(
+        self,
+        module: nn.Module,
+        model: Mapping[str, Tensor],
+        images: Tensor,
+        labels: Tensor,
+        loss: Loss = functional.cross_entropy,
+    ) -> dict[str, Tensor]:
         """Take one step from the state dict ``model``; return the new parameters, and the buffers after a forward pass."""
         load(module, model)
         trained = {name: model[name] for name, own in state_of(module).items() if own.requires_grad}
 
-        def loss(parameters: dict[str, Tensor]) -> Tensor:
+        def loss_at(parameters: dict[str, Tensor]) -> Tensor:
             buffers = {name: own.clone() for name, own in module.named_buffers()}  # batch normalisation writes into them
             output = functional_call(module, by_place(module, parameters) | buffers, (images,), tie_weights=False)
-            return functional.cross_entropy(logits_of(output), labels)
+            return loss(logits_of(output), labels)
 
         with sdpa_kernel(SDPBackend.MATH):  # the faster kernels of attention have no second derivative
             if self.order == "cubic":
-                stepped = cubic_weights(loss, trained, smoothness=self.smoothness, iterations=self.products)
+                stepped = cubic_weights(loss_at, trained, smoothness=self.smoothness, iterations=self.products)
             else:
-                stepped = newton_weights(loss, trained, damping=self.damping, iterations=self.products)
+                stepped = newton_weights(loss_at, trained, damping=self.damping, iterations=self.products)
         if list(module.buffers()):
             with torch.no_grad():
                 module(images)

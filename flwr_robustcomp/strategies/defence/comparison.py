@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import statistics
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import compress
 from typing import Any, ClassVar, NamedTuple
@@ -17,13 +18,13 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.filters.cosines import Cosines
+from flwr_robustcomp.filters.cosines import AGREEING, Cosines
 from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.length_screen import NORM_MARGIN
 from flwr_robustcomp.strategies.defence.notes import Directions
-from flwr_robustcomp.strategies.defence.stage import Stage, tuned
+from flwr_robustcomp.strategies.defence.stage import Notice, Stage, tuned
 from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.defence.witnesses import MOST_ENTRIES, MOST_WITNESSES, Witnesses
@@ -33,6 +34,17 @@ __all__ = ["Comparison"]
 
 _ADJUSTING = 0.2
 """An update below this share of the model's norm only adjusts it."""
+
+_REPEATING = 2 / 3
+"""The consistency from which a node's update is mostly its own steady pull, and not noise."""
+
+_SLIGHT = 0.02
+"""An update below this share of the model's norm gives an attacker little pull. At an optimum, IID nodes' updates cancel too."""
+
+_CANCELLING = (
+    "The nodes pull against each other, so their updates nearly cancel and a few attackers could cost much accuracy. "
+    "If their classes differ, let them train with flwr_robustcomp.clients.logit_adjusted_loss, unless they do already"
+)
 
 
 @dataclass(frozen=True)
@@ -182,6 +194,15 @@ class Comparison(Stage):
         scores = math.sqrt(novelty) * cosines.scores(last.conformity, last.lead, leeway)
         return dict(zip(last.nodes, scores.tolist(), strict=True))
 
+    def round_notices(self, survivors: Survivors) -> Iterable[Notice]:
+        """Say if the nodes have disagreed from the start, while each repeats a long update of its own."""
+        directions = survivors.directions
+        if directions is None or directions.agreement >= AGREEING or directions.consistency < _REPEATING:
+            return ()
+        if _median_norm(survivors) < _SLIGHT * survivors.round_.model_norm:
+            return ()
+        return [Notice("cancelling", _CANCELLING, logging.INFO)]
+
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
         """Give the findings each node's mean cosine with the witnesses."""
         directions = survivors.directions
@@ -282,13 +303,15 @@ def _with_new_nodes(state: _Memory, survivors: Survivors, witnesses: Witnesses, 
 
 def _with_settled(state: _Memory, survivors: Survivors, *, has_new_node: bool) -> _Memory:
     """Note whether the model was trained when the latest node joined it."""
-    round_ = survivors.round_
     if survivors.context.sampled:  # a sampled node's first reply may be late by chance
         has_new_node = not state.spread.rounds
     if not (state.settled or has_new_node):
         return state
-    median_norm = statistics.median_low(survivors.full_lengths / round_.inflations)
-    return state._replace(settled=bool(median_norm < _ADJUSTING * round_.model_norm))
+    return state._replace(settled=bool(_median_norm(survivors) < _ADJUSTING * survivors.round_.model_norm))
+
+
+def _median_norm(survivors: Survivors) -> float:
+    return float(statistics.median_low(survivors.full_lengths / survivors.round_.inflations))
 
 
 def _measure(witnesses: Witnesses, last: _LastRound | None, round_: Round) -> tuple[Cosines, Cosines | None]:

@@ -1,0 +1,102 @@
+"""A training loss for nodes whose classes differ, under which their updates pull less against each other."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from flwr_robustcomp.errors import require
+
+__all__ = ["Loss", "logit_adjusted_loss", "logit_offsets"]
+
+Loss = Callable[[Tensor, Tensor], Tensor]
+"""Gives the mean loss of a batch from its logits and labels, as `torch.nn.CrossEntropyLoss` does."""
+
+_SMOOTHING = 0.1
+"""What an absent class still counts. At zero, a node would not teach the model to tell its own classes from any other."""
+
+_IGNORED = -100
+"""The label that PyTorch's cross-entropy leaves out, such as that of padding."""
+
+
+def logit_adjusted_loss(labels: npt.ArrayLike | Tensor, num_classes: int, prior: npt.ArrayLike | None = None) -> Loss:
+    """Return a cross-entropy that allows for a node's own mix of classes. Train with it in place of the plain one.
+
+    Under label skew, most of an update only says which classes its node has. The updates then nearly cancel, and a few
+    attackers outweigh all of them. This loss adds the mix to the logits instead (Menon et al. 2021), so the model need not
+    learn it. With p the shares of the classes at the node, and q those of the ``prior``, it is
+
+        cross_entropy(logits + log(0.9 p / q + 0.1), labels).
+
+    Nothing about the labels is sent. Evaluate and predict with the plain logits.
+
+    Parameters
+    ----------
+    labels : array_like of int
+        The labels of all of the node's training examples, not of a batch. The label -100 is left out.
+    num_classes : int
+        The number of the model's classes, which lie along the second axis of its logits.
+    prior : array_like, shape (num_classes,), optional
+        How frequent the classes are where the model will be used, as counts or shares. It must be the same on all nodes. By
+        default they are equally frequent, so give it if they are not.
+
+    Raises
+    ------
+    ConfigurationError
+        If a label is none of the classes, or the prior or the logits do not fit them.
+
+    Examples
+    --------
+    >>> import torch
+    >>> from flwr_robustcomp.clients import logit_adjusted_loss
+    >>> criterion = logit_adjusted_loss([0, 0, 0, 1], num_classes=4)
+    >>> round(criterion(torch.zeros(1, 4), torch.tensor([0])).item(), 2)  # the plain loss is log(4) = 1.39
+    0.36
+    """
+    offsets = torch.from_numpy(logit_offsets(labels, num_classes, prior))
+
+    def loss(logits: Tensor, targets: Tensor) -> Tensor:
+        shape = tuple(logits.shape)
+        require(shape[1:2] == (num_classes,), "the shape of the logits", shape, f"(examples, {num_classes}, ...)")
+        by_class = offsets.to(logits).view(num_classes, *[1] * (logits.ndim - 2))
+        return functional.cross_entropy(logits + by_class, targets)
+
+    return loss
+
+
+def logit_offsets(labels: npt.ArrayLike | Tensor, num_classes: int, prior: npt.ArrayLike | None) -> npt.NDArray[np.float64]:
+    """Return what `logit_adjusted_loss` adds to the logits, shape (num_classes,)."""
+    is_count = isinstance(num_classes, int | np.integer) and num_classes >= 2
+    require(is_count, "num_classes", num_classes, "an integer from 2")
+    counts = _class_counts(labels, num_classes)
+    prior_shares = _prior_shares(prior, num_classes)
+    if not counts.any():
+        return np.zeros(num_classes)
+    ratios = counts / counts.sum() / prior_shares
+    return np.log((1 - _SMOOTHING) * ratios + _SMOOTHING)
+
+
+def _class_counts(labels: npt.ArrayLike | Tensor, num_classes: int) -> npt.NDArray[np.int64]:
+    values = _as_array(labels).ravel()
+    allowed = f"integers from 0 to {num_classes - 1}"
+    require(values.dtype.kind in "iu" or not values.size, "labels", f"values of type {values.dtype}", allowed)
+    values = values[values.astype(np.int64) != _IGNORED].astype(np.int64)
+    outside = values[(values < 0) | (values >= num_classes)]
+    require(not outside.size, "labels", outside[:3].tolist(), allowed)
+    return np.bincount(values, minlength=num_classes)
+
+
+def _prior_shares(prior: npt.ArrayLike | None, num_classes: int) -> npt.NDArray[np.float64]:
+    values = np.ones(num_classes) if prior is None else _as_array(prior)
+    is_valid = values.shape == (num_classes,) and values.dtype.kind in "iuf" and np.all((values > 0) & np.isfinite(values))
+    require(bool(is_valid), "prior", prior, f"{num_classes} positive numbers")
+    return np.asarray(values / values.sum(dtype=np.float64))
+
+
+def _as_array(values: npt.ArrayLike | Tensor) -> npt.NDArray[np.generic]:
+    return values.numpy(force=True) if isinstance(values, Tensor) else np.asarray(values)
