@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional
 
-from flwr_robustcomp.errors import require
+from flwr_robustcomp.errors import ConfigurationError, require
 
 __all__ = ["Loss", "logit_adjusted_loss", "logit_offsets"]
 
@@ -24,7 +25,7 @@ _IGNORED = -100
 """The label that PyTorch's cross-entropy leaves out, such as that of padding."""
 
 
-def logit_adjusted_loss(labels: npt.ArrayLike | Tensor, num_classes: int, prior: npt.ArrayLike | None = None) -> Loss:
+def logit_adjusted_loss(labels: Any, num_classes: int, prior: Any = None) -> nn.Module:
     """Return a cross-entropy that allows for a node's own mix of classes. Train with it in place of the plain one.
 
     Under label skew, most of an update only says which classes its node has. The updates then nearly cancel, and a few
@@ -33,7 +34,8 @@ def logit_adjusted_loss(labels: npt.ArrayLike | Tensor, num_classes: int, prior:
 
         cross_entropy(logits + log(0.9 p / q + 0.1), labels).
 
-    Nothing about the labels is sent. Evaluate and predict with the plain logits.
+    The module takes a batch's logits and labels, and gives their mean loss. Its attribute ``offsets`` is the added vector,
+    shape (num_classes,). Nothing about the labels is sent. Evaluate and predict with the plain logits.
 
     Parameters
     ----------
@@ -41,7 +43,7 @@ def logit_adjusted_loss(labels: npt.ArrayLike | Tensor, num_classes: int, prior:
         The labels of all of the node's training examples, not of a batch. The label -100 is left out.
     num_classes : int
         The number of the model's classes, which lie along the second axis of its logits.
-    prior : array_like, shape (num_classes,), optional
+    prior : array_like of shape (num_classes,), or mapping from class to number, optional
         How frequent the classes are where the model will be used, as counts or shares. It must be the same on all nodes. By
         default they are equally frequent, so give it if they are not.
 
@@ -58,18 +60,22 @@ def logit_adjusted_loss(labels: npt.ArrayLike | Tensor, num_classes: int, prior:
     >>> round(criterion(torch.zeros(1, 4), torch.tensor([0])).item(), 2)  # the plain loss is log(4) = 1.39
     0.36
     """
-    offsets = torch.from_numpy(logit_offsets(labels, num_classes, prior))
+    return _AdjustedCrossEntropy(logit_offsets(labels, num_classes, prior))
 
-    def loss(logits: Tensor, targets: Tensor) -> Tensor:
+
+class _AdjustedCrossEntropy(nn.Module):
+    def __init__(self, offsets: npt.NDArray[np.float64]) -> None:
+        super().__init__()
+        self.offsets = torch.from_numpy(offsets).float()  # no buffer, so that it never travels with a model that holds the loss
+
+    def forward(self, logits: Tensor, targets: Tensor) -> Tensor:
         shape = tuple(logits.shape)
-        require(shape[1:2] == (num_classes,), "the shape of the logits", shape, f"(examples, {num_classes}, ...)")
-        by_class = offsets.to(logits).view(num_classes, *[1] * (logits.ndim - 2))
+        require(shape[1:2] == self.offsets.shape, "the shape of the logits", shape, f"(examples, {len(self.offsets)}, ...)")
+        by_class = self.offsets.to(logits).view(-1, *[1] * (logits.ndim - 2))
         return functional.cross_entropy(logits + by_class, targets)
 
-    return loss
 
-
-def logit_offsets(labels: npt.ArrayLike | Tensor, num_classes: int, prior: npt.ArrayLike | None) -> npt.NDArray[np.float64]:
+def logit_offsets(labels: Any, num_classes: int, prior: Any) -> npt.NDArray[np.float64]:
     """Return what `logit_adjusted_loss` adds to the logits, shape (num_classes,)."""
     is_count = isinstance(num_classes, int | np.integer) and num_classes >= 2
     require(is_count, "num_classes", num_classes, "an integer from 2")
@@ -81,22 +87,48 @@ def logit_offsets(labels: npt.ArrayLike | Tensor, num_classes: int, prior: npt.A
     return np.log((1 - _SMOOTHING) * ratios + _SMOOTHING)
 
 
-def _class_counts(labels: npt.ArrayLike | Tensor, num_classes: int) -> npt.NDArray[np.int64]:
-    values = _as_array(labels).ravel()
-    allowed = f"integers from 0 to {num_classes - 1}"
-    require(values.dtype.kind in "iu" or not values.size, "labels", f"values of type {values.dtype}", allowed)
-    values = values[values.astype(np.int64) != _IGNORED].astype(np.int64)
+def _class_counts(labels: Any, num_classes: int) -> npt.NDArray[np.int64]:
+    values = _as_array(labels)
+    allowed = f"the classes' numbers, as integers from 0 to {num_classes - 1}"
+    if _is_one_hot(values, num_classes):
+        raise ConfigurationError(f"labels must be {allowed}, got one-hot rows: take their argmax")
+    if values.size and values.dtype.kind not in "iu":
+        raise ConfigurationError(f"labels must be {allowed}, got a {type(labels).__name__} of {values.dtype.name}")
+    values = values.astype(np.int64)
+    values = values[values != _IGNORED]
     outside = values[(values < 0) | (values >= num_classes)]
     require(not outside.size, "labels", outside[:3].tolist(), allowed)
     return np.bincount(values, minlength=num_classes)
 
 
-def _prior_shares(prior: npt.ArrayLike | None, num_classes: int) -> npt.NDArray[np.float64]:
-    values = np.ones(num_classes) if prior is None else _as_array(prior)
+def _is_one_hot(values: npt.NDArray[Any], num_classes: int) -> bool:
+    if values.shape[1:] != (num_classes,) or not values.size or values.dtype.kind not in "biuf":
+        return False
+    return bool(values.min() >= 0 and np.all(values.sum(axis=1) == 1))
+
+
+def _prior_shares(prior: Any, num_classes: int) -> npt.NDArray[np.float64]:
+    if prior is None:
+        return np.full(num_classes, 1 / num_classes)
+    if hasattr(prior, "items"):  # a mapping, or the result of pandas' value_counts, which is sorted by count
+        by_class = dict(prior.items())
+        require(by_class.keys() == set(range(num_classes)), "prior", list(by_class), f"keyed by 0 to {num_classes - 1}")
+        prior = [by_class[label] for label in range(num_classes)]
+    values = _as_array(prior)
     is_valid = values.shape == (num_classes,) and values.dtype.kind in "iuf" and np.all((values > 0) & np.isfinite(values))
     require(bool(is_valid), "prior", prior, f"{num_classes} positive numbers")
     return np.asarray(values / values.sum(dtype=np.float64))
 
 
-def _as_array(values: npt.ArrayLike | Tensor) -> npt.NDArray[np.generic]:
-    return values.numpy(force=True) if isinstance(values, Tensor) else np.asarray(values)
+def _as_array(values: Any) -> npt.NDArray[Any]:
+    """Convert a tensor on any device, a list of such or of batches, or anything else; what fits no array gives objects."""
+    if isinstance(values, Tensor):
+        return values.numpy(force=True)
+    try:
+        if isinstance(values, list | tuple) and values and isinstance(values[0], Tensor):
+            parts = [_as_array(part) for part in values]
+            is_regular = len({part.shape for part in parts}) == 1
+            return np.stack(parts) if is_regular else np.concatenate(parts)
+        return np.asarray(values)
+    except (ValueError, TypeError):
+        return np.array([None])

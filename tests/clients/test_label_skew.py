@@ -1,5 +1,8 @@
 """The logit-adjusted loss: its formula, what it accepts, and that it brings the nodes' gradients together."""
 
+import pickle
+from collections import Counter
+
 import numpy as np
 import pytest
 import torch
@@ -50,6 +53,22 @@ def test_it_takes_pixels_padding_and_half_precision():
     assert logit_adjusted_loss(TARGETS, CLASSES)(LOGITS.bfloat16(), TARGETS).item() == pytest.approx(flat.item(), rel=0.02)
 
 
+@pytest.mark.parametrize("labels", [TARGETS.tolist(), list(TARGETS), TARGETS.split(4), TARGETS.split(3), TARGETS[:, None]])
+def test_labels_may_come_singly_or_in_batches(labels):
+    torch.testing.assert_close(logit_adjusted_loss(labels, CLASSES).offsets, logit_adjusted_loss(TARGETS, CLASSES).offsets)
+
+
+def test_a_prior_with_keys_is_read_by_them():
+    by_count = logit_adjusted_loss(TARGETS, CLASSES, Counter({4: 9, 2: 7, 0: 3, 1: 2, 3: 1}))
+    torch.testing.assert_close(by_count.offsets, logit_adjusted_loss(TARGETS, CLASSES, [3, 2, 7, 1, 9]).offsets)
+
+
+def test_it_pickles_and_does_not_travel_with_a_model_that_holds_it():
+    model = torch.nn.ModuleDict({"criterion": logit_adjusted_loss(TARGETS, CLASSES)})
+    assert pickle.loads(pickle.dumps(model))["criterion"](LOGITS, TARGETS) == model["criterion"](LOGITS, TARGETS)
+    assert not model.state_dict()
+
+
 @pytest.mark.parametrize(
     ("arguments", "field"),
     [
@@ -57,6 +76,9 @@ def test_it_takes_pixels_padding_and_half_precision():
         (([0, -1], CLASSES), "labels"),
         ((["cat", "dog"], CLASSES), "labels"),
         (([0.5], CLASSES), "labels"),
+        ((functional.one_hot(TARGETS, CLASSES), CLASSES), "labels"),
+        (([(LOGITS, 0)], CLASSES), "labels"),
+        (([0], CLASSES, {"cat": 1}), "prior"),
         (([0], 1), "num_classes"),
         (([0], CLASSES, [1, 1]), "prior"),
         (([0], CLASSES, [1, 1, 1, 1, 0]), "prior"),

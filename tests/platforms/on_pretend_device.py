@@ -17,7 +17,7 @@ from flwr.serverapp.strategy import (
 )
 
 from flwr_robustcomp import Aggregator, Checkpointed, TrustedRoot, configured_mod, configured_strategy, from_arrays
-from flwr_robustcomp.clients import PAGE, ClientMomentum, LocalPrivacy, newton_direction
+from flwr_robustcomp.clients import PAGE, ClientMomentum, LocalPrivacy, logit_adjusted_loss, newton_direction
 from flwr_robustcomp.clients.attacks import ATTACK_MODS
 from flwr_robustcomp.observers import Observer
 from flwr_robustcomp.randomness import isolated_globals
@@ -222,6 +222,12 @@ def test_the_aggregator_returns_the_cpus_result_on_the_inputs_device(whole):
     for name, tensor in aggregated(CPU).items():
         assert on_device[name].device == DEVICE
         assert on_device[name].cpu().equal(tensor)
+
+
+def test_the_adjusted_loss_takes_labels_and_logits_on_the_device():
+    labels, logits = torch.tensor([0, 0, 2], device="cpu"), torch.zeros(3, 4, device="cpu")
+    there = logit_adjusted_loss(list(labels.to(DEVICE)), 4, torch.ones(4, device=DEVICE))(logits.to(DEVICE), labels.to(DEVICE))
+    assert there.item() == pytest.approx(logit_adjusted_loss(labels, 4)(logits, labels).item())
 
 
 def test_the_newton_direction_stays_on_the_device():

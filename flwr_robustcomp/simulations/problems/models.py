@@ -191,7 +191,9 @@ def _imported(path: str) -> nn.Module:
         if _lacks_memory(error):
             raise
         why = " ".join(f"{type(error).__name__}: {error}".split())
-        raise ConfigurationError(f"problem.model must be {wanted}, got {path!r}: {why}") from error
+        raise ConfigurationError(
+            f"problem.model must be importable, and callable without arguments, got {path!r}: {why}"
+        ) from error
     if not isinstance(made, nn.Module):
         raise ConfigurationError(f"problem.model must give a torch.nn.Module, got {path!r}, a {type(made).__name__}")
     return made

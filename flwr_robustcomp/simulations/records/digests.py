@@ -32,7 +32,7 @@ __all__ = [
 OUTDATED = "it used an earlier version of "
 """Begins the warning of a run whose files had already changed when it ended."""
 
-UNCHECKED = "its first round was not checked after that of a run with the same code had changed"
+UNCHECKED = "it may be outdated, because another run with the same code no longer repeats"
 """The warning of a run that a sweep did not ask for, when it found others outdated."""
 
 UNKNOWN = "unknown:unknown"

@@ -39,11 +39,12 @@ _REPEATING = 2 / 3
 """The consistency from which a node's update is mostly its own steady pull, and not noise."""
 
 _SLIGHT = 0.02
-"""An update below this share of the model's norm gives an attacker little pull. At an optimum, IID nodes' updates cancel too."""
+"""An update below this share of the model's norm gives an attacker little pull. At an optimum, even IID updates cancel."""
 
 _CANCELLING = (
     "The nodes pull against each other, so their updates nearly cancel and a few attackers could cost much accuracy. "
-    "If their classes differ, let them train with flwr_robustcomp.clients.logit_adjusted_loss, unless they do already"
+    "If their classes differ and they train with the plain loss, try flwr_robustcomp.clients.logit_adjusted_loss "
+    '(see "Label skew" in the guide)'
 )
 
 

@@ -8,7 +8,7 @@ import pytest
 from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, FedAvg, strategy_utils
 
-from flwr_robustcomp import Arrivals, Checkpointed, L1Sign, NormThreshold, configured_strategy
+from flwr_robustcomp import Arrivals, Checkpointed, L1Sign, NormThreshold, Policy, configured_strategy
 from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.simulations import ClockedGrid, InProcessGrid
 from flwr_robustcomp.strategies.replies import inbox
@@ -52,6 +52,15 @@ def test_a_privacy_wrapper_trains_without_a_late_node(memory_limit):
     strategy = NormThreshold(**TRAINING, arrivals=Arrivals(memory_limit=memory_limit))
     DifferentialPrivacyClientSideFixedClipping(strategy, 0.01, 0.5, 3).start(strategy.begin(one_is_slow()), MODEL, 2)
     assert [report.kept for report in strategy.reports] == [(1000, 1001, 1002)] * 2
+
+
+@pytest.mark.parametrize("late", range(4))
+def test_a_quorum_bounds_a_nodes_weight_under_a_privacy_wrapper(late):
+    strategy = NormThreshold(**TRAINING, trim=2, policy=Policy(quorum=9))
+    grid = ClockedGrid(InProcessGrid(APP, 10), lambda i, _: 2000.0 if i < late else 5.0)
+    result = DifferentialPrivacyClientSideFixedClipping(strategy, 0.01, 0.5, 7).start(strategy.begin(grid), MODEL, 1)
+    assert len(strategy.reports[0].kept) == [8, 7, 0, 0][late]
+    assert (bool(result.arrays) and result.arrays != MODEL) == (late < 2)
 
 
 @pytest.mark.parametrize("wrap", [lambda grid: grid, PassingGrid], ids=["bare", "wrapped"])
