@@ -84,7 +84,7 @@ def logit_offsets(labels: Any, num_classes: int, prior: Any) -> npt.NDArray[np.f
     if not counts.any():
         return np.zeros(num_classes)
     ratios = counts / counts.sum() / prior_shares
-    return np.log((1 - _SMOOTHING) * ratios + _SMOOTHING)
+    return np.asarray(np.log((1 - _SMOOTHING) * ratios + _SMOOTHING))
 
 
 def _class_counts(labels: Any, num_classes: int) -> npt.NDArray[np.int64]:
