@@ -278,7 +278,7 @@ class Classification:
         if self.training == "local":
             weights = local_weights(self._module, self._prepared(model), images, labels, sgd, rng, round_, self._loss(labels))
         else:
-            weights = self._step.weights(self._module, self._prepared(model), images, labels, self._loss(labels))
+            weights = self._step.weights(self._module, self._prepared(model), images, labels, loss=self._loss(labels))
         weights |= {name: model[name] for name in self._frozen}
         return {name: tensor.cpu() for name, tensor in weights.items()}
 
