@@ -234,7 +234,8 @@ class Downloads:
             for reply in replies:
                 offline.pop(reply.metadata.reply_to_message_id, None)
             yield replies
-        yield list(map(offline_reply, offline.values()))
+        if offline:
+            yield list(map(offline_reply, offline.values()))
 
     def _wait(self, reply: Announced) -> Message | None:
         """Wait briefly for a reply to download, and return it. If it is unfinished, return None and let it continue."""
