@@ -35,7 +35,7 @@ _MOST_NODES = 2048
 """Beyond so many, the nodes that have not replied for longest are forgotten."""
 
 _ERRORS = 3.0
-"""The cosine of a whole update is negative only from so many of its standard errors on, which are large in a small model."""
+"""A cosine is negative only from so many of its standard errors on, which are large in a small model."""
 
 _DEVIATIONS = 4.0
 """It must also be so many observed standard deviations below the usual one. Few nodes give only a rough estimate of these."""
@@ -303,21 +303,24 @@ def _norms(rows: Floats) -> Floats:
 def _responses(update_changes: Floats, model_changes: Floats, arrays: Sequence[slice]) -> tuple[Floats, Mask]:
     """Return the cosine of each pair of rows, or that of their median array by size if it is higher.
 
-    Also return where the former is more negative than random signs of the coordinates explain. That standard error says nothing
-    about the median array, because a few large coordinates of a small one can make up most of it.
+    Also return where both are more negative than random signs of the coordinates explain. Each has a standard error of its
+    own, because a few large coordinates of a small array can make up most of the whole one.
     """
     pairs = [(update_changes[:, array], model_changes[:, array]) for array in arrays]
     products = np.array([np.vecdot(update, model) for update, model in pairs])  # (arrays, N)
+    product_errors = np.array([_norms(update * model) for update, model in pairs])
     update_norms = np.array([_norms(update) for update, _ in pairs])
     model_norms = np.array([_norms(model) for _, model in pairs])
-    norm_products = np.hypot.reduce(update_norms) * np.hypot.reduce(model_norms)
-    whole = _cosines(products.sum(axis=0), norm_products)
-    errors = _cosines(_norms(update_changes * model_changes), norm_products)
-    by_array = _cosines(products, update_norms * model_norms)
-
     sizes = np.array([array.stop - array.start for array in arrays], float)
-    median = np.quantile(by_array, 1 / 2, axis=0, weights=sizes, method="inverted_cdf")
-    return np.maximum(whole, median), whole < -_ERRORS * errors.clip(max=1)
+
+    def higher_cosine(of_whole: Floats, by_array: Floats) -> Floats:
+        whole = _cosines(of_whole, np.hypot.reduce(update_norms) * np.hypot.reduce(model_norms))
+        cosines = _cosines(by_array, update_norms * model_norms)
+        return np.asarray(np.maximum(whole, np.quantile(cosines, 1 / 2, axis=0, weights=sizes, method="inverted_cdf")))
+
+    whole_product = products.sum(axis=0)
+    upper_bounds = higher_cosine(whole_product + _ERRORS * np.hypot.reduce(product_errors), products + _ERRORS * product_errors)
+    return higher_cosine(whole_product, products), upper_bounds < 0
 
 
 def _cosines(products: Floats, norm_products: Floats) -> Floats:
