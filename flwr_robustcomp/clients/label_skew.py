@@ -35,7 +35,7 @@ def logit_adjusted_loss(labels: Any, num_classes: int, prior: Any = None) -> nn.
         cross_entropy(logits + log(0.9 p / q + 0.1), labels).
 
     The module takes a batch's logits and labels, and gives their mean loss. Its attribute ``offsets`` is the added vector,
-    shape (num_classes,). Nothing about the labels is sent. Evaluate and predict with the plain logits.
+    shape (num_classes,). The class counts are not sent. Evaluate and predict with the plain logits.
 
     Parameters
     ----------
