@@ -17,7 +17,7 @@ PYTEST := -m pytest $(SPREAD) -m "$(if $(SLOW),,not slow and )not deployment"
 # pytest's status if it has selected nothing, as in a file of slow tests.
 NO_TESTS := 5
 PLATFORMS := $(OUT)/platforms
-LOOP_TESTS := $(addprefix tests/,strategies/streaming strategies/flower strategies/hosting strategies/test_decompressed.py checkpoints simulations/engines)
+LOOP_TESTS := $(addprefix tests/,strategies/streaming strategies/flower strategies/hosting strategies/decompressed checkpoints simulations/engines)
 ARM_TESTS := $(addprefix tests/,kernels compressors wire downlink strategies/downlink clients)
 
 # Flower and Ray send usage statistics and look for updates by default; nothing here does.

@@ -37,7 +37,7 @@ NIGHTLY = "nightly"
 
 EXTRAS = "byzfl,data,simulation,test"
 
-ABOUT_FLOWER = ("tests/flower", "tests/strategies/flower", "tests/strategies/old_api")
+ABOUT_FLOWER = ("tests/flower", "tests/strategies/flower", "tests/strategies/hosting", "tests/strategies/old_api")
 """The tests of Flower's internals and of its own strategies. CI runs their slow ones on the oldest Flower too."""
 
 _ARITHMETIC = "replies_of_a_deep_model or holds_no_dense_model"
@@ -53,10 +53,9 @@ TOUCHES = (
     "tests/clients/test_unusual_replies.py",
     "tests/simulations/engines/test_in_process_grid.py",
     "tests/strategies/downlink",
-    "tests/strategies/hosting",
     "tests/strategies/replies",
     "tests/strategies/streaming",
-    "tests/strategies/test_decompressed.py",
+    "tests/strategies/decompressed/test_decompressed.py",
     "tests/wire/test_wire.py",
     # The other dependencies.
     "tests/checkpoints/test_checkpointed.py",
@@ -71,8 +70,8 @@ TOUCHES = (
     "tests/strategies/defence/test_inputs.py",
     "tests/strategies/defence/test_response.py::test_the_default_and_the_strict_chain_have_the_stage",
     "tests/strategies/root/test_root_witness.py",
-    "tests/strategies/test_auto_bits.py::test_a_pretrained_layer_folds_as_far_as_allowed_and_a_new_head_does_not",
-    "tests/strategies/test_below_one_bit.py::test_the_defence_and_the_root_drop_reversed_updates",
+    "tests/strategies/bits/test_auto_bits.py::test_a_pretrained_layer_folds_as_far_as_allowed_and_a_new_head_does_not",
+    "tests/strategies/bits/test_below_one_bit.py::test_the_defence_and_the_root_drop_reversed_updates",
 )
 """The quick tests that can tell the oldest environment from the usual one."""
 

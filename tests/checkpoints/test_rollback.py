@@ -30,9 +30,9 @@ from flwr_robustcomp.watch.panels import panels_of
 from flwr_robustcomp.watch.watched import Watched
 from tests.checkpoints.wards import Crash, Wards, failing_disk
 from tests.strategies.flower.test_private import NODES, Counting
-from tests.strategies.nodes.sites import FIRST, TEST, Site, Sites, examples, trained
 from tests.support.federation import values
 from tests.support.platforms import split_command
+from tests.support.sites import FIRST, TEST, Site, Sites, examples, trained
 
 
 def run(sites, folder, strategy=None, *, keep=8, **options):

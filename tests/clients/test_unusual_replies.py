@@ -22,8 +22,8 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import NormThreshold
-from tests.strategies.rounds import SAMPLING
 from tests.support.apps import Model, app, gaussian_model, minus, node, replied, request
+from tests.support.rounds import SAMPLING
 
 MODEL, STEP, CONTROL = gaussian_model(0), gaussian_model(1), gaussian_model(2)
 

@@ -23,9 +23,9 @@ from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import NormThreshold
 from tests.compressors.samples import DTYPE_LIST, gaussian, rng
-from tests.strategies.rounds import MODEL, SAMPLING, answers, moved, updates
 from tests.support.effort import effort
 from tests.support.rounding import ROUNDING
+from tests.support.rounds import MODEL, SAMPLING, answers, moved, updates
 
 methods = pytest.mark.parametrize("method", ["svd", "atomo", "power"])
 SHAPES = [(7, 5), (5, 7), (6, 6), (4, 3, 2, 2)]

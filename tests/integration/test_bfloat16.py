@@ -13,7 +13,7 @@ from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvg, FedAvgM, FedYog
 
 from flwr_robustcomp import CompressionMod, Decompressed, Drive, L1Sign, NormThreshold, from_arrays, to_arrays
 from flwr_robustcomp.simulations import InProcessGrid
-from tests.strategies.rounds import SAMPLING
+from tests.support.rounds import SAMPLING
 
 
 def _network() -> torch.nn.Module:

@@ -13,9 +13,9 @@ from flwr_robustcomp.strategies.defence.earlier.clipping import ArrayClipping
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE, RECIPE
 from tests.integration.test_defence import OF_0_5, drifting, dropped
 from tests.strategies.defence.test_clipping import MODEL, PLACES, honest
-from tests.strategies.rounds import SAMPLING, answer, ask, moved
 from tests.support.federation import Federation, noise
 from tests.support.parts.compressors import TRAINING
+from tests.support.rounds import SAMPLING, answer, ask, moved
 
 
 def stages(strategy):

@@ -19,8 +19,8 @@ from flwr_robustcomp.packing import spans
 from flwr_robustcomp.packing.layout import Slot
 from flwr_robustcomp.packing.spans import Span, parts_of
 from flwr_robustcomp.strategies import Adam, CompressedStrategy, NormThreshold, RobustCompressed
-from tests.strategies.rounds import SAMPLING, answers, updates
 from tests.support.apps import Model, app, node, replied, request
+from tests.support.rounds import SAMPLING, answers, updates
 
 COMPRESSORS: list[Compressor] = [L1Sign(), Drive(), RandomK(ratio=0.5), QSGD()]
 STRATEGIES: dict[str, Any] = {

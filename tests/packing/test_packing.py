@@ -28,8 +28,8 @@ from flwr_robustcomp.compressors import (
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.simulations import InProcessGrid
-from tests.strategies.rounds import SAMPLING, answers, updates
 from tests.support.apps import Model, app, flat, gaussian_model
+from tests.support.rounds import SAMPLING, answers, updates
 
 MODEL = {**gaussian_model(0), "running_mean": torch.zeros(3), "steps": torch.tensor(4)}
 CHOICE = ByShape(matrices=LowRank(1), vectors=Drive())

@@ -17,8 +17,8 @@ from flwr_robustcomp.watch.answers import view_of
 from flwr_robustcomp.watch.terminal import screen
 from flwr_robustcomp.watch.watched import Watched
 from tests.simulations.kit import until
-from tests.strategies.nodes.sites import BUGS, Sites
 from tests.support.browser import chromium, needs_browser, show
+from tests.support.sites import BUGS, Sites
 from tests.watch.test_live_page import serving
 
 NAME = "<i>[red]Ward %s</i>"

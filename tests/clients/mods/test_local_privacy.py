@@ -18,8 +18,8 @@ from flwr_robustcomp.randomness import generator, secret_gaussians
 from flwr_robustcomp.simulations import InProcessGrid, Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components, client_mods
 from flwr_robustcomp.theory import noise_for
-from tests.strategies.rounds import SAMPLING
 from tests.support.apps import app, flat, gaussian_model, node, replied, request
+from tests.support.rounds import SAMPLING
 
 MODEL = gaussian_model(0)
 

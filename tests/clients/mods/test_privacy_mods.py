@@ -18,8 +18,8 @@ from flwr_robustcomp.compressors import QSGD, Compressor, Drive, L1Sign, TopK
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import ByzEF21
-from tests.strategies.rounds import SAMPLING
 from tests.support.apps import app, gaussian_model
+from tests.support.rounds import SAMPLING
 
 NODES, CLIP, ROUNDS = 4, 0.5, 6
 MODEL = gaussian_model(0)

@@ -13,7 +13,7 @@ from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import NormThreshold
 from flwr_robustcomp.strategies.core.guarantee import delta_of_spans
-from tests.strategies.rounds import MODEL, SAMPLING, ask
+from tests.support.rounds import MODEL, SAMPLING, ask
 
 
 def _said(caplog: pytest.LogCaptureFixture, rounds: int = 1, **options: Any) -> list[tuple[int, str]]:

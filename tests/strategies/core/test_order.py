@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from flwr_robustcomp import Arraywise, Drive, Identity, NormThreshold, RobustCompressed, Sign
-from tests.strategies.rounds import SAMPLING, answers, moved, updates
+from tests.support.rounds import SAMPLING, answers, moved, updates
 
 LARGE = {"w": torch.zeros(200, 100), "b": torch.zeros(9)}
 

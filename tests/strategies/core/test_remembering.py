@@ -20,7 +20,7 @@ from flwr_robustcomp.strategies.core import memory as remembering
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.wire import to_arrays as record_of
-from tests.strategies.rounds import MODEL, SAMPLING, answers, ask, q, updates
+from tests.support.rounds import MODEL, SAMPLING, answers, ask, q, updates
 
 M = 9
 

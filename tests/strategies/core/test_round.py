@@ -26,8 +26,8 @@ from flwr_robustcomp.strategies import (
     SkippedRound,
 )
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
-from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, updates
 from tests.support.optional import needs_byzfl
+from tests.support.rounds import MODEL, SAMPLING, answer, answers, ask, moved, updates
 
 D = Layout.of(MODEL).dim
 OF_FLOATS = f"must be a Tensor of floats of shape ({D},), got "

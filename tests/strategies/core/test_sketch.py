@@ -18,8 +18,8 @@ from flwr_robustcomp.simulations.scenario.setup import make_strategy
 from flwr_robustcomp.strategies import ByzFL, RobustCompressed
 from flwr_robustcomp.strategies.core.sketch import Shown, choose_runs, misleading, shown
 from tests.compressors.samples import gaussian
-from tests.strategies.rounds import SAMPLING, answers, moved
 from tests.support.optional import needs_byzfl
+from tests.support.rounds import SAMPLING, answers, moved
 
 D, SIZE = 6400, 1280
 MODEL = {"w": torch.zeros(D)}

@@ -8,8 +8,8 @@ from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.weights import weight_budget
 from flwr_robustcomp.packing.layout import Layout
-from tests.strategies.rounds import MODEL, answer, ask, moved
 from tests.support.effort import effort
+from tests.support.rounds import MODEL, answer, ask, moved
 
 D = Layout.of(MODEL).dim
 FIRST = 1000  # the node id of partition 0

@@ -14,8 +14,8 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.defence.earlier.clipping import ArrayClipping, CoordinateClipping
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
-from tests.strategies.rounds import SAMPLING, answer, ask, moved
 from tests.support.effort import effort
+from tests.support.rounds import SAMPLING, answer, ask, moved
 
 SHAPES = {"conv": (72, 200), "bias": (7,), "mask": (40, 40), "head": (9, 130)}
 MODEL = {name: torch.zeros(shape) for name, shape in SHAPES.items()}

@@ -18,10 +18,10 @@ from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from flwr_robustcomp.strategies.server_step import Momentum
 from tests.strategies.defence.test_sizes_and_lengths import TRIMS, most_share
-from tests.strategies.rounds import answer
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise, record, values
 from tests.support.parts.compressors import TRAINING
+from tests.support.rounds import answer
 
 D = 2000
 WITHOUT_MOMENTUM = DEFENCE.removesuffix("+catch-up")

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp import Aggregator
-from tests.strategies.nodes.sites import HONEST, Site, accuracy, examples, trained
 from tests.support.federation import noise
+from tests.support.sites import HONEST, Site, accuracy, examples, trained
 
 ROUNDS = 12
 FAULTS = ("reversed", "labels", "noise")

@@ -14,7 +14,7 @@ from flwr_robustcomp.filters import vectors
 from flwr_robustcomp.filters.selection import Selection
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence import filter_chain
-from tests.strategies.rounds import answer, ask
+from tests.support.rounds import answer, ask
 
 MODEL = {"w": torch.zeros(130, 128), "b": torch.zeros(130)}
 DIM = 130 * 129

@@ -11,8 +11,8 @@ from flwr_robustcomp import (
 )
 from flwr_robustcomp.strategies.defence.earlier.root_reputation import Evidence, Reputation
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5, chain_of_0_5
-from tests.strategies.root import rooted
-from tests.strategies.root.rooted import (
+from tests.support import rooted
+from tests.support.rooted import (
     SHAPE,
     START,
     error,

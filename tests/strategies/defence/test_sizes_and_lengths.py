@@ -11,8 +11,8 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.defence.earlier.lengths import LengthClipping
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.robust_compressed import FORMER
-from tests.strategies.rounds import answer, ask
 from tests.support.effort import effort
+from tests.support.rounds import answer, ask
 
 MODEL = {"w": torch.zeros(60), "frozen": torch.zeros(4)}
 D = Layout.of(MODEL).dim

@@ -19,11 +19,11 @@ from flwr_robustcomp.stages import Stage
 from flwr_robustcomp.strategies.core.block_sample import BlockSample
 from flwr_robustcomp.strategies.core.next_model import PackedSum
 from flwr_robustcomp.strategies.nodes import deviation
-from tests.strategies.nodes.sites import Sites
-from tests.strategies.rounds import SAMPLING, answer, ask
 from tests.support import old_apps
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise, record
+from tests.support.rounds import SAMPLING, answer, ask
+from tests.support.sites import Sites
 
 MODEL = {"body": noise(0), "head": noise(1, shape=(30, 50)), "bias": noise(2, shape=(30,))}
 """It has so few blocks that the sample is the whole."""

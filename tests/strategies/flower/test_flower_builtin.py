@@ -22,7 +22,7 @@ from flwr.serverapp.strategy import (
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies import Decompressed
-from tests.strategies.rounds import SAMPLING, ask
+from tests.support.rounds import SAMPLING, ask
 
 
 @pytest.mark.parametrize(

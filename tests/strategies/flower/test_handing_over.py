@@ -18,7 +18,7 @@ from flwr_robustcomp.errors import ConfigurationError, QuorumError
 from flwr_robustcomp.packing.spans import DELTA_METRIC
 from flwr_robustcomp.strategies import Reason
 from flwr_robustcomp.strategies.flower.handing_over import odd_ones
-from tests.strategies.rounds import MODEL, SAMPLING, answer, ask, updates
+from tests.support.rounds import MODEL, SAMPLING, answer, ask, updates
 
 XS = updates(5)
 Told = list[dict[str, Any]]

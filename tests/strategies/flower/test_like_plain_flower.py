@@ -9,7 +9,7 @@ from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, FedYogi
 
 from flwr_robustcomp import configured_mod, configured_strategy
 from flwr_robustcomp.simulations import InProcessGrid
-from tests.strategies.root.rooted import record, values
+from tests.support.rooted import record, values
 
 NODES = 6
 START = np.random.default_rng(0).normal(size=(10, 8))

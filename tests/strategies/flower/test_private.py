@@ -29,8 +29,8 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Reason
 from flwr_robustcomp.strategies.flower.private import check_wrapped, never_zero
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
-from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, q, updates
 from tests.support.apps import app
+from tests.support.rounds import MODEL, SAMPLING, answer, answers, ask, moved, q, updates
 
 NODES, CLIP = 5, 0.7
 XS = [0.05 * x if i == 1 else x for i, x in enumerate(updates(NODES))]  # one within the bound

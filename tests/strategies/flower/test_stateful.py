@@ -12,7 +12,7 @@ from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
-from tests.strategies.rounds import MODEL, SAMPLING, answers, updates
+from tests.support.rounds import MODEL, SAMPLING, answers, updates
 
 
 def _after_a_round() -> Decompressed:

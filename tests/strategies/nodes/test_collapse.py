@@ -11,9 +11,9 @@ from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.strategies.core.next_model import _median
 from tests.simulations.kit import digits
 from tests.strategies.core.test_weighting import similar, strategy_of
-from tests.strategies.nodes.sites import FIRST, Site, Sites
-from tests.strategies.rounds import MODEL, answer, ask
 from tests.support.effort import effort
+from tests.support.rounds import MODEL, answer, ask
+from tests.support.sites import FIRST, Site, Sites
 
 MEANS = torch.tensor([0.5, -0.5])
 

@@ -27,9 +27,9 @@ from flwr_robustcomp.strategies import (
 )
 from flwr_robustcomp.strategies.nodes import sampling as enough_nodes
 from flwr_robustcomp.strategies.nodes.sampling import SamplingView
-from tests.strategies.rounds import MODEL, SAMPLING, answer, updates
 from tests.support.apps import app
 from tests.support.optional import needs_byzfl
+from tests.support.rounds import MODEL, SAMPLING, answer, updates
 
 
 def _ask(strategy: CompressedStrategy, nodes: int, round_: int = 1) -> list[Any]:

@@ -18,8 +18,8 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import NormThreshold, Reason, Rejection
 from flwr_robustcomp.strategies.flower.stateful import stateful
 from flwr_robustcomp.strategies.nodes.diagnostics import common_fault
-from tests.strategies.rounds import MODEL, SAMPLING, answer, ask, updates
 from tests.support.apps import app, minus
+from tests.support.rounds import MODEL, SAMPLING, answer, ask, updates
 
 STEP = {name: tensor / 100 for name, tensor in MODEL.items()}
 

@@ -17,11 +17,11 @@ from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
 from flwr_robustcomp.strategies.nodes.symptom_tracker import KINDS
 from tests.docs.blocks import ROOT
 from tests.strategies.core.test_weighting import similar, strategy_of
-from tests.strategies.nodes.sites import BUGS, FIRST, HONEST, START, Site, Sites
-from tests.strategies.root.rooted import play, steady
-from tests.strategies.rounds import MODEL, answer, ask
 from tests.support import old_apps
 from tests.support.effort import effort, in_turn
+from tests.support.rooted import play, steady
+from tests.support.rounds import MODEL, answer, ask
+from tests.support.sites import BUGS, FIRST, HONEST, START, Site, Sites
 
 UNTRAINED = Sites({2: BUGS["no training"]}, rounds=4)
 

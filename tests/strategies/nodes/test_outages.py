@@ -10,10 +10,10 @@ from flwr.server.strategy import FedAvg as OldFedAvg
 from flwr_robustcomp import Identity, NormThreshold, Policy, RobustCompressed, configured_mod, configured_strategy, to_arrays
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Reason, Rejection
-from tests.strategies.rounds import MODEL, answer, updates
 from tests.support import old_apps
 from tests.support.effort import effort
 from tests.support.federation import Federation, descend, noise
+from tests.support.rounds import MODEL, answer, updates
 
 FAULTS = ("error", "nan", "nan-buffer", "garbage", "timeout", "disconnect")
 FIRST = 1000  # the node id of partition 0

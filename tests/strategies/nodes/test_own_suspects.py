@@ -14,9 +14,9 @@ from flwr_robustcomp.strategies.nodes.changes import RECENT
 from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch
 from flwr_robustcomp.strategies.nodes.incident import Incident
 from flwr_robustcomp.strategies.nodes.own_suspects import OwnSuspects
-from tests.strategies.nodes.sites import START, Sites
-from tests.strategies.rounds import SAMPLING
 from tests.support.federation import Federation, noise, record
+from tests.support.rounds import SAMPLING
+from tests.support.sites import START, Sites
 
 UNEQUAL = (60, 60, 60, 300, 300)
 

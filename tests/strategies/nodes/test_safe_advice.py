@@ -11,8 +11,8 @@ import pytest
 
 from flwr_robustcomp.strategies.core import filtering
 from tests.docs.blocks import ROOT
-from tests.strategies.nodes.sites import BUGS, HONEST, Site, Sites
 from tests.support.effort import effort
+from tests.support.sites import BUGS, HONEST, Site, Sites
 
 NOISE = 0.03
 """Two runs that differ only in which sound updates they clip can differ by so much accuracy."""

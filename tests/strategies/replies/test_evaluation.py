@@ -17,7 +17,7 @@ from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Decompressed, NormThreshold
 from flwr_robustcomp.strategies.replies.metrics import filled_contents, median_metrics
-from tests.strategies.rounds import MODEL, answer, ask, updates
+from tests.support.rounds import MODEL, answer, ask, updates
 
 NODES: dict[str, Any] = {"min_train_nodes": 5, "min_available_nodes": 5, "min_evaluate_nodes": 5}
 

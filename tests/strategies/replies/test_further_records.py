@@ -18,8 +18,8 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import NormThreshold, Outcome, Reason, Round
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.further_records import further_arrays
-from tests.strategies.rounds import MODEL, SAMPLING, answer, ask, moved, updates
 from tests.support.apps import minus
+from tests.support.rounds import MODEL, SAMPLING, answer, ask, moved, updates
 
 CONTROL = {name: tensor / 2 for name, tensor in MODEL.items()}
 STEP = {name: tensor / 100 for name, tensor in MODEL.items()}

@@ -20,7 +20,7 @@ from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, Sign
 from flwr_robustcomp.strategies.replies.common import Rejected, counted_drops, read_metrics
 from flwr_robustcomp.strategies.replies.metrics import filled_contents, medians
 from flwr_robustcomp.strategies.report import drops_in_words
-from tests.strategies.rounds import SAMPLING, answer, ask, updates
+from tests.support.rounds import SAMPLING, answer, ask, updates
 
 HUGE = 10**400
 STRATEGIES: dict[str, Callable[[], Any]] = {

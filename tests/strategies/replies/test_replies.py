@@ -17,9 +17,9 @@ from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, Reje
 from flwr_robustcomp.strategies.replies.common import EVALUATION, Limits, size_of
 from flwr_robustcomp.strategies.replies.inbox import Inbox
 from flwr_robustcomp.strategies.report import STRANGERS
-from tests.strategies.rounds import SAMPLING, answers, ask, moved, updates
 from tests.support.effort import in_turn
 from tests.support.hostile_replies import HOSTILE
+from tests.support.rounds import SAMPLING, answers, ask, moved, updates
 
 XS = updates(9)
 STRATEGIES: dict[str, Callable[[], Any]] = {

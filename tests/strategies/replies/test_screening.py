@@ -18,9 +18,9 @@ from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, Sign
 from flwr_robustcomp.strategies.replies.screening import screen
 from flwr_robustcomp.strategies.report import STRANGERS
 from flwr_robustcomp.strategies.streaming.stream import Stream
-from tests.strategies.rounds import SAMPLING, answer, answers, ask, moved, updates
 from tests.support.effort import in_turn
 from tests.support.hostile_replies import HARMLESS, HOSTILE
+from tests.support.rounds import SAMPLING, answer, answers, ask, moved, updates
 
 XS = updates(9)
 

@@ -15,9 +15,9 @@ from flwr.serverapp.strategy import FedMedian
 from flwr_robustcomp import from_arrays, to_arrays, wire
 from flwr_robustcomp.compressors import Identity, L1Sign
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, RobustCompressed
-from tests.strategies.rounds import SAMPLING, answer, answers, ask, updates
 from tests.support.apps import Model
 from tests.support.effort import in_turn
+from tests.support.rounds import SAMPLING, answer, answers, ask, updates
 
 MODEL: Model = {"w": torch.zeros(5), "bn.running_mean": torch.ones(2), "count": torch.tensor(4)}
 XS = updates(6, MODEL)

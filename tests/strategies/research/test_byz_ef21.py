@@ -24,9 +24,9 @@ from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components
 from flwr_robustcomp.strategies import Arrivals, ByzEF21
-from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, updates
 from tests.support.apps import Model, app, gaussian_model
 from tests.support.effort import effort, in_turn
+from tests.support.rounds import MODEL, SAMPLING, answer, answers, ask, moved, updates
 
 NODES = 3
 

@@ -13,8 +13,8 @@ from flwr_robustcomp import CompressionMod, ConfigurationError, LowRank, Packing
 from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario
 from flwr_robustcomp.strategies import ByzEF21, DampedNewton, FedNL, Reason
 from tests.checkpoints.kit import Stopped
-from tests.strategies.rounds import SAMPLING, answers, moved, updates
 from tests.support.apps import Model, app
+from tests.support.rounds import SAMPLING, answers, moved, updates
 
 SPARSE = {"name": "top-k", "ratio": 0.2}
 

@@ -11,7 +11,7 @@ from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.strategies import NodeMomentum
-from tests.strategies.rounds import SAMPLING, answer, answers, ask, moved, updates
+from tests.support.rounds import SAMPLING, answer, answers, ask, moved, updates
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from torch import Tensor
 from flwr_robustcomp import ConfigurationError, TopK, from_arrays, to_arrays
 from flwr_robustcomp.strategies import ByzEF21, NodeMomentum
 from flwr_robustcomp.strategies.research.node_vectors import NodeVectors, VectorMemory
-from tests.strategies.rounds import MODEL, SAMPLING, answer, ask, moved, updates
+from tests.support.rounds import MODEL, SAMPLING, answer, ask, moved, updates
 
 KEPT = pytest.mark.parametrize("kind", [NodeMomentum, ByzEF21])
 

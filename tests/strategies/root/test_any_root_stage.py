@@ -16,8 +16,9 @@ from flwr_robustcomp import (
 )
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.strategies.defence.recorded_chain import chain_of_0_5
-from tests.strategies.root import rooted
-from tests.strategies.root.rooted import (
+from tests.support import rooted
+from tests.support.effort import effort
+from tests.support.rooted import (
     START,
     error,
     fit,
@@ -27,8 +28,7 @@ from tests.strategies.root.rooted import (
     warnings_of,
     weights,
 )
-from tests.strategies.rounds import answer, ask
-from tests.support.effort import effort
+from tests.support.rounds import answer, ask
 
 CHAINS = {"root-witness": None, "learnt-weights": chain_of_0_5(sparse=False, rooted=True)}
 

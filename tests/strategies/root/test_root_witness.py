@@ -19,7 +19,8 @@ from flwr_robustcomp.strategies.root.judge import Judge
 from flwr_robustcomp.strategies.root.majority import MajoritySigns
 from flwr_robustcomp.strategies.root.statistics import moved_statistics, renewal_rates
 from flwr_robustcomp.strategies.root.witness import RootWitness
-from tests.strategies.root.rooted import (
+from tests.support.effort import effort
+from tests.support.rooted import (
     SHAPE,
     START,
     TARGET,
@@ -35,7 +36,6 @@ from tests.strategies.root.rooted import (
     values,
     warnings_of,
 )
-from tests.support.effort import effort
 
 
 def root_findings(report):

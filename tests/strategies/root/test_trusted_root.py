@@ -20,7 +20,7 @@ from flwr_robustcomp.filters import Filter, Zeno
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.registry import build_strategy
-from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, root_of, updates
+from tests.support.rounds import MODEL, SAMPLING, answer, answers, ask, moved, root_of, updates
 
 D = Layout.of(MODEL).dim
 OWN = torch.linspace(0.5, 1.5, D)

@@ -16,8 +16,8 @@ from flwr_robustcomp import Arrivals
 from flwr_robustcomp.compressors import Compressor, Drive, L1Sign, Sign, TopK
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, NormThreshold, RobustCompressed, SignMajorityVote
 from flwr_robustcomp.strategies.streaming.stream import Stream
-from tests.strategies.rounds import SAMPLING, answers, updates
 from tests.support.effort import effort
+from tests.support.rounds import SAMPLING, answers, updates
 
 NODES = 9
 XS = updates(NODES)

@@ -20,9 +20,9 @@ from flwr_robustcomp.downlink.records import HELD
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.runs.run import quiet_flower
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, NormThreshold, RobustCompressed
-from tests.strategies.rounds import MODEL, SAMPLING
 from tests.strategies.streaming.slow_grid import Clock, Delay, SlowGrid
 from tests.support.apps import app, flat, minus
+from tests.support.rounds import MODEL, SAMPLING
 
 
 def _step(partition: int) -> dict[str, torch.Tensor]:

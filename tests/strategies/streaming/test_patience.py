@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from flwr_robustcomp import Arrivals, CompressionMod, to_arrays
 from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.strategies import NormThreshold, RoundReport
-from tests.strategies.rounds import MODEL, SAMPLING
 from tests.strategies.streaming.slow_grid import Clock, Delay, SlowGrid
 from tests.support.apps import app
 from tests.support.effort import effort
+from tests.support.rounds import MODEL, SAMPLING
 
 POLLS = 1.05
 """Looking for replies lengthens a round by a twentieth at most."""

@@ -18,9 +18,9 @@ from flwr_robustcomp import CompressionMod, from_arrays, to_arrays
 from flwr_robustcomp.compressors import L1Sign, Sign
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import CompressedStrategy, NormThreshold, RobustCompressed, SignMajorityVote
-from tests.strategies.rounds import MODEL, SAMPLING
 from tests.support.apps import app, minus
 from tests.support.federation import Federation
+from tests.support.rounds import MODEL, SAMPLING
 
 STEP = {name: tensor / 100 for name, tensor in MODEL.items()}
 MAKERS: dict[str, Callable[[], CompressedStrategy]] = {

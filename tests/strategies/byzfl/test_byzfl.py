@@ -19,9 +19,9 @@ from flwr_robustcomp.simulations.scenario.setup import check_components
 from flwr_robustcomp.strategies import ByzFL, Policy
 from flwr_robustcomp.strategies import byzfl as adapter
 from tests.simulations.kit import small
-from tests.strategies.rounds import MODEL, SAMPLING, answers, ask, moved, q, updates
 from tests.support.apps import gaussian_model
 from tests.support.optional import needs_byzfl
+from tests.support.rounds import MODEL, SAMPLING, answers, ask, moved, q, updates
 
 XS = updates(9)
 

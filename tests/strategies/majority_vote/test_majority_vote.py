@@ -9,7 +9,7 @@ from flwr_robustcomp.compressors import L1Sign, Sign
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.strategies import SignMajorityVote
-from tests.strategies.rounds import SAMPLING, answers, moved, updates
+from tests.support.rounds import SAMPLING, answers, moved, updates
 
 
 @pytest.mark.parametrize("granularity", ["model", "array"])

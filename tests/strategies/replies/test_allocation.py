@@ -12,9 +12,9 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp.compressors import Compressor, Identity, Sign
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, SignMajorityVote
-from tests.strategies.rounds import SAMPLING, answers
 from tests.support.allocations import allocated
 from tests.support.parts.compressors import TYPICAL
+from tests.support.rounds import SAMPLING, answers
 
 MODEL = {"w": torch.zeros(512, 1024)}
 DENSE = MODEL["w"].nbytes

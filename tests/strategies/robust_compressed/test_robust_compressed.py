@@ -18,11 +18,11 @@ from flwr_robustcomp.strategies import Policy, RobustCompressed
 from flwr_robustcomp.strategies.core import filtering as rule_checks
 from flwr_robustcomp.strategies.server_step import Momentum
 from tests.compressors.samples import SOME, gaussian
-from tests.strategies.rounds import SAMPLING, answer, answers, ask, moved, q, root_of, updates
 from tests.support.apps import gaussian_model
 from tests.support.effort import in_turn
 from tests.support.parts.filters import options_of
 from tests.support.parts.vectors import known
+from tests.support.rounds import SAMPLING, answer, answers, ask, moved, q, root_of, updates
 
 XS = updates(11)
 XS[4] = 3 * XS[4]

@@ -17,7 +17,7 @@ from flwr_robustcomp import (
     configured_strategy,
 )
 from flwr_robustcomp.simulations import InProcessGrid
-from tests.strategies.rounds import answer, ask
+from tests.support.rounds import answer, ask
 
 SHAPE = (8, 40)
 TARGET = np.random.default_rng(0).normal(size=SHAPE)

@@ -16,7 +16,7 @@ from flwr_robustcomp.filters import Spectral, Vectors, spread_of
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations import run_scenario
 from tests.simulations.kit import small
-from tests.strategies.rounds import MODEL, SAMPLING, answers, updates
+from tests.support.rounds import MODEL, SAMPLING, answers, updates
 
 NODES, TRIM = 14, 3
 XS = updates(NODES)

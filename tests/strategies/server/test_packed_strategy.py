@@ -9,7 +9,7 @@ from flwr_robustcomp import Decompressed, L1Sign, NormThreshold, RobustCompresse
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
-from tests.strategies.rounds import MODEL, SAMPLING
+from tests.support.rounds import MODEL, SAMPLING
 
 LAYOUT = Layout.of(MODEL)
 

@@ -20,9 +20,9 @@ from flwr_robustcomp.packing.spans import compress_spans
 from flwr_robustcomp.strategies import NormThreshold, RoundReport
 from flwr_robustcomp.strategies.norm_threshold import Weighting
 from tests.compressors.samples import PACKINGS, SOME, rng
-from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, q, updates
 from tests.support.apps import Model, app, flat, gaussian_model, node
 from tests.support.effort import in_turn
+from tests.support.rounds import MODEL, SAMPLING, answer, answers, ask, moved, q, updates
 
 XS = updates(11)
 

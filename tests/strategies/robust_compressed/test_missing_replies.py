@@ -18,9 +18,9 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Arrivals, NormThreshold, Policy, Reason, Rejection, RobustCompressed
-from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, updates
 from tests.support.apps import app, minus
 from tests.support.effort import effort
+from tests.support.rounds import MODEL, SAMPLING, answer, answers, updates
 
 ROUNDS = 14
 """Longer than the policy's patience."""

@@ -14,9 +14,9 @@ from flwr_robustcomp.compressors import Compressor, L1Sign, TopK
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import NormThreshold
 from tests.compressors.samples import DTYPE_LIST, PACKINGS
-from tests.strategies.rounds import SAMPLING, ask
 from tests.support.apps import Model, app, node
 from tests.support.effort import in_turn
+from tests.support.rounds import SAMPLING, ask
 
 NODES = 5
 

@@ -16,9 +16,9 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing import Granularity, Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import Decompressed
-from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, q, updates
 from tests.support.apps import flat, gaussian_model
 from tests.support.effort import in_turn
+from tests.support.rounds import MODEL, SAMPLING, answer, answers, ask, moved, q, updates
 
 XS = updates(9)
 INNER: list[Any] = [

@@ -17,8 +17,8 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, RobustCompressed
 from flwr_robustcomp.strategies.flower.builtin import carried_by
 from flwr_robustcomp.strategies.server_step import Adam, Momentum, ServerStep
-from tests.strategies.rounds import MODEL, SAMPLING, answers, updates
 from tests.support.apps import Model
+from tests.support.rounds import MODEL, SAMPLING, answers, updates
 
 XS = updates(9)
 HUGE = [1e25 * XS[0], *XS[1:]]

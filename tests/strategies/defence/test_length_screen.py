@@ -18,10 +18,10 @@ from flwr_robustcomp.filters import FILTERS, Bucketing, NearestNeighborMixing
 from flwr_robustcomp.settings import Settings
 from flwr_robustcomp.strategies import ByzFL, NormThreshold, RobustCompressed
 from flwr_robustcomp.strategies.policy import Policy
-from tests.strategies.rounds import SAMPLING, answers, q
 from tests.support.effort import effort
 from tests.support.optional import needs_byzfl
 from tests.support.parts.filters import options_of
+from tests.support.rounds import SAMPLING, answers, q
 
 SCREENED = sorted(name for name, rule in FILTERS.items() if not rule.trusts_root)
 D, HONEST, LIARS = 30, 9, 4

@@ -9,7 +9,7 @@ from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.rules.alignment import model_cosines, near_median, sign_agreements
 from flwr_robustcomp.strategies import AlignIns
-from tests.strategies.rounds import SAMPLING, answers, moved
+from tests.support.rounds import SAMPLING, answers, moved
 
 MODEL = {"w": torch.tensor([1.0, 0, 0, 0])}
 USUAL = [[scale] * 4 for scale in (1, 2, 4, 8)]
