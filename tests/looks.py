@@ -18,7 +18,7 @@ from tests.docs.blocks import ROOT
 from tests.simulations.kit import until
 from tests.support.browser import HAS_AXE, HAS_BROWSER, barriers, chromium, photograph, show
 from tests.watch.__main__ import record
-from tests.watch.test_live_page import serving
+from tests.watch.serving import serving
 
 WIDTHS = (1200, 390)
 

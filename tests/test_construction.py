@@ -29,7 +29,7 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.attacks.server_copy import ServerCopy
 from flwr_robustcomp.stages import Stage
 from flwr_robustcomp.strategies import Policy
-from tests.privacy.test_callbacks import draw, seed, shrunk
+from tests.support.global_draws import draw, seed, shrunk
 
 HERE = __name__
 MODEL = np.random.default_rng(0).normal(size=(32, 32)).astype(np.float32)

@@ -22,8 +22,8 @@ from flwr_robustcomp.cli import app
 from flwr_robustcomp.flower.identities import resolved_on
 from flwr_robustcomp.observers import Recorder
 from flwr_robustcomp.roster import Roster, Site, load_roster, quoted
-from tests.strategies.core.test_weighting import FIRST, SIZES, replies_of, similar
 from tests.support import old_apps
+from tests.support.weighted_rounds import FIRST, SIZES, replies_of, similar
 
 ID = 18446744073709551557
 

@@ -11,9 +11,10 @@ from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import Result, Strategy
 
-from flwr_robustcomp import QSGD, CompressionMod, from_arrays, to_arrays
+from flwr_robustcomp import QSGD, CompressionMod, NormThreshold, RobustCompressed, from_arrays, to_arrays
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.simulations import InProcessGrid, LocalGrid
+from flwr_robustcomp.strategies import Momentum
 from flwr_robustcomp.strategies.base import FedAvgOptions
 
 NODES = 8
@@ -88,3 +89,14 @@ def _arrays(message: Message) -> ArrayRecord:
     record = message.content["arrays"]
     assert isinstance(record, ArrayRecord)
     return record
+
+
+Q = QSGD(levels=2)
+
+
+def norm_threshold(**options: Any) -> NormThreshold:
+    return NormThreshold(compressor=Q, **{"step_size": 0.5, **SAMPLING, **options})
+
+
+def with_momentum() -> RobustCompressed:
+    return RobustCompressed(compressor=Q, trim=1, filters="norm", step=Momentum(0.5, beta=0.8), **SAMPLING)

@@ -25,38 +25,28 @@ from flwr.serverapp.strategy import (
     Strategy,
 )
 
-from flwr_robustcomp import QSGD, Checkpointed, Decompressed, NormThreshold, RobustCompressed, Sign, to_arrays
+from flwr_robustcomp import Checkpointed, Decompressed, NormThreshold, RobustCompressed, Sign, to_arrays
 from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, HISTORY_FILE, read_snapshot, write_snapshot
 from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies import Adam, ByzEF21, ByzFL, Momentum
-from tests.checkpoints.kit import APP, NODES, SAMPLING, START, Stopped, client_app, play, told
+from flwr_robustcomp.strategies import Adam, ByzEF21, ByzFL
+from tests.checkpoints.kit import APP, NODES, SAMPLING, START, Q, Stopped, client_app, norm_threshold, play, told, with_momentum
 from tests.support.effort import in_turn
 from tests.support.optional import HAS_BYZFL
 from tests.support.parts.strategies import installed
-
-Q = QSGD(levels=2)
-
-
-def _threshold(**options: Any) -> NormThreshold:
-    return NormThreshold(compressor=Q, **{"step_size": 0.5, **SAMPLING, **options})
 
 
 def _remembering() -> RobustCompressed:
     return RobustCompressed(compressor=Q, filters="norm-clipping+fools-gold", memory=0.7, **SAMPLING)
 
 
-def _momentum() -> RobustCompressed:
-    return RobustCompressed(compressor=Q, trim=1, filters="norm", step=Momentum(0.5, beta=0.8), **SAMPLING)
-
-
 STRATEGIES: dict[str, Callable[[], Strategy]] = {
-    "momentum": _momentum,
+    "momentum": with_momentum,
     "memory": _remembering,
     "adam": lambda: RobustCompressed(compressor=Q, trim=1, filters="norm", step=Adam(0.1), **SAMPLING),
-    "norm-threshold": _threshold,
+    "norm-threshold": norm_threshold,
     "estimates on disk": lambda: ByzEF21(compressor=Q, filters="norm", precision="half", memory_limit=0, **SAMPLING),
     "behind Decompressed": lambda: Decompressed(FedAdam(eta=0.1, **SAMPLING), compressor=Q),
     "FedAvgM behind Decompressed": lambda: Decompressed(FedAvgM(server_momentum=0.8, **SAMPLING), compressor=Q),
@@ -95,16 +85,16 @@ def test_a_stopped_run_goes_on_to_the_same_end(case: str, stop_at: int, tmp_path
 
 @pytest.mark.slow
 def test_going_on_twice_is_going_on(tmp_path: Path) -> None:
-    whole = told(play(_momentum()))
+    whole = told(play(with_momentum()))
     for stop_at in (2, 3, 6):
         with pytest.raises(Stopped):
-            play(Checkpointed(_momentum(), tmp_path), stop_at=stop_at, seed=None if stop_at > 2 else 0)
-    assert told(play(Checkpointed(_momentum(), tmp_path), seed=7)) == whole
+            play(Checkpointed(with_momentum(), tmp_path), stop_at=stop_at, seed=None if stop_at > 2 else 0)
+    assert told(play(Checkpointed(with_momentum(), tmp_path), seed=7)) == whole
 
 
 @pytest.mark.slow
 def test_the_object_that_was_stopped_can_itself_go_on(tmp_path: Path) -> None:
-    whole, strategy = told(play(_momentum())), Checkpointed(_momentum(), tmp_path)
+    whole, strategy = told(play(with_momentum())), Checkpointed(with_momentum(), tmp_path)
     grid = InProcessGrid(APP, NODES)
     with pytest.raises(Stopped):
         play(strategy, stop_at=3, grid=grid)
@@ -113,21 +103,21 @@ def test_the_object_that_was_stopped_can_itself_go_on(tmp_path: Path) -> None:
 
 
 def test_a_run_that_ended_is_told_again_and_can_be_made_longer(tmp_path: Path) -> None:
-    short = told(play(Checkpointed(_momentum(), tmp_path), rounds=4))
-    assert told(play(Checkpointed(_momentum(), tmp_path), rounds=4, seed=5)) == short
-    assert told(play(Checkpointed(_momentum(), tmp_path), rounds=6, seed=5)) == told(play(_momentum(), rounds=6))
+    short = told(play(Checkpointed(with_momentum(), tmp_path), rounds=4))
+    assert told(play(Checkpointed(with_momentum(), tmp_path), rounds=4, seed=5)) == short
+    assert told(play(Checkpointed(with_momentum(), tmp_path), rounds=6, seed=5)) == told(play(with_momentum(), rounds=6))
     with pytest.raises(ConfigurationError, match="num_rounds must be at least the checkpoint's 6, got 5"):
-        play(Checkpointed(_momentum(), tmp_path), rounds=5)
+        play(Checkpointed(with_momentum(), tmp_path), rounds=5)
 
 
 def test_a_sparser_checkpoint_repeats_the_rounds_since(tmp_path: Path) -> None:
     rounds: list[int] = []
-    strategy = _threshold(on_round=lambda report: rounds.append(report.round_))
+    strategy = norm_threshold(on_round=lambda report: rounds.append(report.round_))
     with pytest.raises(Stopped):
         play(Checkpointed(strategy, tmp_path, every=2), stop_at=4)
     result = play(Checkpointed(strategy, tmp_path, every=2), rounds=5)
     assert rounds == [1, 2, 3, 4, 3, 4, 5]
-    assert told(result) == told(play(_threshold(), rounds=5))
+    assert told(result) == told(play(norm_threshold(), rounds=5))
     found = read_snapshot(tmp_path / CHECKPOINT_FILE)
     assert found is not None and found.round_ == 5  # the last round, though 5 is odd
 
@@ -136,7 +126,7 @@ def test_a_sparser_checkpoint_repeats_the_rounds_since(tmp_path: Path) -> None:
 @pytest.mark.parametrize("lost", ["strategy", "random", "nodes"])
 def test_everything_that_is_kept_matters(lost: str, tmp_path: Path) -> None:
     with pytest.raises(Stopped):
-        play(Checkpointed(_momentum(), tmp_path), stop_at=4)
+        play(Checkpointed(with_momentum(), tmp_path), stop_at=4)
     path = tmp_path / CHECKPOINT_FILE
     found = read_snapshot(path)
     assert found is not None and found.round_ == 3
@@ -149,26 +139,26 @@ def test_everything_that_is_kept_matters(lost: str, tmp_path: Path) -> None:
         assert any(RESIDUAL.record in state for state in found.nodes.values())
         found.nodes.clear()
     write_snapshot(path, found)
-    assert told(play(Checkpointed(_momentum(), tmp_path), seed=0))[0] != told(play(_momentum()))[0]
+    assert told(play(Checkpointed(with_momentum(), tmp_path), seed=0))[0] != told(play(with_momentum()))[0]
 
 
 def test_the_apps_own_state_goes_along(tmp_path: Path) -> None:
     state = RecordDict({"best": ConfigRecord({"round": 2, "weights": b"\x00\xff"}), "model": to_arrays(START)})
-    play(Checkpointed(_threshold(), tmp_path, app_state=state), rounds=1)
+    play(Checkpointed(norm_threshold(), tmp_path, app_state=state), rounds=1)
     found = RecordDict({"other": ConfigRecord({"x": 1})})
-    play(Checkpointed(_threshold(), tmp_path, app_state=found), rounds=1)
+    play(Checkpointed(norm_threshold(), tmp_path, app_state=found), rounds=1)
     assert found == state
 
 
 def test_another_run_strategy_or_model_is_refused_in_one_line(tmp_path: Path) -> None:
-    play(Checkpointed(_threshold(), tmp_path, run="one"), rounds=1)
+    play(Checkpointed(norm_threshold(), tmp_path, run="one"), rounds=1)
     before = (tmp_path / CHECKPOINT_FILE).read_bytes()
     with pytest.raises(ConfigurationError, match=r"checkpoint must be of this run \('two'\), got .* of 'one'$"):
-        play(Checkpointed(_threshold(), tmp_path, run="two"))
+        play(Checkpointed(norm_threshold(), tmp_path, run="two"))
     with pytest.raises(ConfigurationError, match=r"of this strategy \('RobustCompressed'\), got .* of 'NormThreshold'$"):
-        play(Checkpointed(_momentum(), tmp_path, run="one"))
+        play(Checkpointed(with_momentum(), tmp_path, run="one"))
     with InProcessGrid(APP, NODES) as grid, pytest.raises(ConfigurationError, match=r"of this model .*'w \[3\]'.* of 'w \[6\]"):
-        Checkpointed(_threshold(), tmp_path, run="one").start(grid, to_arrays({"w": torch.zeros(3)}))
+        Checkpointed(norm_threshold(), tmp_path, run="one").start(grid, to_arrays({"w": torch.zeros(3)}))
     assert (tmp_path / CHECKPOINT_FILE).read_bytes() == before
 
 
@@ -242,16 +232,16 @@ def test_a_run_that_stops_early_keeps_its_last_round(tmp_path: Path, monkeypatch
         asked.append((server_round, sorted(result.train_metrics_clientapp)))
         return server_round == 3
 
-    expected = play(_threshold(), rounds=6)
+    expected = play(norm_threshold(), rounds=6)
     with InProcessGrid(APP, NODES) as grid:
         random.seed(0)
-        early = Checkpointed(_threshold(), tmp_path, every=5).start(
+        early = Checkpointed(norm_threshold(), tmp_path, every=5).start(
             grid, to_arrays(START), num_rounds=6, should_stop=until_third
         )
     found = read_snapshot(tmp_path / CHECKPOINT_FILE)
     assert found is not None and found.round_ == 3 and found.records["model"]["arrays"] == early.arrays
     with InProcessGrid(APP, NODES) as grid:
-        whole = Checkpointed(_threshold(), tmp_path, every=5).start(
+        whole = Checkpointed(norm_threshold(), tmp_path, every=5).start(
             grid, to_arrays(START), num_rounds=6, should_stop=until_third
         )
     assert asked == [(n, list(range(1, n + 1))) for n in range(1, 7)]
@@ -265,7 +255,7 @@ def test_a_flower_without_early_stops_says_so(tmp_path: Path) -> None:
         InProcessGrid(APP, NODES) as grid,
         pytest.raises(ConfigurationError, match=r"should_stop must be None with Flower 1\."),
     ):
-        Checkpointed(_threshold(), tmp_path).start(grid, to_arrays(START), should_stop=lambda server_round, result: True)
+        Checkpointed(norm_threshold(), tmp_path).start(grid, to_arrays(START), should_stop=lambda server_round, result: True)
     assert not (tmp_path / CHECKPOINT_FILE).exists()
 
 
@@ -288,13 +278,13 @@ class _Deployed:
 def test_nodes_that_keep_their_own_states_are_left_alone(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     grid = InProcessGrid(APP, NODES)
     with pytest.raises(Stopped):
-        play(Checkpointed(_momentum(), tmp_path), stop_at=3, grid=grid)
+        play(Checkpointed(with_momentum(), tmp_path), stop_at=3, grid=grid)
     before = {node: state.copy() for node, state in grid.node_states().items()}
     deployed: Any = _Deployed(grid)
     with caplog.at_level("WARNING", logger="flwr"):
-        Checkpointed(_momentum(), tmp_path).start(deployed, to_arrays(START), num_rounds=2)
+        Checkpointed(with_momentum(), tmp_path).start(deployed, to_arrays(START), num_rounds=2)
     assert f"those of {NODES} nodes are left aside" in caplog.text
     assert grid.node_states() == before
-    Checkpointed(_momentum(), tmp_path).start(deployed, to_arrays(START), num_rounds=3)
+    Checkpointed(with_momentum(), tmp_path).start(deployed, to_arrays(START), num_rounds=3)
     found = read_snapshot(tmp_path / CHECKPOINT_FILE)
     assert found is not None and (found.round_, found.nodes) == (3, {})

@@ -14,8 +14,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from tests.checkpoints.damage import replaced, rewrite
-from tests.checkpoints.kit import play
-from tests.checkpoints.test_checkpointed import _momentum
+from tests.checkpoints.kit import play, with_momentum
 
 GOLDEN = Path(__file__).parent / "golden"
 
@@ -64,7 +63,7 @@ def test_a_strategy_goes_on_with_its_histories(tmp_path: Path) -> None:
     told_then = {name: list(record.items()) for entry in found.rounds for name, record in entry.metrics.items()}
     assert len(found.rounds) == 4 and len(told_then) == 3
     for _ in range(2):  # the second time from format 2
-        result = play(Checkpointed(_momentum(), tmp_path), rounds=4, seed=8)
+        result = play(Checkpointed(with_momentum(), tmp_path), rounds=4, seed=8)
         assert list(result.train_metrics_clientapp) == [1, 2, 3, 4]
         assert list(result.evaluate_metrics_serverapp) == [0, 1, 2, 3, 4]
         assert list(result.evaluate_metrics_clientapp[3].items()) == told_then["evaluate_metrics_clientapp"]

@@ -18,8 +18,7 @@ from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, HISTORY_FILE, read_snap
 from flwr_robustcomp.checkpoints.history import HISTORIES, Entry, Mark, append_history, read_history
 from flwr_robustcomp.errors import ConfigurationError
 from tests.checkpoints.damage import JSON
-from tests.checkpoints.kit import Stopped, play, told
-from tests.checkpoints.test_checkpointed import _momentum, _threshold
+from tests.checkpoints.kit import Stopped, norm_threshold, play, told, with_momentum
 
 _VALUES: st.SearchStrategy[int | float | list[int] | list[float]] = st.one_of(
     st.integers(-(2**63), 2**64), st.floats(), st.lists(st.floats(), max_size=3)
@@ -82,29 +81,29 @@ def test_every_flipped_byte_and_truncation_is_refused_in_one_line(tmp_path: Path
 
 def test_the_history_of_another_run_is_refused(tmp_path: Path) -> None:
     for folder, seed in (("a", 0), ("b", 1)):
-        play(Checkpointed(_threshold(), tmp_path / folder), rounds=2, seed=seed)
+        play(Checkpointed(norm_threshold(), tmp_path / folder), rounds=2, seed=seed)
     os.replace(tmp_path / "a" / HISTORY_FILE, tmp_path / "b" / HISTORY_FILE)
     with pytest.raises(ConfigurationError, match="checkpoint must be whole"):
-        play(Checkpointed(_threshold(), tmp_path / "b"), rounds=3)
+        play(Checkpointed(norm_threshold(), tmp_path / "b"), rounds=3)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("left", [b'{"crc32": "0000', b"whatever\n" * 30])
 def test_what_a_killed_run_left_behind_is_cut_off_when_the_run_goes_on(left: bytes, tmp_path: Path) -> None:
     with pytest.raises(Stopped):
-        play(Checkpointed(_momentum(), tmp_path), stop_at=4)
+        play(Checkpointed(with_momentum(), tmp_path), stop_at=4)
     with (tmp_path / HISTORY_FILE).open("ab") as file:
         file.write(left)
-    assert told(play(Checkpointed(_momentum(), tmp_path), seed=9)) == told(play(_momentum()))
+    assert told(play(Checkpointed(with_momentum(), tmp_path), seed=9)) == told(play(with_momentum()))
     assert left[:9] not in (tmp_path / HISTORY_FILE).read_bytes()[-60:]
-    assert told(play(Checkpointed(_momentum(), tmp_path), seed=9)) == told(play(_momentum()))
+    assert told(play(Checkpointed(with_momentum(), tmp_path), seed=9)) == told(play(with_momentum()))
 
 
 @pytest.mark.slow
 def test_a_late_round_writes_as_much_as_an_early_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sizes: list[int] = []
     monkeypatch.setattr(os, "fsync", lambda number: sizes.append(os.fstat(number).st_size))
-    play(Checkpointed(_threshold(), tmp_path), rounds=50)
+    play(Checkpointed(norm_threshold(), tmp_path), rounds=50)
     history, snapshots = sizes[0::3], sizes[1::3]  # and the folder
     assert len(history) == len(snapshots) == 51
     written = [after - before + whole for before, after, whole in zip(history, history[1:], snapshots[1:], strict=False)]
@@ -114,7 +113,7 @@ def test_a_late_round_writes_as_much_as_an_early_one(tmp_path: Path, monkeypatch
 
 def test_notes_are_those_of_the_whole_run(tmp_path: Path) -> None:
     def run(rounds: int, stop_at: int | None = None) -> list[Any]:
-        strategy = Checkpointed(_threshold(), tmp_path)
+        strategy = Checkpointed(norm_threshold(), tmp_path)
         original = strategy.aggregate_train
 
         def aggregate(server_round: int, replies: Any) -> Any:
@@ -131,7 +130,7 @@ def test_notes_are_those_of_the_whole_run(tmp_path: Path) -> None:
         {"counted": n} for n in (1, 2, 1, 2)
     ]  # Flower counts from 1 again; the round that was cut off is not there
     with pytest.raises(ConfigurationError, match="note must be a JSON value, got a set"):
-        Checkpointed(_threshold(), tmp_path).note({1})
+        Checkpointed(norm_threshold(), tmp_path).note({1})
 
 
 @pytest.mark.slow
@@ -140,7 +139,7 @@ def test_a_full_disk_is_one_line_and_the_checkpoint_before_stays_whole(
     which: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(Stopped):
-        play(Checkpointed(_momentum(), tmp_path), stop_at=3)
+        play(Checkpointed(with_momentum(), tmp_path), stop_at=3)
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
     calls = iter([which == "history", True])
 
@@ -153,23 +152,23 @@ def test_a_full_disk_is_one_line_and_the_checkpoint_before_stays_whole(
         with pytest.raises(
             ConfigurationError, match=r"^checkpoint must be a writable folder, got .*: No space left on device$"
         ):
-            play(Checkpointed(_momentum(), tmp_path))
+            play(Checkpointed(with_momentum(), tmp_path))
     after = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
     assert after.keys() == before.keys()  # no checkpoint.part, no lock
     assert after[CHECKPOINT_FILE] == before[CHECKPOINT_FILE]
-    assert told(play(Checkpointed(_momentum(), tmp_path), seed=2)) == told(play(_momentum()))
+    assert told(play(Checkpointed(with_momentum(), tmp_path), seed=2)) == told(play(with_momentum()))
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
 def test_a_disk_that_is_really_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(Stopped):
-        play(Checkpointed(_momentum(), tmp_path), stop_at=3)
+        play(Checkpointed(with_momentum(), tmp_path), stop_at=3)
     real = os.open
     monkeypatch.setattr(
         os, "open", lambda path, *rest: real("/dev/full", os.O_WRONLY) if ".part" in str(path) else real(path, *rest)
     )
     with pytest.raises(ConfigurationError, match=_FULL):
-        play(Checkpointed(_momentum(), tmp_path))
+        play(Checkpointed(with_momentum(), tmp_path))
     monkeypatch.undo()
     assert not (tmp_path / "checkpoint.part").exists()
     found = read_snapshot(tmp_path / CHECKPOINT_FILE)

@@ -16,8 +16,7 @@ from flwr_robustcomp import Checkpointed, to_arrays
 from flwr_robustcomp.checkpoints.lock import LOCK_FILE, locked
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid
-from tests.checkpoints.kit import APP, NODES, START, play
-from tests.checkpoints.test_checkpointed import _threshold
+from tests.checkpoints.kit import APP, NODES, START, norm_threshold, play
 from tests.simulations.kit import ROOT
 
 
@@ -26,16 +25,16 @@ def test_two_runs_in_one_folder_are_refused_in_one_line(tmp_path: Path) -> None:
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord:
         with pytest.raises(ConfigurationError) as caught:
-            play(Checkpointed(_threshold(), tmp_path), rounds=1, seed=None)
+            play(Checkpointed(norm_threshold(), tmp_path), rounds=1, seed=None)
         refused.append(str(caught.value))
         return MetricRecord()
 
     with InProcessGrid(APP, NODES) as grid:
-        Checkpointed(_threshold(), tmp_path).start(grid, to_arrays(START), num_rounds=1, evaluate_fn=evaluate)
+        Checkpointed(norm_threshold(), tmp_path).start(grid, to_arrays(START), num_rounds=1, evaluate_fn=evaluate)
     line = f"checkpoint must be used by one run at a time, got {str(tmp_path)!r} in use by process {os.getpid()}"
     assert refused == [line, line]
     assert not (tmp_path / LOCK_FILE).exists()
-    play(Checkpointed(_threshold(), tmp_path), rounds=2)
+    play(Checkpointed(norm_threshold(), tmp_path), rounds=2)
 
 
 _HOLD = """
@@ -103,4 +102,4 @@ def test_a_file_system_without_locks_is_told_of_and_used(
 def test_a_folder_that_cannot_be_made_is_refused_before_anything_runs(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigurationError, match="checkpoint must be a writable folder, got "):
-        play(Checkpointed(_threshold(), tmp_path / "file" / "folder"))
+        play(Checkpointed(norm_threshold(), tmp_path / "file" / "folder"))

@@ -11,14 +11,12 @@ import numpy as np
 import pytest
 from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg, FedAvgM
-from typer.testing import CliRunner
 
 from flwr_robustcomp import Checkpointed, ConfigurationError
 from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, HISTORY_FILE, read_snapshot, roll_back, write_snapshot
 from flwr_robustcomp.checkpoints.history import read_history
 from flwr_robustcomp.checkpoints.kept import KeptRounds, latest_by, thinned
 from flwr_robustcomp.checkpoints.lock import locked
-from flwr_robustcomp.cli import app
 from flwr_robustcomp.clients import LocalPrivacy
 from flwr_robustcomp.errors import QuorumError
 from flwr_robustcomp.observers import Recorder
@@ -29,9 +27,9 @@ from flwr_robustcomp.watch.answers import view_of
 from flwr_robustcomp.watch.panels import panels_of
 from flwr_robustcomp.watch.watched import Watched
 from tests.checkpoints.wards import Crash, Wards, failing_disk
-from tests.strategies.flower.test_private import NODES, Counting
 from tests.support.federation import values
-from tests.support.platforms import split_command
+from tests.support.private_runs import NODES, Counting
+from tests.support.rollback_advice import follow
 from tests.support.sites import FIRST, TEST, Site, Sites, examples, trained
 
 
@@ -41,11 +39,6 @@ def run(sites, folder, strategy=None, *, keep=8, **options):
 
 def model_in(folder):
     return values(read_snapshot(folder / CHECKPOINT_FILE).records["model"]["arrays"])
-
-
-def follow(advice):
-    result = CliRunner().invoke(app, split_command(re.search("robustcomp (rollback .*)", advice)[1]))
-    assert result.exit_code == 0, result.output
 
 
 def marked(images):

@@ -10,9 +10,9 @@ from flwr_robustcomp import configured_mod
 from flwr_robustcomp.clients import ClientMomentum, CompressionMod, SignFlip
 from flwr_robustcomp.compressors import Drive, L1Sign
 from flwr_robustcomp.errors import ConfigurationError
-from tests.clients.test_old_clients import Trains, arrays_of, data, fit, new_request, old_request, steps
 from tests.support.apps import node
 from tests.support.old_apps import client_app
+from tests.support.old_requests import Trains, arrays_of, data, fit, new_request, old_request, steps
 
 TABLE = {"robustcomp.compressor": "l1-sign", "robustcomp.strategy.name": "norm-threshold"}
 

@@ -11,8 +11,8 @@ from flwr_robustcomp import to_arrays
 from flwr_robustcomp.clients import CompressionMod
 from flwr_robustcomp.clients import exchange as saving
 from flwr_robustcomp.compressors import Drive
-from tests.clients.test_incoming import Server, message
 from tests.support.apps import node
+from tests.support.downlink_messages import Server, message
 
 
 def test_time_grows_with_what_a_node_keeps(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,7 +22,7 @@ NAMES = ("steady", "killed", "restarted", "slow", "wiped", "newcomer")
 ROUNDS, DEADLINE = 30, 15.0
 
 EVENTS = {3: "kill", 6: "revive", 9: "restart", 12: "hold", 13: "release", 17: "join", 20: "resume", 24: "wipe"}
-"""What happens after these rounds: methods of `Federation`."""
+"""What happens after these rounds: methods of `DeployedFederation`."""
 
 _TAKING_DOWN = """
     def taking_down(round_, arrays):
@@ -36,7 +36,7 @@ _TAKING_DOWN = """
     result = Checkpointed(strategy, {folder!r} + "/checkpoint").start("""
 
 
-class Federation:
+class DeployedFederation:
     """The nodes and the run, and what can happen to them."""
 
     def __init__(self, folder: Path, deployment: Deployment) -> None:
@@ -123,7 +123,7 @@ def main() -> None:
     """Play it, and print each round."""
     absent, sizes = dict.fromkeys(NAMES, 0), []
     with tempfile.TemporaryDirectory() as name, Deployment(Path(name, "deployment"), warm=True) as deployment:
-        federation = Federation(Path(name), deployment)
+        federation = DeployedFederation(Path(name), deployment)
         for round_ in range(1, ROUNDS + 1):
             with federation.pauses.after(federation.run, round_):
                 account = federation.last_round()

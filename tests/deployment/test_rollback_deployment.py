@@ -5,8 +5,8 @@ import re
 import pytest
 
 from benchmarks.harness.deployment.superlink import Deployment
-from tests.checkpoints.test_rollback import follow
 from tests.simulations.kit import nothing_left_running
+from tests.support.rollback_advice import follow
 
 pytestmark = pytest.mark.deployment
 

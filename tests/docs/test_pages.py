@@ -18,9 +18,9 @@ from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from tests.docs.blocks import PAGES, ROOT, Block, blocks_of
 from tests.docs.commands import agrees, check, lines, run
-from tests.integration.test_quickstart import difference
 from tests.support.apps import app, gaussian_model
 from tests.support.effort import EXHAUSTIVE
+from tests.support.quickstart import difference
 
 COMMANDS_RUN = {"docs/guide/simulate.md", "docs/reference/operations.md", "docs/reference/extending.md"}
 """Pages whose `robustcomp` commands are run, in a folder that holds the files that their blocks name."""

@@ -8,21 +8,12 @@ from typing import Literal, get_args, get_origin
 import pytest
 
 from flwr_robustcomp import ConfigurationError, Settings
-from flwr_robustcomp.component import parameters_of
-from flwr_robustcomp.compressors import CHOICES, COMPRESSORS
-from flwr_robustcomp.downlink import DOWNLINKS
-from flwr_robustcomp.strategies import Arrivals, Policy
-from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, settable
-from scripts.settings_tables import PAGES, TABLES, descriptions, written
+from flwr_robustcomp.strategies.registry import STRATEGIES
+from scripts.settings_tables import PAGES, TABLES, written
+from tests.docs.parameters import PARAMETERS
 
 MANUAL, REFERENCE, SCENARIOS = (page.read_text("utf-8") for page in PAGES)
 
-_FACTORIES = {**COMPRESSORS, **CHOICES, **DOWNLINKS, **STEPS, "policy": Policy, "arrivals": Arrivals}
-PARAMETERS = {name: settable(name) for name in STRATEGIES} | {
-    name: [item for item in parameters_of(factory) if not descriptions(factory)[item.name].startswith("Deprecated")]
-    for name, factory in _FACTORIES.items()
-}
-"""The parameters that a run config can set, by the name of their component."""
 
 _INHERITS = {"byz-ef21": ["robust-compressed"], "node-momentum": ["robust-compressed"]}
 _INHERITS["fed-nl"] = ["robust-compressed", "byz-ef21"]

@@ -58,7 +58,7 @@ def test_every_command_is_in_the_reference(site: Path) -> None:
 
 
 def test_every_setting_is_in_a_table(site: Path) -> None:
-    from tests.docs.test_settings_tables import PARAMETERS
+    from tests.docs.parameters import PARAMETERS
 
     pages = "".join(
         (site / name).read_text(encoding="utf-8") for name in ("reference/settings.html", "reference/components.html")

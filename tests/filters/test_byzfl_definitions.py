@@ -22,7 +22,7 @@ from flwr_robustcomp.filters import (
 )
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.byzfl import classes_of
-from tests.filters.test_filter_contract import of
+from tests.filters.samples import of
 from tests.support.optional import needs_byzfl
 
 pytestmark = needs_byzfl

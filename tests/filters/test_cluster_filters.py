@@ -23,7 +23,7 @@ from flwr_robustcomp.filters import (
 )
 from flwr_robustcomp.filters.flame import majority_cluster
 from flwr_robustcomp.filters.sign_guard import bandwidth_of, mean_shift
-from tests.filters.test_filter_contract import of, vectors
+from tests.filters.samples import of, vectors
 from tests.support.effort import effort
 
 crowds = given(

@@ -21,7 +21,7 @@ from flwr_robustcomp.filters import (
     chain,
 )
 from flwr_robustcomp.randomness import generator
-from tests.filters.test_filter_contract import of, vectors
+from tests.filters.samples import of, vectors
 
 M, D, F = 25, 60, 4
 

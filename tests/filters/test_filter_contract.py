@@ -21,20 +21,10 @@ from flwr_robustcomp.filters import (
     chain,
 )
 from flwr_robustcomp.testing import FILTER_PROMISES, BrokenPromise, Promise
+from tests.filters.samples import ALL, of, vectors
 from tests.support.effort import effort, in_turn
-from tests.support.parts.filters import SAMPLES
-from tests.support.parts.vectors import known
 
-ALL = [one for samples in SAMPLES.values() for one in samples]
 every = pytest.mark.parametrize("rule", ALL, ids=repr)
-
-
-def vectors(m: int, d: int, seed: int = 0) -> np.ndarray:
-    return np.random.default_rng(seed).standard_normal((m, d))
-
-
-def of(x: np.ndarray) -> Vectors:
-    return known(x)
 
 
 def _left_out(rule: Filter) -> set[str]:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import CAF, DnC, NormClipping, chain, reach_of
-from tests.filters.test_filter_contract import of, vectors
+from tests.filters.samples import of, vectors
 
 crowds = given(
     m=st.integers(7, 25), d=st.integers(2, 30), trim=st.integers(1, 3), offset=st.floats(0, 9), seed=st.integers(0, 10_000)

@@ -11,7 +11,7 @@ import pytest
 from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import FILTERS, Norm, Spectral, chain
-from tests.filters.test_filter_contract import of, vectors
+from tests.filters.samples import of, vectors
 
 
 def scatter(x: np.ndarray) -> np.ndarray:

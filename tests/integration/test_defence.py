@@ -10,22 +10,9 @@ from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.strategies.defence.agreement import RECORD, Agreement
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.robust_compressed import RECIPE
+from tests.support.drifting import drifting, dropped
+from tests.support.earlier_defences import OF_0_5
 from tests.support.federation import Federation, noise
-
-OF_0_5 = {"strategy.filters": CHAIN_OF_0_5}
-
-
-def drifting(attackers, factor=-1.0, signal=0.25):
-    """Nearly orthogonal steps with a small common part, which attackers reverse."""
-
-    def fit(model, node, round_):
-        return {"w": model["w"] + np.float32(factor if node < attackers else 1) * (signal + noise(node, round_))}
-
-    return fit
-
-
-def dropped(federation):
-    return [sorted(federation.grid.partition_of[node] for node in report.trimmed) for report in federation.strategy.reports]
 
 
 @pytest.mark.slow

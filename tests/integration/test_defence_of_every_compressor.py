@@ -11,11 +11,12 @@ from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.compressors.masked_drive import MaskedDrive
 from flwr_robustcomp.strategies.defence.earlier.clipping import ArrayClipping
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE, RECIPE
-from tests.integration.test_defence import OF_0_5, drifting, dropped
-from tests.strategies.defence.test_clipping import MODEL, PLACES, honest
+from tests.support.drifting import drifting, dropped
+from tests.support.earlier_defences import OF_0_5
 from tests.support.federation import Federation, noise
 from tests.support.parts.compressors import TRAINING
 from tests.support.rounds import SAMPLING, answer, ask, moved
+from tests.support.uneven_arrays import MODEL, PLACES, honest
 
 
 def stages(strategy):

@@ -8,9 +8,9 @@ from flwr_robustcomp import Checkpointed, configured_mod, configured_strategy
 from flwr_robustcomp.clients.incoming import ARRAYS
 from flwr_robustcomp.downlink.records import HEADER, UNPACKED
 from flwr_robustcomp.wire.rounded import nearest
-from tests.integration.test_negotiation import DENSE, on_node_0
 from tests.support import old_apps
 from tests.support.federation import Federation, descend, noise, record
+from tests.support.odd_node import DENSE, on_node_0, restarting
 
 
 def sizes(federation, node=0):
@@ -19,15 +19,6 @@ def sizes(federation, node=0):
     return [
         round(32 * federation.bytes_down("train", t, node) / DENSE) for t in rounds if ("train", t, node) in federation.wire
     ]
-
-
-def restarting(*rounds):
-    def mod(message, context, call_next):
-        if message.content["config"]["server-round"] in rounds:
-            context.state.clear()
-        return configured_mod(message, context, call_next)
-
-    return on_node_0(mod)
 
 
 def test_changes_remove_the_rounding_error_and_the_server_never_has_it():

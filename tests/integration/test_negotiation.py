@@ -24,14 +24,7 @@ from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from flwr_robustcomp.wire.rounded import nearest
 from tests.support import old_apps
 from tests.support.federation import Federation, descend, noise, record, values
-
-DENSE = len(record({"w": noise(0)})["w"].data)
-
-
-def on_node_0(odd):
-    return lambda message, context, call_next: (configured_mod if context.node_config["partition-id"] else odd)(
-        message, context, call_next
-    )
+from tests.support.odd_node import DENSE, on_node_0
 
 
 def deaf(message, context, call_next):

@@ -2,10 +2,9 @@
 
 import numpy as np
 import pytest
-from flwr.serverapp.strategy import FedAvg
 
-from flwr_robustcomp import configured_strategy
-from tests.support.federation import SHAPE, Federation, descend, noise, record, values
+from tests.support.control_variates import summed
+from tests.support.federation import SHAPE, Federation, descend, noise
 
 norm = np.linalg.norm
 
@@ -43,37 +42,6 @@ def test_rare_rows_train_although_a_penalty_moves_every_row(penalty, interleaved
 def test_rows_of_a_single_node_train_under_weight_decay():
     rows = np.arange(640)
     assert pace(PENALTIES["weak decay"], lambda node: (rows >= 64) | (node == 0))[:64].mean() > 0.2
-
-
-class Summing(FedAvg):
-    """Adds the mean of the replies' "c" and "small" to the model's, as SCAFFOLD does with its control variates."""
-
-    def configure_train(self, server_round, arrays, config, grid):
-        self.model = values(arrays)
-        return super().configure_train(server_round, arrays, config, grid)
-
-    def aggregate_train(self, server_round, replies):
-        arrays, metrics = super().aggregate_train(server_round, replies)
-        mean = values(arrays)
-        return record(mean | {name: self.model[name] + mean[name] for name in ("c", "small")}), metrics
-
-
-def change(node, round_, shape=SHAPE):
-    """A large first change, and small ones after it."""
-    return noise(3, shape=shape) * (round_ == 1) + 0.01 * noise(4, node, round_, shape=shape)
-
-
-def summed(attack=None, shape=SHAPE, **table):
-    def fit(model, node, round_):
-        reply = {"w": 0.9 * model["w"] + 0.1 * noise(node, shape=shape), "c": change(node, round_, shape)}
-        reply |= {"c": attack(model["c"], reply["c"])} if attack and node == 0 and round_ > 1 else {}
-        return reply | {"small": change(node, round_, (7,))}
-
-    federation = Federation(fit, **table)
-    strategy = Summing(fraction_evaluate=0.0)
-    strategy = strategy if federation.plain else configured_strategy(strategy, federation.config)
-    start = {"w": noise(9, shape=shape), "c": np.zeros(shape, np.float32), "small": np.zeros(7, np.float32)}
-    return federation.run(start, 8, strategy=strategy)
 
 
 @pytest.mark.slow

@@ -8,9 +8,9 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import Arraywise, RobustCompressed, configured_mod, configured_strategy, wire
 from flwr_robustcomp.packing.padding import padding_of
-from tests.integration.test_negotiation import on_node_0
 from tests.support import old_apps
 from tests.support.federation import Federation, noise, record, values
+from tests.support.odd_node import on_node_0
 
 START = {"A": noise(0, shape=(32, 400)), "B": noise(1, shape=(400, 32)), "bias": noise(2, shape=(32,))}
 RANKS = (4, 4, 8, 8, 16, 32)

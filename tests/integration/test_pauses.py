@@ -7,9 +7,9 @@ import pytest
 
 from flwr_robustcomp import Checkpointed
 from flwr_robustcomp.wire.rounded import nearest
-from tests.integration.test_first_model import restarting
 from tests.support.effort import effort, in_turn
 from tests.support.federation import Federation, noise
+from tests.support.odd_node import restarting
 
 norm = np.linalg.norm
 START = {"a": noise(0), "b": noise(1), "head": np.zeros(10, np.float32)}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,20 +10,7 @@ import pytest
 
 from benchmarks.harness.stock_flower import Backend, LocalFlower
 from tests.simulations.kit import nothing_left_running
-from tests.support.quickstart import PLAIN, ROBUST, run_in_process
-
-
-def difference() -> dict[str, list[str]]:
-    """Return the lines that differ between the two examples, marked + and -, by file; no file exists in one alone."""
-    files = sorted(path.relative_to(PLAIN) for path in PLAIN.rglob("*") if path.suffix in (".py", ".toml"))
-    assert files == sorted(path.relative_to(ROBUST) for path in ROBUST.rglob("*") if path.suffix in (".py", ".toml"))
-    found = {}
-    for file in files:
-        plain, robust = ((folder / file).read_text(encoding="utf-8").splitlines() for folder in (PLAIN, ROBUST))
-        changed = [line for line in difflib.ndiff(plain, robust) if line[0] in "+-"]
-        if changed:
-            found[file.name] = [line[0] + line[2:] for line in changed]
-    return found
+from tests.support.quickstart import PLAIN, ROBUST, difference, run_in_process
 
 
 def test_ten_lines_make_it_robust() -> None:

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.filters import Filter, GeometricMedian, NearestNeighborMixing, Spectral, Vectors, chain
-from tests.filters.test_filter_contract import ALL, vectors
+from tests.filters.samples import ALL, vectors
 from tests.machines.doubles import other_last_bits, with_other_eigenvectors
 from tests.support.effort import effort, in_turn
 from tests.support.parts.vectors import known

@@ -13,8 +13,8 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Compressor, Drive, Payload, RotatedQuantizer
 from flwr_robustcomp.compressors.ops import hadamard as rotation
 from flwr_robustcomp.compressors.ops.hadamard import hadamard
+from tests.compressors.golden_bytes import GOLDEN, X
 from tests.compressors.samples import gaussian, rng
-from tests.compressors.test_golden import GOLDEN, X
 from tests.machines.doubles import with_other_rotation
 
 ROTATED = [name for name in GOLDEN if name.startswith(("drive", "eden", "rotated-quantizer"))]

@@ -15,6 +15,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp import TrustedRoot, configured_mod, configured_strategy, randomness
 from flwr_robustcomp.observers import Observer
 from flwr_robustcomp.simulations import InProcessGrid
+from tests.support.global_draws import draw, seed, shrunk
 
 WEIGHTS = np.random.default_rng(0).normal(size=(256, 256)).astype(np.float32)
 
@@ -45,14 +46,6 @@ class Seeding(L1Sign):
 """
 
 
-def seed(number=42):
-    randomness.seed_globals(number, "test")
-
-
-def draw():
-    return [random.random(), np.random.random(), torch.rand((), dtype=torch.float64).item()]  # noqa: NPY002
-
-
 def run(config=None, starts=1, rounds=2, nodes_draw=True, **options):
     """Return what the nodes draw in their training, and the server at the end. They share this process's generators."""
     draws = []
@@ -73,10 +66,6 @@ def run(config=None, starts=1, rounds=2, nodes_draw=True, **options):
         for _ in range(starts):
             model = strategy.start(grid, model, rounds, evaluate_fn=lambda *_: MetricRecord({"loss": 1.0})).arrays
     return draws + draw()
-
-
-def shrunk(arrays):
-    return ArrayRecord([0.9 * array for array in arrays.to_numpy_ndarrays()])
 
 
 def server_callbacks(action):

@@ -7,6 +7,7 @@ from flwr_robustcomp import QuorumError
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_6
 from tests.releases import stored, uneven
 from tests.releases.conftest import BESIDE, FILTERS_OF_V3, HERE, V1, V2, V2_TRIAL, V3, V4, V5, V6, V9, sample_since
+from tests.support.earlier_defences import STAGES_OF_V4
 
 pytestmark = [*BESIDE, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -14,7 +15,6 @@ SAME, OTHER = 1e-5, 1e-3
 """Distances between two models, as shares of the way that the release has moved."""
 
 STAGES = f'strategy.filters = "{FILTERS_OF_V3}"'
-STAGES_OF_V4 = 'strategy.filters = "opposition+length-clipping+array-clipping+coordinate-clipping+excess"'
 STAGES_OF_V5 = STAGES_OF_V4.replace("excess", "excess+extrapolation")
 ROOTED_STAGES_OF_V5 = STAGES_OF_V5.replace("opposition", "learnt-weights")
 STAGES_OF_V6 = f'strategy.filters = "{CHAIN_OF_0_6}"'

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import sys
 import tomllib
 from collections.abc import Iterator, Mapping
@@ -53,3 +54,16 @@ def _flat(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     for key, value in table.items():
         flat |= _flat(value, f"{prefix}{key}.") if isinstance(value, dict) else {f"{prefix}{key}": value}
     return flat
+
+
+def difference() -> dict[str, list[str]]:
+    """Return the lines that differ between the two examples, marked + and -, by file; no file exists in one alone."""
+    files = sorted(path.relative_to(PLAIN) for path in PLAIN.rglob("*") if path.suffix in (".py", ".toml"))
+    assert files == sorted(path.relative_to(ROBUST) for path in ROBUST.rglob("*") if path.suffix in (".py", ".toml"))
+    found = {}
+    for file in files:
+        plain, robust = ((folder / file).read_text(encoding="utf-8").splitlines() for folder in (PLAIN, ROBUST))
+        changed = [line for line in difflib.ndiff(plain, robust) if line[0] in "+-"]
+        if changed:
+            found[file.name] = [line[0] + line[2:] for line in changed]
+    return found

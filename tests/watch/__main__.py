@@ -17,7 +17,7 @@ from flwr_robustcomp.simulations.scenario.setup import make_problem, make_strate
 from tests.docs.blocks import ROOT, blocks_of
 from tests.simulations.kit import until
 from tests.support.browser import chromium, photograph, show
-from tests.watch.test_live_page import serving
+from tests.watch.serving import serving
 
 WIDTH = 1200
 

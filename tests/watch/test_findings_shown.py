@@ -19,7 +19,7 @@ from flwr_robustcomp.watch.watched import Watched
 from tests.simulations.kit import until
 from tests.support.browser import chromium, needs_browser, show
 from tests.support.sites import BUGS, Sites
-from tests.watch.test_live_page import serving
+from tests.watch.serving import serving
 
 NAME = "<i>[red]Ward %s</i>"
 

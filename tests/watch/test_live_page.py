@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import http.client
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from threading import Event, Thread
 
@@ -23,18 +21,7 @@ from flwr_robustcomp.watch.watched import Watched
 from tests.checkpoints.kit import APP, NODES, START
 from tests.simulations.kit import until
 from tests.support.browser import HAS_AXE, barriers, chromium, needs_browser, show
-
-
-@contextmanager
-def serving(folder: Path) -> Iterator[WatchServer]:
-    with WatchServer(Watched(folder)) as server:
-        thread = Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
-        try:
-            yield server
-        finally:
-            server.shutdown()
-            thread.join()
+from tests.watch.serving import serving
 
 
 def _get(server: WatchServer, path: str, host: str | None = None) -> tuple[int, str, http.client.HTTPMessage]:

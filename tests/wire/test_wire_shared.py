@@ -16,7 +16,7 @@ from flwr_robustcomp.simulations import Scenario
 from flwr_robustcomp.simulations.engines.parcel import seal, unseal
 from flwr_robustcomp.wire import shared
 from flwr_robustcomp.wire.shared import SharedArray, shared_arrays
-from tests.simulations.engines.test_batch import WIDE, play_packed
+from tests.support.batched_rounds import WIDE, play_packed
 
 
 def test_pickled_contexts_share_their_replica() -> None:

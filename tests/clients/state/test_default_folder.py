@@ -10,8 +10,8 @@ from flwr.app import RecordDict
 
 from flwr_robustcomp import Settings, configured_mod, to_arrays
 from flwr_robustcomp.simulations import InProcessGrid
-from tests.clients.state.test_state_folder import Node, kept_bytes
 from tests.support.apps import app
+from tests.support.deployed_node import Node, kept_bytes
 
 LARGE = 300_000
 

@@ -18,12 +18,11 @@ import torch
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp.typing import ClientAppCallable
 from flwr.common.config import parse_config_args
-from flwr.common.serde import context_from_proto, context_to_proto
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp import to_arrays
-from flwr_robustcomp.clients import PAGE, ClientMomentum, CompressionMod
+from flwr_robustcomp.clients import PAGE, CompressionMod
 from flwr_robustcomp.clients.incoming import ARRAYS
 from flwr_robustcomp.clients.state.folder import SETTING, state_folder
 from flwr_robustcomp.compressors import Drive, RandomK, TopK
@@ -32,30 +31,13 @@ from flwr_robustcomp.downlink.records import RESEND
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import ByzEF21, CompressedStrategy, RobustCompressed
-from tests.clients.test_incoming import Server, message
 from tests.support.apps import Model, app, gaussian_model
+from tests.support.deployed_node import Node, kept_bytes
+from tests.support.downlink_messages import Server
 from tests.support.effort import effort
 
 D = 200
 VECTORS = ["robustcomp.residual", "robustcomp.momentum", ARRAYS]
-
-
-class Node:
-    """A node of a deployment: each message has a process of its own, which gets the state by protobuf."""
-
-    def __init__(self, folder: Path | None = None, *, run: int = 1, node: int = 7) -> None:
-        config: dict[str, Any] = {"partition-id": 0} if folder is None else {"partition-id": 0, SETTING: str(folder)}
-        self.saved = Context(run, node, config, RecordDict(), {})
-
-    def ask(self, told: RecordDict, kind: str = "train", *, saves: bool = True) -> Message:
-        """Return the reply; unless it saves, the process ends right behind it."""
-        context = context_from_proto(context_to_proto(self.saved))
-        reply = app(lambda w: {"w": w["w"] * 0.7 - 1}, [CompressionMod(Drive()), ClientMomentum(0.9)])(
-            message(RecordDict(dict(told)), kind), context
-        )
-        if saves:
-            self.saved = context_from_proto(context_to_proto(context))
-        return reply
 
 
 def model(seed: int) -> Model:
@@ -70,10 +52,6 @@ def folders() -> Iterator[Path]:
 
 def files(folder: Path) -> list[str]:
     return sorted(path.name for path in folder.iterdir() if path.name != "robustcomp.format-1")
-
-
-def kept_bytes(state: RecordDict) -> int:
-    return sum(len(array.data) for record in state.array_records.values() for array in record.values())
 
 
 @pytest.mark.slow

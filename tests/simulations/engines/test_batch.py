@@ -2,8 +2,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -22,10 +21,10 @@ from flwr_robustcomp.simulations import InProcessGrid, Scenario
 from flwr_robustcomp.simulations.app import client_app
 from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.engines import batch
-from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batch
+from flwr_robustcomp.simulations.engines.batch import train_batch
 from flwr_robustcomp.simulations.problems import LeastSquares
-from flwr_robustcomp.simulations.scenario.setup import make_strategy
-from tests.simulations.kit import DIGITS, SMALL, normless, record_values, snapshot, training_messages
+from tests.simulations.kit import DIGITS, SMALL, normless, snapshot, training_messages
+from tests.support.batched_rounds import WIDE, Counted, play_packed
 from tests.support.effort import in_turn
 from tests.support.parts.compressors import COMPONENTS
 
@@ -42,24 +41,6 @@ NEED_THE_NODE = {
     *KEEP_STATE,
 }
 """Attacks that call the node's training themselves or keep state, so that no batch can stand in for them."""
-
-WIDE: dict[str, Any] = {**SMALL, "problem": {"name": "least-squares", "samples": 80, "dimension": 64}}
-"""Two changes of one bit are smaller than this model in eight."""
-
-
-class Counted(BatchClientApp):
-    """The scenario's app, with its batches counted, or turned off: Flower's own path through the mods."""
-
-    def __init__(self, batched: bool) -> None:
-        super().__init__(self.count)
-        self.__dict__.update({name: value for name, value in client_app.__dict__.items() if name != "batch"})
-        self.batched = batched
-        self.calls: list[bool] = []
-
-    def count(self, messages: Sequence[Message], contexts: Sequence[Context]) -> list[Message] | None:
-        replies = train_batch(messages, contexts) if self.batched else None
-        self.calls.append(replies is not None)
-        return replies
 
 
 def _play(scenario: Scenario, batched: bool, rounds: int = ROUNDS) -> tuple[list[Any], list[Any], list[bool]]:
@@ -262,32 +243,6 @@ def test_a_node_that_cannot_read_the_model_is_asked_by_itself() -> None:
     assert [key for key, *_ in played.replies[1][3][-1]] == [RESEND]
     assert all(HELD in [key for key, *_ in reply[-1]] for i, reply in enumerate(played.replies[1]) if i != 3)
     assert played.replies == play_packed(scenario, batched=False, robbed={3}).replies
-
-
-@dataclass
-class Played:
-    replies: list[Any]
-    calls: list[bool]
-    contexts: list[Any]
-    states: list[Any]
-
-
-def play_packed(scenario: Scenario, batched: bool, robbed: Collection[int] = ()) -> Played:
-    """Play four rounds with a packed model; half of the nodes sleep in round 2, and some lose what they keep before it."""
-    strategy = make_strategy(scenario)
-    app, replies = Counted(batched), []
-    with InProcessGrid(app, scenario.nodes, run_config=scenario.to_run_config()) as grid:
-        contexts = [context for _, context in sorted(grid._shard._contexts.items())]
-        for round_ in range(1, 5):
-            asked = training_messages(scenario, grid, round_)[: 5 if round_ == 2 else None]
-            model = asked[0].content.array_records["arrays"]
-            answered = list(grid.send_and_receive(strategy.outgoing.pack(model, asked, grid)))
-            replies.append(snapshot(answered))
-            list(strategy.outgoing.collect(answered))  # read as it is iterated over
-            for partition in robbed if round_ == 1 else ():
-                del contexts[partition].state[HELD]
-    states = [[(key, key == RUN or record_values(record)) for key, record in context.state.items()] for context in contexts]
-    return Played(replies, app.calls, [context.state for context in contexts], states)
 
 
 def test_a_batch_app_is_a_client_app() -> None:

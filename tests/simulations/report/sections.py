@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from flwr_robustcomp.simulations.report.study import Run, Section
-from flwr_robustcomp.simulations.scenario.suite import Suite
+from flwr_robustcomp.simulations.scenario.suite import Suite, SuiteCell
 
 SEEDS = (0, 1)
 
@@ -39,3 +39,23 @@ def section_of(
             runs.append(Run(cell, records, {}))
     better = "higher" if metric == "accuracy" else "lower"
     return Section("t", "T", suite.cells(), runs, {}, metric, better, 12, {})
+
+
+SUITE = Suite.model_validate(
+    {
+        "title": "T",
+        "base": {"nodes": 10, "rounds": 4, "problem": {"name": "least-squares", "samples": 80, "dimension": 12}},
+        "strategies": [{"name": "norm-threshold", "trim": 3, "label": "ours"}],
+        "byzantine": [2],
+    }
+)
+(CELL,) = SUITE.cells()
+
+
+def run_of(rounds: list[dict[str, Any]], cell: SuiteCell = CELL, projects: bool | None = None) -> Run:
+    records = [{"round": 0, "error": 1.0}, *({"round": t, "error": 1.0, **r} for t, r in enumerate(rounds, 1))]
+    return Run(cell, records, {}, guaranteed=1 / 12, projects=projects)
+
+
+def section_with(*runs: Run) -> Section:
+    return Section("t", "T", [run.cell for run in runs], runs, {}, "error", "lower", 12, {})

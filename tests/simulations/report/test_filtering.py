@@ -2,42 +2,23 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
 from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.simulations.report.contraction import contraction
 from flwr_robustcomp.simulations.report.filtering import detection, found, norms
-from flwr_robustcomp.simulations.report.study import Run, Section
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
-from flwr_robustcomp.simulations.scenario.suite import Suite, SuiteCell
+from flwr_robustcomp.simulations.scenario.suite import SuiteCell
 from flwr_robustcomp.theory import cover, needed_delta
+from tests.simulations.report.sections import CELL, run_of, section_with
 
-SUITE = Suite.model_validate(
-    {
-        "title": "T",
-        "base": {"nodes": 10, "rounds": 4, "problem": {"name": "least-squares", "samples": 80, "dimension": 12}},
-        "strategies": [{"name": "norm-threshold", "trim": 3, "label": "ours"}],
-        "byzantine": [2],
-    }
-)
-(CELL,) = SUITE.cells()
 LIARS = sorted(byzantine_partitions(CELL.scenario))
 HONEST = next(node for node in range(10) if node not in LIARS)
 
 
-def _run(rounds: list[dict[str, Any]], cell: SuiteCell = CELL, projects: bool | None = None) -> Run:
-    records = [{"round": 0, "error": 1.0}, *({"round": t, "error": 1.0, **r} for t, r in enumerate(rounds, 1))]
-    return Run(cell, records, {}, guaranteed=1 / 12, projects=projects)
-
-
-def _section(*runs: Run) -> Section:
-    return Section("t", "T", [run.cell for run in runs], runs, {}, "error", "lower", 12, {})
-
-
 def test_precision_and_recall_count_the_trimmed_and_the_rejected() -> None:
-    run = _run(
+    run = run_of(
         [
             {"trimmed": [*LIARS, HONEST], "rejected": {}},
             {"trimmed": [HONEST], "rejected": {str(LIARS[0]): "wire"}},
@@ -51,17 +32,17 @@ def test_precision_and_recall_count_the_trimmed_and_the_rejected() -> None:
     assert math.isnan(values[2][0])
     assert values[2][1] == 0.0
     assert values[3] == (1.0, 0.5)
-    (block,) = detection(_section(run))
+    (block,) = detection(section_with(run))
     assert block.table.rows == [["gaussian-noise", "ours", "100\u202f%", "25\u202f%"]]  # rounds 3 and 4
 
 
 def test_who_trims_nobody_is_not_listed() -> None:
-    assert detection(_section(_run([{"trimmed": [], "rejected": {}}] * 4))) == []
+    assert detection(section_with(run_of([{"trimmed": [], "rejected": {}}] * 4))) == []
 
 
 def test_norms_and_threshold_are_drawn_as_recorded() -> None:
     record = {"trimmed": LIARS, "threshold": 3.0, "norms": {"honest": [1.0, 2.0, 3.0], "byzantine": [7.0, 8.0, 9.0]}}
-    (block,) = norms(_section(_run([record] * 4)))
+    (block,) = norms(section_with(run_of([record] * 4)))
     honest, byzantine, threshold = block.charts[0].series
     assert (honest.low[0], honest.mid[0], honest.high[0]) == (1.0, 2.0, 3.0)
     assert (byzantine.low[0], byzantine.mid[0], byzantine.high[0]) == (7.0, 8.0, 9.0)
@@ -72,8 +53,8 @@ def test_norms_and_threshold_are_drawn_as_recorded() -> None:
 
 def test_delta_is_shown_where_recorded_and_with_what_theory_asks() -> None:
     record = {"trimmed": [*LIARS, HONEST]}
-    assert contraction(_section(_run([record] * 4))) == []
-    (block,) = contraction(_section(_run([record | {"delta": value} for value in (0.1, 0.2, 0.6, 0.7)])))
+    assert contraction(section_with(run_of([record] * 4))) == []
+    (block,) = contraction(section_with(run_of([record | {"delta": value} for value in (0.1, 0.2, 0.6, 0.7)])))
     assert [series.label for series in block.charts[0].series] == ["l1-sign", "Theorem 2 asks"]
     assert block.charts[0].series[0].mid == [0.1, 0.2, 0.6, 0.7]
     assert block.table.rows == [["gaussian-noise", "l1-sign", "0.65", "0.083", f"{needed_delta(0.2, 0.3):.2g}"]]
@@ -85,7 +66,7 @@ def test_theory_asks_in_a_report_what_it_asks_when_somebody_asks_for_advice(name
     compressor, fields = COMPRESSORS[name](), {"compressor": name, "error_feedback": error_feedback}
     cell = SuiteCell(CELL.group, CELL.scenario.varied(**fields))
     rounds = [{"trimmed": [LIARS[0], LIARS[1]], "delta": 0.5}] * 4
-    (block,) = contraction(_section(_run(rounds, cell, projects=compressor.projects)))
+    (block,) = contraction(section_with(run_of(rounds, cell, projects=compressor.projects)))
     coverage = cover(compressor, None, nodes=10, byzantine=2, trim=2, theorem=2, error_feedback=error_feedback)
     assert block.table.rows[0][-1] == ("more than any" if coverage.measured >= 1 else f"{coverage.measured:.2g}")
 
@@ -95,8 +76,8 @@ def test_a_panel_says_of_whom_theory_asks_what() -> None:
     others = [
         SuiteCell(replace(CELL.group, compressor=name), CELL.scenario.varied(compressor=name)) for name in ("drive", "qsgd")
     ]
-    runs = [_run(rounds, projects=True), _run(rounds, others[0], projects=True), _run(rounds, others[1], projects=False)]
-    (block,) = contraction(_section(*runs))
+    runs = [run_of(rounds, projects=True), run_of(rounds, others[0], projects=True), run_of(rounds, others[1], projects=False)]
+    (block,) = contraction(section_with(*runs))
     assert [series.label for series in block.charts[0].series][3:] == [
         "Theorem 2 asks of l1-sign, drive",
         "Theorem 2 asks of qsgd",

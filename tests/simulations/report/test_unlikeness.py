@@ -8,7 +8,7 @@ import pytest
 
 from flwr_robustcomp.records.schema import RoundLine
 from flwr_robustcomp.simulations.report.filtering import unlikeness
-from tests.simulations.report.test_filtering import _run, _section
+from tests.simulations.report.sections import run_of, section_with
 
 
 def _spread(ratio: float | None) -> dict[str, Any]:
@@ -18,16 +18,16 @@ def _spread(ratio: float | None) -> dict[str, Any]:
 def test_ratios_are_drawn_and_the_table_has_the_second_half() -> None:
     rounds = [_spread(value) for value in (1.5, 2.5, 3.0, 4.0)]
     rounds[3]["minority_warning"] = "they seem to trim honest minorities"
-    (block,) = unlikeness(_section(_run(rounds)))
+    (block,) = unlikeness(section_with(run_of(rounds)))
     assert block.charts[0].series[0].mid == [1.5, 2.5, 3.0, 4.0]
     assert block.table.rows == [["gaussian-noise", "l1-sign", "3.5", "2", "-0.1", "0.2", "0.5", "1 of 1"]]
 
 
 def test_rounds_without_a_ratio_leave_a_gap_and_old_records_nothing() -> None:
-    (block,) = unlikeness(_section(_run([_spread(None), {}, _spread(3.0), {"spread": None}])))
+    (block,) = unlikeness(section_with(run_of([_spread(None), {}, _spread(3.0), {"spread": None}])))
     assert block.charts[0].series[0].mid[2] == 3.0
-    assert unlikeness(_section(_run([{"trimmed": [1]}] * 4))) == []
-    (empty,) = unlikeness(_section(_run([_spread(None)] * 4)))
+    assert unlikeness(section_with(run_of([{"trimmed": [1]}] * 4))) == []
+    (empty,) = unlikeness(section_with(run_of([_spread(None)] * 4)))
     assert empty.table.rows[0][2] != "nan"
 
 

@@ -11,9 +11,9 @@ from flwr_robustcomp import Checkpointed, ConfigurationError, Settings, configur
 from flwr_robustcomp.compressors.arraywise import budget
 from flwr_robustcomp.downlink.records import HEADER
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
-from tests.strategies.bits.test_below_one_bit import QUARTER, START, bits, error, have_equal_replicas, non_iid, regression
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise, record, values
+from tests.support.low_rank_training import QUARTER, START, bits, error, have_equal_replicas, non_iid, regression
 
 SHAPE = (256, 256)
 WEIGHTS = noise(0, shape=SHAPE)

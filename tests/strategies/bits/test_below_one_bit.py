@@ -12,42 +12,24 @@ from flwr_robustcomp.simulations.attacks import Collusion
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
-from tests.integration.test_ordinary_training import summed
 from tests.support import old_apps
+from tests.support.control_variates import summed
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise, record, values
+from tests.support.low_rank_training import (
+    BASIS,
+    OPTIMUM,
+    QUARTER,
+    SHAPE,
+    START,
+    bits,
+    error,
+    have_equal_replicas,
+    non_iid,
+    regression,
+)
 
-SHAPE = (128, 1024)
 DENSE = 4 * 128 * 1024
-BASIS = np.linalg.qr(noise(7, shape=(1024, 1024)))[0]
-OPTIMUM = noise(1, shape=SHAPE)
-START = {"w": noise(0, shape=SHAPE)}
-QUARTER = {"bits": 0.25}
-
-
-def regression(rank=4, rate=0.3):
-    """Return a training that sees so many directions of the inputs, and goes the share ``rate`` of the way in them."""
-
-    def fit(model, node, round_):
-        inputs = BASIS[:, :rank]
-        residuals = (model["w"] - OPTIMUM) @ inputs + 0.05 * noise(node, round_, shape=(128, rank))
-        return model | {"w": (model["w"] - rate * residuals @ inputs.T).astype(model["w"].dtype)}
-
-    return fit
-
-
-def error(model, rank=4):
-    return np.linalg.norm((model["w"] - OPTIMUM) @ BASIS[:, :rank]) / np.linalg.norm((START["w"] - OPTIMUM) @ BASIS[:, :rank])
-
-
-def bits(federation, round_):
-    """Return the bits per weight of a round, up and down."""
-    report = federation.strategy.reports[round_ - 1]
-    return 32 * report.bytes_received / report.bytes_dense, 32 * report.bytes_sent / report.bytes_dense
-
-
-def have_equal_replicas(federation, round_):
-    return len({model["w"].tobytes() for (_, number, _), model in federation.received.items() if number == round_}) == 1
 
 
 @pytest.mark.parametrize(("setting", "dtype"), [(0.25, "f4"), (0.5, "f2"), (0.25, "f8"), (1, "f4"), (4, "f4")])
@@ -94,12 +76,6 @@ def test_the_defence_and_the_root_drop_reversed_updates(attackers, rooted):
     root = {"root": lambda round_, arrays: record(fit(values(arrays), 9, round_))} if rooted else {}
     assert error(federation.run(START, 6, **root)) < 0.25
     assert {federation.grid.partition_of[node] for node in federation.strategy.reports[-1].trimmed} == {*range(attackers)}
-
-
-def non_iid(model, node, round_):
-    inputs = BASIS[:, :7]
-    rates = 0.03 * noise(3, node, shape=7) ** 2
-    return {"w": model["w"] - ((model["w"] - OPTIMUM) @ inputs * rates) @ inputs.T}
 
 
 def test_the_momentum_speeds_training_up_and_costs_no_bytes():

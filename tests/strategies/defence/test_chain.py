@@ -8,7 +8,7 @@ import pytest
 
 from flwr_robustcomp import Identity, RobustCompressed
 from flwr_robustcomp.stages import NormLimit, Stage
-from tests.strategies.defence.test_default import D, Run
+from tests.support.defended_runs import D, Run
 
 
 def test_a_copy_keeps_its_chain_when_the_original_changes():

@@ -11,24 +11,13 @@ from flwr_robustcomp.compressors.arraywise.windows import Windows
 from flwr_robustcomp.compressors.by_array import DOUBLINGS, FLOOR, Clipping, PackedArrays
 from flwr_robustcomp.compressors.ops.clipping import ClippedSum
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.defence.earlier.clipping import ArrayClipping, CoordinateClipping
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from tests.support.effort import effort
 from tests.support.rounds import SAMPLING, answer, ask, moved
+from tests.support.uneven_arrays import LAYOUT, MODEL, PLACES, SHAPES, honest
 
-SHAPES = {"conv": (72, 200), "bias": (7,), "mask": (40, 40), "head": (9, 130)}
-MODEL = {name: torch.zeros(shape) for name, shape in SHAPES.items()}
-LAYOUT = Layout.of(MODEL)
-PLACES = {slot.name: slice(slot.start, slot.stop) for slot in LAYOUT.compressed}
 FORMS = ("arraywise", "exact", "drive", "identity", "per array")
-
-
-def honest(rng):
-    x = rng.standard_normal(LAYOUT.dim) + 0.3
-    x[PLACES["conv"]] *= 100
-    x[PLACES["mask"]] = 0
-    return x
 
 
 def play(rows, form="arraywise", attackers=0, rounds=1, **options):

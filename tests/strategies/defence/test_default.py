@@ -4,73 +4,23 @@ from dataclasses import fields, replace
 
 import numpy as np
 import pytest
-import torch
-from flwr.app import Array, ConfigRecord
-from flwr.clientapp import ClientApp
+from flwr.app import Array
 from flwr.serverapp.strategy import FedAvg, FedAvgM
 
-from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed, configured_strategy, from_arrays, to_arrays
-from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp import ConfigurationError, configured_strategy
 from flwr_robustcomp.stages import Reputation
 from flwr_robustcomp.strategies import Stage, default_defence
 from flwr_robustcomp.strategies.defence import filter_chain
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from flwr_robustcomp.strategies.server_step import Momentum
-from tests.strategies.defence.test_sizes_and_lengths import TRIMS, most_share
+from tests.support.defended_runs import D, Run, iid, survivors_of
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise, record, values
 from tests.support.parts.compressors import TRAINING
-from tests.support.rounds import answer
+from tests.support.unit_rounds import TRIMS, most_share
 
-D = 2000
 WITHOUT_MOMENTUM = DEFENCE.removesuffix("+catch-up")
-
-
-class Run:
-    """Plays rounds of given updates, and carries the model on."""
-
-    def __init__(self, compressor=None, connected=None, **options):
-        self.compressor = compressor or Identity()
-        self.granularity = "array" if self.compressor.wants_matrices else "model"
-        self.options = {"compressor": self.compressor, "granularity": self.granularity, "seed": 0, **options}
-        self.strategy = RobustCompressed(**self.options)
-        self.connected = connected
-        self.model = {"w": torch.zeros(40, D // 40)}
-        self.round_ = 0
-
-    def play(self, rows, claims=None):
-        self.round_ += 1
-        strategy = self.strategy
-        if self.connected:
-            strategy.fraction_train = 1e-9
-            strategy.min_train_nodes = len(rows)
-            strategy.history.sampling_seed = 0
-        grid = InProcessGrid(ClientApp(), self.connected or len(rows))
-        messages = strategy.configure_train(self.round_, to_arrays(self.model), ConfigRecord(), grid)
-        messages = sorted(messages, key=lambda message: message.metadata.dst_node_id)
-        form = {"model": self.model, "round_": self.round_, "granularity": self.granularity}
-        replies = [
-            answer(message, torch.tensor(row).float(), self.compressor, metrics={"num-examples": int(claim)}, **form)
-            for message, row, claim in zip(messages, rows, [9] * len(rows) if claims is None else claims, strict=True)
-        ]
-        before = self.model
-        self.model = from_arrays(strategy.aggregate_train(self.round_, replies)[0])
-        self.report = strategy.reports[-1]
-        return (before["w"].double() - self.model["w"]).numpy().ravel()
-
-    def resume(self):
-        state = self.strategy.state()
-        self.strategy = RobustCompressed(**self.options)
-        self.strategy.restore(state)
-
-    @property
-    def shares(self):
-        return np.array([*self.report.survived.values()])
-
-
-def iid(round_, m=10):
-    return 0.7 + noise(round_, shape=(m, D))
 
 
 def non_iid(round_, m=10):
@@ -382,7 +332,7 @@ def test_a_damaged_state_is_refused(stage):
 def test_a_checkpoint_cannot_name_code_to_run():
     strategy = Run().strategy
     state = strategy.state()
-    state["robustcomp.chain"]["names"] = "tests.strategies.defence.test_stage:Thaw"
+    state["robustcomp.chain"]["names"] = "tests.support.own_stage:Thaw"
     strategy.restore(state)
     assert "+".join(stage.name for stage in strategy.clipping) == DEFENCE
 
@@ -393,23 +343,6 @@ def test_a_group_that_is_too_large_to_be_the_attackers_keeps_its_weight():
     run = Run()
     run.play(rows)
     assert [*run.report.weights.values()] == pytest.approx([0.1] * 10, abs=0.01)
-
-
-def survivors_of(rows, strict=False, **options):
-    """Return what the default's stages leave of a round, on a model that is not small. Its last 1,000 entries are an array."""
-    seen = []
-
-    class Last(Stage):
-        name = "last"
-
-        def __call__(self, survivors, state):
-            seen.append(survivors)
-            return survivors, state
-
-    run = Run(filters=[*default_defence(strict=strict), Last()], **options)
-    run.model = {"w": torch.zeros(9 * D - 1000), "head": torch.zeros(1000)}
-    run.play(rows)
-    return seen[0]
 
 
 def test_attackers_cannot_spend_their_length_on_one_array():

@@ -12,10 +12,10 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.defence.earlier.extrapolation import Extrapolation
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.server_step import Momentum
-from tests.strategies.defence.test_sizes_and_lengths import MODEL, TRIMS, D, most_share, similar, strategy_of
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise
 from tests.support.rounds import answer
+from tests.support.unit_rounds import MODEL, TRIMS, D, most_share, similar, strategy_of
 
 WITHOUT = CHAIN_OF_0_5.removesuffix("+extrapolation")
 

@@ -17,7 +17,7 @@ from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.defence import inputs
 from flwr_robustcomp.strategies.defence.inputs import InputScreen, InputWatch
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
-from tests.strategies.defence.test_default import Run
+from tests.support.defended_runs import Run
 
 SHAPE = (40, 50)
 RECORD = InputWatch().record

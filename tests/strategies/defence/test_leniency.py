@@ -9,32 +9,17 @@ from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, 
 from flwr_robustcomp import Aggregator, ConfigurationError, Identity, RobustCompressed, TopK, configured_strategy
 from flwr_robustcomp.filters.weights import MOST_SHARE
 from flwr_robustcomp.stages import OutsideScores, RelaxedLimits, Reputation
-from flwr_robustcomp.strategies import Stage, default_defence
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE, default_filters
-from tests.strategies.defence.test_default import D, Run, iid, survivors_of
-from tests.strategies.defence.test_sizes_and_lengths import TRIMS
+from tests.support.defended_runs import D, Run, converging, iid, spied, survivors_of
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise
+from tests.support.unit_rounds import TRIMS
 
 STRICT = DEFENCE.replace("+leniency", "").replace("input-watch", "input-screen").replace("lookalikes", "lookalike-screen")
 
 
 def with_agreement(cosine, round_=0, m=10):
     return np.sqrt(cosine) + np.sqrt(1 - cosine) * noise(round_, shape=(m, D))
-
-
-def spied():
-    """Return the default with a stage that notes in each round whether it is lenient, and these notes."""
-    seen = []
-
-    class Spy(Stage):
-        name = "spy"
-
-        def __call__(self, survivors, state):
-            seen.append(RelaxedLimits in survivors.notes)
-            return survivors, state
-
-    return [*default_defence(), Spy()], seen
 
 
 def test_coordinates_are_clipped_only_where_the_updates_hardly_agree():
@@ -228,14 +213,6 @@ def test_t_attackers_leave_statistics_in_the_honest_range_and_any_minority_near_
         after = variance_after(variances)
         assert (after >= np.maximum(lowest / factor, 2 * lowest - highest) * (1 - 1e-5)).all()
         assert (after <= np.minimum(highest * factor, 2 * highest - lowest) * (1 + 1e-5)).all()
-
-
-def converging(opposition, round_, at_first=0.5):
-    """Return the updates of five sites whose agreement fades. From round 5 on, the first opposes the others."""
-    rows = noise(round_, shape=(5, D))
-    rows[1:] += 3 if round_ < 5 else 0.7
-    rows[0] += at_first if round_ < 5 else -opposition
-    return rows
 
 
 @pytest.mark.slow

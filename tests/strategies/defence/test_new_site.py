@@ -10,11 +10,9 @@ import torch
 
 from flwr_robustcomp import Aggregator
 from flwr_robustcomp.stages import Leniency
-from tests.strategies.defence.test_default import D, Run
-from tests.strategies.defence.test_leniency import converging, spied
+from tests.support.defended_runs import D, Run, converging, spied
+from tests.support.earlier_defences import OF_0_7
 from tests.support.federation import Federation, noise
-
-OF_0_7 = "flwr_robustcomp.strategies.defence.earlier.leniency:FirstRoundLeniency"
 
 
 def converged(round_, first=1.0, consistency=0.8, m=5, d=D):

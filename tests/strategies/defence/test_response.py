@@ -9,7 +9,7 @@ from flwr_robustcomp import Aggregator, Checkpointed, TopK
 from flwr_robustcomp.stages import NormLimit, Response
 from flwr_robustcomp.strategies.defence import response
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAINS_OF_0_8
-from tests.strategies.defence.test_default import D, Run
+from tests.support.defended_runs import D, Run
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise
 

@@ -5,28 +5,13 @@ import pytest
 import torch
 from flwr.app import Array, ArrayRecord
 
-from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed
+from flwr_robustcomp import ConfigurationError, Identity
 from flwr_robustcomp.filters.weights import MOST_SHARE, capped
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.defence.earlier.lengths import LengthClipping
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.robust_compressed import FORMER
 from tests.support.effort import effort
 from tests.support.rounds import answer, ask
-
-MODEL = {"w": torch.zeros(60), "frozen": torch.zeros(4)}
-D = Layout.of(MODEL).dim
-TRIMS = {3: 1, 4: 1, 5: 1, 6: 1, 7: 2, 8: 2, 10: 2, 11: 3, 16: 4, 30: 6}
-
-
-def strategy_of(filters=CHAIN_OF_0_5, **options):
-    return RobustCompressed(compressor=Identity(), filters=filters, **options)
-
-
-def similar(count, seed=0):
-    rows = 1 + 0.3 * np.random.default_rng(seed).standard_normal((count, D))
-    rows[:, 60:] = 0
-    return rows / np.linalg.norm(rows, axis=1, keepdims=True)
+from tests.support.unit_rounds import MODEL, TRIMS, D, most_share, similar, strategy_of
 
 
 def play(strategy, rows, claims=None, round_=1):
@@ -42,10 +27,6 @@ def play(strategy, rows, claims=None, round_=1):
 
 def weights_of(report):
     return np.array([report.weights[node] for node in sorted(report.weights)])
-
-
-def most_share(m):
-    return max(MOST_SHARE, TRIMS[m] / (m // 2 + 1)) + 1e-5
 
 
 @pytest.mark.slow

@@ -1,7 +1,7 @@
 """A stage of the user's own runs beside the default ones, with its own state."""
 
 import traceback
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -12,26 +12,7 @@ from flwr_robustcomp.strategies.defence.default import STAGES
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from flwr_robustcomp.testing import BrokenPromise, check_stage
 from tests.support.federation import Federation, noise, values
-
-MODEL = {"w": noise(0), "head": noise(3, shape=(40, 30))}
-
-
-def fit(model, node, round_):
-    return {name: w + 0.1 * noise(1, round_, shape=w.shape) + 0.02 * noise(2, node, shape=w.shape) for name, w in model.items()}
-
-
-@dataclass(frozen=True)
-class Thaw(Stage):
-    """Freezes an array in the first rounds, which it counts itself."""
-
-    array: str = "head"
-    rounds: int = 2
-    name = "thaw"
-
-    def __call__(self, survivors, state):
-        factors, seen = np.ones_like(survivors.array_norms), state.get("seen", np.array(0))
-        factors[:, survivors.array_names.index(self.array)] = seen >= self.rounds
-        return survivors.scaled(factors, self.name), {"seen": seen + 1}
+from tests.support.own_stage import MODEL, Thaw, fit
 
 
 class DropLongestHead(Stage):
@@ -78,7 +59,7 @@ def test_a_stage_scales_by_array_is_reported_and_resumes_with_its_state(tmp_path
 
 
 def test_a_run_config_names_a_stage_by_its_import_path():
-    federation = Federation(fit, strategy={"filters": f"{DEFENCE}+{__name__}:Thaw"})
+    federation = Federation(fit, strategy={"filters": f"{DEFENCE}+tests.support.own_stage:Thaw"})
     assert np.array_equal(federation.run(MODEL, 1)["head"], MODEL["head"])
 
 

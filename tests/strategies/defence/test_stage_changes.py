@@ -12,10 +12,10 @@ from flwr_robustcomp import stages as public
 from flwr_robustcomp.stages import Comparison, NormLimit, Reputation, default_defence
 from flwr_robustcomp.strategies.defence.default import STAGES
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
-from tests.strategies.defence.test_stage import MODEL, Thaw, fit
 from tests.support.federation import Federation, noise, values
+from tests.support.own_stage import MODEL, Thaw, fit
 
-THAW = "tests.strategies.defence.test_stage:Thaw"
+THAW = "tests.support.own_stage:Thaw"
 
 
 def root(round_, arrays):

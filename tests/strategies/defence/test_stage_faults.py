@@ -7,8 +7,8 @@ import pytest
 
 from flwr_robustcomp import Aggregator
 from flwr_robustcomp.stages import Stage
-from tests.strategies.defence.test_stage import MODEL, fit
 from tests.support.federation import Federation
+from tests.support.own_stage import MODEL, fit
 
 
 def stage_of(check):

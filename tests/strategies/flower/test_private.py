@@ -30,9 +30,9 @@ from flwr_robustcomp.strategies import Reason
 from flwr_robustcomp.strategies.flower.private import check_wrapped, never_zero
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from tests.support.apps import app
+from tests.support.private_runs import CLIP, NODES, Counting
 from tests.support.rounds import MODEL, SAMPLING, answer, answers, ask, moved, q, updates
 
-NODES, CLIP = 5, 0.7
 XS = [0.05 * x if i == 1 else x for i, x in enumerate(updates(NODES))]  # one within the bound
 
 
@@ -231,35 +231,6 @@ def test_one_client_more_moves_the_sum_of_the_shortest_by_at_most_its_bound(
 
 
 # -- with an accountant ---------------------------------------------------------------------------------------------------
-
-
-class Counting:
-    """An accountant that counts releases; its epsilon is their number."""
-
-    def __init__(self) -> None:
-        self.num_releases = 0
-
-    @property
-    def config(self) -> Any:
-        from flwr import serverapp
-
-        return serverapp.PrivacyConfig(
-            1e-5, NODES, serverapp.NeighboringRelation.ADD_OR_REMOVE_ONE, serverapp.SamplingMethod.NO_AMPLIFICATION
-        )
-
-    def compose(self, event: Any, count: int = 1) -> None:
-        self.num_releases += count
-
-    def get_privacy_spent(self, delta: float | None = None) -> Any:
-        from flwr import serverapp
-
-        return serverapp.PrivacySpent(float(self.num_releases), 1e-5, self.num_releases, "counting")
-
-    def state_dict(self) -> dict[str, Any]:
-        return {"releases": self.num_releases}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.num_releases = state["releases"]
 
 
 def _accounted() -> Any:

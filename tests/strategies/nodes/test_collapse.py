@@ -10,10 +10,10 @@ from flwr_robustcomp.records.curves import read_curves
 from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.strategies.core.next_model import _median
 from tests.simulations.kit import digits
-from tests.strategies.core.test_weighting import similar, strategy_of
 from tests.support.effort import effort
 from tests.support.rounds import MODEL, answer, ask
 from tests.support.sites import FIRST, Site, Sites
+from tests.support.weighted_rounds import similar, strategy_of
 
 MEANS = torch.tensor([0.5, -0.5])
 

@@ -16,12 +16,12 @@ from flwr_robustcomp.checkpoints import Checkpointed
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
 from flwr_robustcomp.strategies.nodes.symptom_tracker import KINDS
 from tests.docs.blocks import ROOT
-from tests.strategies.core.test_weighting import similar, strategy_of
 from tests.support import old_apps
 from tests.support.effort import effort, in_turn
 from tests.support.rooted import play, steady
 from tests.support.rounds import MODEL, answer, ask
 from tests.support.sites import BUGS, FIRST, HONEST, START, Site, Sites
+from tests.support.weighted_rounds import similar, strategy_of
 
 UNTRAINED = Sites({2: BUGS["no training"]}, rounds=4)
 

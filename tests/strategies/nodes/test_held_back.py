@@ -13,9 +13,9 @@ from torch.nn.functional import cross_entropy, mse_loss
 from flwr_robustcomp import Settings
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.roster import load_roster
-from tests.strategies.core.test_weighting import FIRST, SIZES, mean_of, replies_of, similar, step_of, strategy_of, warnings_in
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise, record, values
+from tests.support.weighted_rounds import FIRST, SIZES, mean_of, replies_of, similar, step_of, strategy_of, warnings_in
 
 
 def pasted(caplog):

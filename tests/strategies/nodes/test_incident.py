@@ -13,10 +13,10 @@ from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from flwr_robustcomp.strategies.nodes.incident import Incident
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence, Move
-from tests.strategies.core.test_weighting import similar, strategy_of
 from tests.support.effort import effort
 from tests.support.rounds import MODEL, answer, ask
 from tests.support.sites import FIRST, Site, Sites
+from tests.support.weighted_rounds import similar, strategy_of
 
 TRUSTED = {"strategy": {"roster": "{partition-0.trusted = true}"}}
 RUINOUS = [{"shift": 1}, {"rate": 100}, {"rate": -1}, {"scale": 255}]

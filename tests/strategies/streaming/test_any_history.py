@@ -19,7 +19,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 from flwr_robustcomp import Decompressed, NormThreshold, RobustCompressed, configured_strategy
 from flwr_robustcomp.simulations.runs.run import quiet_flower
 from flwr_robustcomp.strategies import median_metrics
-from tests.strategies.streaming.timed_federation import ASYNCHRONOUS, LOOPS, NEVER, Federation, Site
+from tests.strategies.streaming.timed_federation import ASYNCHRONOUS, LOOPS, NEVER, Site, TimedFederation
 from tests.support.effort import effort
 
 NODES, FAULTY, FLAKY, STEADY = 9, (0, 1), (2, 3), (4, 5, 6, 7, 8)
@@ -97,7 +97,7 @@ class History(RuleBasedStateMachine):
     def begin(self, data, loop, sites):
         options = data.draw(st.sampled_from(self.arrivals))
         self.limit = options.get("arrivals.deadline", LIMIT)
-        self.federation = Federation(self.build, options, [Site() for _ in sites], loop)
+        self.federation = TimedFederation(self.build, options, [Site() for _ in sites], loop)
         self.play(1)
         self.federation.sites = list(sites)
         self.play(2)

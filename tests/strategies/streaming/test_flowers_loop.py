@@ -13,10 +13,10 @@ from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.simulations import ClockedGrid, InProcessGrid
 from flwr_robustcomp.strategies.replies import inbox
 from tests.strategies.streaming.slow_grid import SlowGrid
-from tests.strategies.streaming.test_user_code import APP, MODEL, Reading
-from tests.strategies.streaming.timed_federation import ASYNCHRONOUS, NEVER, Federation, Site, send_and_receive
+from tests.strategies.streaming.timed_federation import ASYNCHRONOUS, NEVER, Site, TimedFederation, send_and_receive
 from tests.support.apps import app
 from tests.support.newer_flower import NODE_UNAVAILABLE
+from tests.support.reading_strategy import APP, MODEL, Reading
 
 pytestmark = pytest.mark.usefixtures("sleepless_loop")
 
@@ -38,7 +38,7 @@ def test_the_loop_gives_the_rounds_that_send_and_receive_gives(seed):
     def outcome(loop):
         rng = np.random.default_rng(seed)
         sites = [Site(train=rng.choice([5.0, 70.0, NEVER])), *(Site(train=rng.uniform(1, 2)) for _ in range(4))]
-        run = Federation(functools.partial(configured_strategy, FedAvg()), options, sites, loop)
+        run = TimedFederation(functools.partial(configured_strategy, FedAvg()), options, sites, loop)
         run.strategy.history.sampling_seed = 0
         run.round()
         run.lose_state(1)

@@ -11,14 +11,14 @@ from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, 
 from flwr_robustcomp import configured_strategy
 from flwr_robustcomp.errors import QuorumError
 from flwr_robustcomp.strategies import median_metrics
-from tests.strategies.streaming.timed_federation import ASYNCHRONOUS, NEVER, Federation, Site, push_and_pull
+from tests.strategies.streaming.timed_federation import ASYNCHRONOUS, NEVER, Site, TimedFederation, push_and_pull
 
 NEXT = {"arrivals.deadline": 2.0, "arrivals.late": "next"}
 
 
 def federation(seconds, options=ASYNCHRONOUS, strategy=None):
     build = functools.partial(configured_strategy, strategy or FedAvg(fraction_evaluate=0.0))
-    return Federation(build, options, [Site(train=time, evaluate=time) for time in seconds])
+    return TimedFederation(build, options, [Site(train=time, evaluate=time) for time in seconds])
 
 
 def evaluating(seconds, options=ASYNCHRONOUS):

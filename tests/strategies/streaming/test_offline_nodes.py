@@ -11,7 +11,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import configured_strategy
 from flwr_robustcomp.flower import SERVER_NODE_ID
-from tests.strategies.streaming.timed_federation import ASYNCHRONOUS, NEVER, Federation, Site
+from tests.strategies.streaming.timed_federation import ASYNCHRONOUS, NEVER, Site, TimedFederation
 
 DYING, OTHERS = 1000, [1001, 1002, 1003, 1004]
 NODE_UNAVAILABLE = 5
@@ -61,7 +61,7 @@ def test_the_loops_error_costs_only_that_reply_and_the_node_returns(options, bus
         return loop(grid, messages, sender)
 
     sites = [Site() for _ in range(5)]
-    run = Federation(
+    run = TimedFederation(
         functools.partial(configured_strategy, FedAvg()), options | {"policy.quarantine_after": 1}, sites, dying_loop
     )
     run.inner.get_node_ids = lambda: [node for node in (DYING, *OTHERS) if node not in offline]

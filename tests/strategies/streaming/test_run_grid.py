@@ -13,13 +13,20 @@ from flwr_robustcomp import Arrivals, Decompressed, L1Sign, NormThreshold, confi
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.streaming import grid as streaming
 from tests.strategies.streaming.slow_grid import SlowGrid
-from tests.strategies.streaming.test_user_code import APP, MODEL
-from tests.strategies.streaming.timed_federation import ASYNCHRONOUS, LOOPS, Federation, Site, push_and_pull, send_and_receive
+from tests.strategies.streaming.timed_federation import (
+    ASYNCHRONOUS,
+    LOOPS,
+    Site,
+    TimedFederation,
+    push_and_pull,
+    send_and_receive,
+)
+from tests.support.reading_strategy import APP, MODEL
 
 
 def federation(options, loop, slow=3):
     sites = [Site(train=slow), *(Site() for _ in range(4))]
-    run = Federation(functools.partial(configured_strategy, FedAvg()), options, sites, loop)
+    run = TimedFederation(functools.partial(configured_strategy, FedAvg()), options, sites, loop)
     run.strategy.history.sampling_seed = 0
     return run
 

@@ -3,34 +3,19 @@
 from __future__ import annotations
 
 import pytest
-import torch
 from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, Strategy
 
-from flwr_robustcomp import Arrivals, Checkpointed, CompressionMod, Downlink, L1Sign, NormThreshold, to_arrays
+from flwr_robustcomp import Arrivals, Checkpointed, Downlink, L1Sign, NormThreshold
 from flwr_robustcomp.downlink.records import HELD
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.observers import Board
 from flwr_robustcomp.simulations import InProcessGrid
 from tests.strategies.streaming.slow_grid import SlowGrid
-from tests.support.apps import app
+from tests.support.reading_strategy import APP, MODEL, Reading
 
-MODEL = to_arrays({"w": torch.randn(3000, generator=torch.Generator().manual_seed(0))})
-APP = app(lambda w: {"w": w["w"] / 2}, [CompressionMod(L1Sign())])
 DEADLINE = {"compressor": L1Sign(), "fraction_evaluate": 0.0, "arrivals": Arrivals(deadline=20.0)}
-
-
-class Reading(NormThreshold):
-    def aggregate_train(self, server_round, replies):
-        assert sum(reply.content["metrics"]["num-examples"] for reply in replies) == 3 * len(replies) > 0
-        result = super().aggregate_train(server_round, replies)
-        assert len(list(replies)) == len(self.reports[-1].kept)
-        return result
-
-    def aggregate_evaluate(self, server_round, replies):
-        assert isinstance(replies, list)
-        return super().aggregate_evaluate(server_round, replies)
 
 
 class OwnLoop(NormThreshold):

@@ -67,7 +67,7 @@ def push_singly_and_pull_all(grid, messages):
 LOOPS = [send_and_receive, push_and_pull, push_singly_and_pull_all]
 
 
-class Federation:
+class TimedFederation:
     """Runs one round at a time. Node 1000 + i behaves as ``sites[i]``."""
 
     def __init__(self, build, options, sites, loop=send_and_receive):
