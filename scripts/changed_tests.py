@@ -1,12 +1,15 @@
 """Print the tests for the files that differ from a commit, as arguments for pytest.
 
-A source file leads to the folder of tests with its package's name. Any other file leads to the tests that name it. A map of
-the lines that each test runs would select far more, because nearly every federation runs every stage.
+A source file leads to the folder of tests with its own name or its package's, and to the tests that import that very module.
+Any other file leads to the tests that name it. A map of the lines that each test runs would select far more, because nearly
+every federation runs every stage.
 """
 
 from __future__ import annotations
 
 import argparse
+import functools
+import re
 import subprocess
 import sys
 from collections.abc import Iterable
@@ -39,7 +42,7 @@ def tests_for(root: Path, files: Iterable[Path]) -> list[Path]:
 
 def _tests_of(root: Path, file: Path) -> list[Path]:
     if file.is_relative_to(_PACKAGE):
-        return [_mirror(root, file)]
+        return [_mirror(root, file), *_tests_importing(root, file)]
     if file.is_relative_to(_TESTS) and file.match("test_*.py"):
         return [file]
     if file.name == "conftest.py":
@@ -50,7 +53,7 @@ def _tests_of(root: Path, file: Path) -> list[Path]:
 
 
 def _mirror(root: Path, source: Path) -> Path:
-    """Return the tests of a source file's package, or else of the nearest package around it."""
+    """Return the tests with a source file's name, or else those of the nearest package around it."""
     first, *others = source.relative_to(_PACKAGE).with_suffix("").parts
     if (root / _TESTS / f"test_{first}.py").exists():
         return _TESTS / f"test_{first}.py"
@@ -59,11 +62,31 @@ def _mirror(root: Path, source: Path) -> Path:
 
 
 def _tests_naming(root: Path, file: Path) -> list[Path]:
-    """Return the test files that have a file's path in their text, or import it."""
-    package = ".".join(file.parent.parts)
-    names = (file.as_posix(), f"{package}.{file.stem}", f"from {package} import {file.stem}")
-    texts = {test: test.read_text(encoding="utf-8") for test in (root / _TESTS).rglob("test_*.py")}
-    return [test.relative_to(root) for test, text in texts.items() if any(name in text for name in names)]
+    """Return the test files that have a file's path or dotted name in their text, or import it."""
+    names = (file.as_posix(), _module(file))
+    return [test for test, text in _texts(root).items() if any(name in text for name in names)] + _tests_importing(root, file)
+
+
+def _tests_importing(root: Path, file: Path) -> list[Path]:
+    """Return the test files that import a module itself, and not only what its package exports."""
+    module = _module(file)
+    return [test for test, text in _texts(root).items() if module in _imports(text)]
+
+
+def _module(file: Path) -> str:
+    return ".".join((*file.parent.parts, file.stem))
+
+
+@functools.cache
+def _texts(root: Path) -> dict[Path, str]:
+    return {test.relative_to(root): test.read_text(encoding="utf-8") for test in (root / _TESTS).rglob("test_*.py")}
+
+
+@functools.cache
+def _imports(text: str) -> set[str]:
+    """Return "a.b" and "a.b.c" for each ``from a.b import c``, since either may be the module."""
+    found = re.findall(r"from ([\w.]+) import (\([^)]*\)|.*)", text)
+    return {name for module, names in found for last in re.findall(r"\w+", names) for name in (module, f"{module}.{last}")}
 
 
 def main() -> None:

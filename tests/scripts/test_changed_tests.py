@@ -1,5 +1,6 @@
-"""Which tests `make test-changed` runs."""
+"""Which tests `make test-changed` runs, and the layout of the tests on which it counts."""
 
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -9,6 +10,8 @@ import pytest
 from scripts import changed_tests
 from scripts.changed_tests import ROOT, changed_files
 
+STRATEGIES, STRATEGY_TESTS = ROOT / "flwr_robustcomp/strategies", ROOT / "tests/strategies"
+
 
 def chosen(*files):
     return [test.as_posix() for test in changed_tests.tests_for(ROOT, map(Path, files))]
@@ -17,10 +20,7 @@ def chosen(*files):
 @pytest.mark.parametrize(
     ("file", "tests"),
     [
-        ("flwr_robustcomp/strategies/defence/response.py", ["tests/strategies/defence"]),
-        ("flwr_robustcomp/strategies/defence/earlier/leniency.py", ["tests/strategies/defence"]),
         ("flwr_robustcomp/kernels/rotation.c", ["tests/kernels"]),
-        ("flwr_robustcomp/roster.py", ["tests/test_roster.py"]),
         ("tests/wire/test_wire.py", ["tests/wire/test_wire.py"]),
         ("tests/wire/test_deleted.py", []),
         ("tests/releases/conftest.py", ["tests/releases"]),
@@ -32,13 +32,62 @@ def test_a_file_leads_to_its_tests(file, tests):
     assert chosen(file) == tests
 
 
+@pytest.mark.parametrize(
+    ("source", "tests"),
+    [
+        ("roster.py", "test_roster.py"),
+        ("strategies/defence/response.py", "strategies/defence"),
+        ("strategies/defence/earlier/leniency.py", "strategies/defence"),
+        ("strategies/norm_threshold.py", "strategies/norm_threshold"),
+        ("strategies/bits/bit_rate.py", "strategies/bits"),
+        ("compressors/arraywise/budget.py", "compressors"),
+        ("compressors/arraywise/budget.py", "strategies/bits/test_auto_bits.py"),
+    ],
+)
+def test_a_source_file_leads_to_its_mirror_and_to_the_tests_that_import_it(source, tests):
+    assert f"tests/{tests}" in chosen(f"flwr_robustcomp/{source}")
+
+
+@pytest.mark.parametrize(
+    ("line", "counts"),
+    [
+        ("from flwr_robustcomp.wire.packed import read", True),
+        ("from flwr_robustcomp.wire import bundle, packed", True),
+        ("from flwr_robustcomp.wire import (\n    bundle,\n    packed as form,\n)", True),
+        ("from flwr_robustcomp.wire import read\npacked = read()", False),
+        ("from flwr_robustcomp.wire.packed_reader import read", False),
+    ],
+)
+def test_only_an_import_of_the_very_module_counts(line, counts, tmp_path):
+    (tmp_path / "tests/wire").mkdir(parents=True)
+    (tmp_path / "tests/test_other.py").write_text(line, "utf-8")
+    expected = [Path("tests/test_other.py"), Path("tests/wire")] if counts else [Path("tests/wire")]
+    assert changed_tests.tests_for(tmp_path, [Path("flwr_robustcomp/wire/packed.py")]) == expected
+
+
+def test_no_file_lies_directly_in_the_folder_of_the_strategies():
+    """It belongs in the folder with the name of its subject, which is a package or a module."""
+    assert [file.name for file in STRATEGY_TESTS.glob("*.py")] == []
+
+
+def test_every_package_of_the_strategies_has_its_folder_of_tests():
+    packages = [file.parent.name for file in STRATEGIES.glob("*/__init__.py")]
+    assert [name for name in packages if not any((STRATEGY_TESTS / name).glob("test_*.py"))] == []
+
+
+def test_no_test_module_is_imported():
+    """What two of them share belongs in tests/support, or in a helper module of their folder."""
+    imports = re.compile(r"^ *(?:from|import) (?:tests\b|\.|(?=test_)).*\btest_\w+", re.MULTILINE)
+    assert [line for file in (ROOT / "tests").rglob("*.py") for line in imports.findall(file.read_text("utf-8"))] == []
+
+
 def test_every_part_of_the_package_has_tests_of_its_own():
     sources = [file.relative_to(ROOT) for file in (ROOT / "flwr_robustcomp").rglob("*.py")]
     assert [file.as_posix() for file in sources if chosen(file) == ["tests"]] == ["flwr_robustcomp/__init__.py"]
 
 
 def test_a_folder_stands_for_the_tests_inside_it():
-    assert chosen("tests/wire/test_wire.py", "flwr_robustcomp/wire/packed.py") == ["tests/wire"]
+    assert chosen("tests/wire/test_wire.py", "flwr_robustcomp/wire/__init__.py") == ["tests/wire"]
 
 
 @pytest.mark.skipif(shutil.which("git") is None, reason="git is not installed")
