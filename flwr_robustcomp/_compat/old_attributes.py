@@ -12,6 +12,7 @@ from flwr_robustcomp._compat.pickles import Account
 
 __all__ = [
     "aggregator",
+    "bit_rate",
     "checkpointed",
     "classification",
     "compression_mod",
@@ -29,6 +30,7 @@ __all__ = [
     "random_k",
     "replica",
     "robust_compressed",
+    "server",
     "settings",
     "spectral",
 ]
@@ -112,7 +114,33 @@ def history(history: Any) -> None:
     if "releases" not in vars(history):
         _add(history, resting=0, roster=None, releases=_ours("strategies.nodes.releases:Releases")())
         _add(history, metric_names=_ours("strategies.observer:MetricNames")())
-    _add(history, believed=False, evidence=_ours("strategies.nodes.symptoms:Evidence")())
+    _add(history, evidence=_ours("strategies.nodes.symptoms:Evidence")())
+
+
+def bit_rate(rate: Any) -> None:
+    if "failed" not in vars(rate):
+        default_fields(rate)
+        norms, failed = _ours("strategies.bits.statistics:split_failed")(rate.norms)
+        vars(rate).update(norms=norms, failed=failed)
+
+
+def server(server: Any) -> None:
+    """Gather the state of the bits and the round's plan from the parts that held them up to 0.9.0."""
+    if "bits" in vars(server):
+        return
+    transport = vars(server.transport)
+    receiver, outgoing, history = (vars(transport[part]) for part in ("receiver", "outgoing", "history"))
+    server.bits = _ours("strategies.bits.controller:BitController")(transport["packing"], receiver.pop("rate", None))
+    server._trims = transport.pop("trims", ())
+    server.plan = history["_plan"] = _ours("strategies.round_plan:RoundPlan")(
+        receiver.get("round_", 0),
+        believes_sizes=history.pop("believed", False),
+        uses_root=history.pop("uses_root", False),
+        takes_root=history.pop("takes_root", False),
+        adds_noise=transport.pop("_private", False),
+        nodes_clip=outgoing.pop("private", False),
+        sampled=history.pop("sampled", None),
+    )
 
 
 def _transport(state: dict[str, Any]) -> Any:

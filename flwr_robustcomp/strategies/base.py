@@ -30,7 +30,7 @@ from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import tensors_in
-from flwr_robustcomp.strategies.nodes.sampling import Need, gather_nodes
+from flwr_robustcomp.strategies.nodes.sampling import Need, Sampler, gather_nodes
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.common import shown
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
@@ -38,6 +38,7 @@ from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, of_transport
 from flwr_robustcomp.strategies.server.transport import Transport
@@ -115,13 +116,10 @@ def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) ->
         finally:
             self.outgoing.paused = False
         if not training:
-            return self._server.transport.ask_to_evaluate(arrays, grid, lambda: messages)
-        if self._sampled:
-            messages = self.receiver.ask(server_round, arrays, messages)
-            self.history.releases.sent(messages)
-            messages = self.outgoing.pack(arrays, messages, grid)
-        else:
+            return self._server.configure_evaluate(arrays, grid, lambda: messages)
+        if not self._sampled:
             return self._ask_to_train(server_round, arrays, grid, lambda _: messages, self._need())
+        messages = self._server.replace_messages(server_round, arrays, grid, messages)
         self._check_shapes()
         return messages
 
@@ -270,9 +268,10 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return result.arrays, self._publish(report, screened)
 
     def _aggregation_plan(self) -> AggregationPlan:
-        return AggregationPlan(
-            type(self).__name__, lambda round_: self.aggregate(round_, self.handed()), self.trim, radius=self.radius
-        )
+        return AggregationPlan(type(self).__name__, self._defend, self.trim, radius=self.radius)
+
+    def _defend(self, round_: Round) -> Outcome:
+        return self.aggregate(round_, self.handed())
 
     def _publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
         """Log and store a successful round's report, and call ``on_round``; return the client and report metrics."""
@@ -321,18 +320,15 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         configure = super().configure_train if host is None else host.train_messages
         return self._ask_to_train(server_round, arrays, grid, functools.partial(configure, server_round, arrays, config), need)
 
-    @property
-    def _reads_padding(self) -> bool:
-        return self._server.host is not None and not self._server.private
+    def _round_plan(self, server_round: int) -> RoundPlan:
+        return RoundPlan(server_round, reads_padding=True)
 
     def _ask_to_train(
         self, server_round: int, arrays: ArrayRecord, grid: Grid, sample: Callable[[Grid], Iterable[Message]], need: Need
     ) -> list[Message]:
         check_wrapped(self)
-        transport = self._server.transport
-        transport.check_begun(grid, type(self).__name__, private=self._server.private)
-        self.receiver.reads_padding = self._reads_padding
-        messages = transport.ask_to_train(server_round, arrays, grid, self, lambda view: self.told(sample(view)), need)
+        sampler = Sampler(type(self).__name__, self, lambda view: self.told(sample(view)), need)
+        messages = self._server.configure_train(self._round_plan(server_round), arrays, grid, sampler)
         self._check_shapes()
         return messages
 
@@ -399,7 +395,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             If all training nodes failed for the same reason, and no reply was ever accepted.
         """
         configure = super().configure_evaluate if self._server.host is None else self._server.host.evaluate_messages
-        return self._server.transport.ask_to_evaluate(arrays, grid, lambda: configure(server_round, arrays, config, grid))
+        return self._server.configure_evaluate(arrays, grid, lambda: configure(server_round, arrays, config, grid))
 
     def _summed_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         if self.evaluate_metrics_aggr_fn is median_metrics:
@@ -415,7 +411,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def state(self) -> RecordDict:
         """Return the checkpoint state: each node's rejection counts, the vectors kept between rounds, and the seed."""
-        state = RecordDict({**self._server.transport.state(), self.state_record: wire.to_arrays(dict(self.carried))})
+        state = RecordDict({**self._server.state(), self.state_record: wire.to_arrays(dict(self.carried))})
         if self.seed is not None:
             state[self.seed_record] = ConfigRecord({"seed": self.seed})
         return state
@@ -425,7 +421,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         carried = tensors_in(state, self.state_record)
         seed = self._seed_in(state)
         self.check_carried(carried)
-        self._server.transport.restore(state)
+        self._server.restore(state)
         self.carried = carried
         self.seed = seed
 

@@ -21,10 +21,11 @@ from flwr_robustcomp.strategies.flower.builtin import check_hostable, check_para
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.hosting import Host
-from flwr_robustcomp.strategies.nodes.sampling import Need
+from flwr_robustcomp.strategies.nodes.sampling import Need, Sampler
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, StandsFor, start_inside
 from flwr_robustcomp.strategies.server.transport import Transport
@@ -119,10 +120,10 @@ class Decompressed(StandsFor, PackedStrategy):
         check_step_size(step_size)
         require(reply in ("weights", "update"), "reply", reply, "one of weights, update")
         self.step_size, host.differences, transport.receiver.weight_required = step_size, reply == "update", True
-        transport.evaluation.weight_required = host.evaluation_is_weighted
         self._serve(transport)
+        self._server.take_host(host)
         self.strategy = host.strategy
-        self._server.host = self._host = host  # last: from now on, other attributes are the strategy's
+        self._host = host  # last: from now on, other attributes are the strategy's
 
     def start(self, grid: Grid, initial_arrays: ArrayRecord, *args: Any, **kwargs: Any) -> Result:
         """Run the training, through the inner strategy's ``start`` if it overrides that method."""
@@ -132,12 +133,12 @@ class Decompressed(StandsFor, PackedStrategy):
 
     def state(self) -> RecordDict:
         """Return the checkpoint state: the inner strategy's records, and each node's rejection counts."""
-        return RecordDict({**stateful(self.strategy).state(), **self._server.transport.state()})
+        return RecordDict({**stateful(self.strategy).state(), **self._server.state()})
 
     def restore(self, state: RecordDict) -> None:
         """Resume from a checkpoint made by `state`; raise `ConfigurationError` if it lacks valid rejection counts."""
         stateful(self.strategy).restore(state)
-        self._server.transport.restore(state)
+        self._server.restore(state)
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless the checkpoint state is valid for the inner strategy and this model."""
@@ -153,14 +154,11 @@ class Decompressed(StandsFor, PackedStrategy):
         """Let the inner strategy sample from the nodes that are not in quarantine; record the model and the sampled nodes."""
         check_wrapped(self)
         config.update(self._train_config)
-        transport, host = self._server.transport, self._host
-        transport.check_begun(grid, type(self).__name__, private=host.private)
-        sampling: Any = SimpleNamespace(**{"fraction_train": 1.0, "configrecord_key": "config", **host.sampling()})
-        sample = functools.partial(host.train_messages, server_round, arrays, config)
-        transport.receiver.reads_padding = self.step_size == 1 and not self._server.private
-        return transport.ask_to_train(
-            server_round, arrays, grid, sampling, sample, Need(type(host.core).__name__, self.check_nodes)
-        )
+        host = self._host
+        options: Any = SimpleNamespace(**{"fraction_train": 1.0, "configrecord_key": "config", **host.sampling()})
+        draw = functools.partial(host.train_messages, server_round, arrays, config)
+        sampler = Sampler(type(self).__name__, options, draw, Need(type(host.core).__name__, self.check_nodes))
+        return self._server.configure_train(RoundPlan(server_round, reads_padding=self.step_size == 1), arrays, grid, sampler)
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Validate and decompress the replies, and let the inner strategy aggregate them."""
@@ -170,4 +168,4 @@ class Decompressed(StandsFor, PackedStrategy):
     def configure_evaluate(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
         """Let the inner strategy build the evaluation messages, and record which nodes it sampled."""
         sample = functools.partial(self._host.evaluate_messages, server_round, arrays, config, grid)
-        return self._server.transport.ask_to_evaluate(arrays, grid, sample)
+        return self._server.configure_evaluate(arrays, grid, sample)

@@ -30,8 +30,7 @@ class Facade(StandsFor):
 
     def _stand_for(self, host: Host, defence: CompressedStrategy) -> None:
         """Make this object a proxy for the app's strategy (``host.strategy``), with ``defence`` filtering its replies."""
-        defence._server.transport.evaluation.weight_required = host.evaluation_is_weighted
-        defence._server.host = host
+        defence._server.take_host(host)
         vars(self).update(strategy=host.strategy, defence=defence, _host=host)
 
     def _adopt(self, strategy: Any) -> None:

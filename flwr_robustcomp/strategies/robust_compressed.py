@@ -42,6 +42,7 @@ from flwr_robustcomp.strategies.defence.recorded_chain import FORMER, FORMER_ROO
 from flwr_robustcomp.strategies.defence.stage import Notice, Stage
 from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.root.trusted_root import RootFunction, TrustedRoot, checked_root
+from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server_step import Adam, Plain, ServerStep
 
@@ -234,7 +235,7 @@ class RobustCompressed(CompressedStrategy):
             setattr(self, name, getattr(chain, name))
 
     def _facts(self) -> RunFacts:
-        sampled = self.history.sampled
+        sampled = self._server.plan.sampled
         if sampled is None:
             sampled = self.fraction_train < 1
         return RunFacts(
@@ -330,18 +331,10 @@ class RobustCompressed(CompressedStrategy):
         """
         self._before_round = None
         chain = self._chain
-        if chain.is_strict:
-            self.receiver.use_two_bits("a strict run reads each layer's inputs, which fewer bits hide")
-        if isinstance(self.step, Adam):
-            self.receiver.expect_adaptive_optimiser()
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.roster = self.history.roster = resolved_on(self.roster, grid)
-        self.history.believed = self.weighting == "examples"
-        self.history.uses_root = bool(chain.root_stage)
-        self.history.takes_root = chain.default_filters and type(self.rule) is Mean and self.root is None
-        self.history.own_suspects.removable = chain.removable
         self._connected = []
-        if self.roster.sites or self.history.believed:
+        if self.roster.sites or self._server.plan.believes_sizes:
             self._connected = list(grid.get_node_ids())
         facts = self._facts()
         if chain.root_stage and self.root and self.root.has_filter_options:
@@ -352,9 +345,18 @@ class RobustCompressed(CompressedStrategy):
                 facts.log_once(Notice(topic, warning))
         return messages
 
-    @property
-    def _reads_padding(self) -> bool:
-        return super()._reads_padding and self.root is None  # padding bypasses the stages where a majority agrees on it
+    def _round_plan(self, server_round: int) -> RoundPlan:
+        chain = self._chain
+        return RoundPlan(
+            server_round,
+            strict=chain.is_strict,
+            adaptive_step=isinstance(self.step, Adam),
+            reads_padding=self.root is None,  # padding bypasses the stages where a majority agrees on it
+            believes_sizes=self.weighting == "examples",
+            uses_root=bool(chain.root_stage),
+            takes_root=chain.default_filters and type(self.rule) is Mean and self.root is None,
+            removable_stages=tuple(chain.removable),
+        )
 
     def _need(self) -> Need:
         return replace(super()._need(), wanted=_WANTED_NODES if self._chain.trims else 0)
@@ -366,7 +368,7 @@ class RobustCompressed(CompressedStrategy):
         self._states = states = dict(before)
         chain = self._chain
         facts = self._facts()
-        is_private = round_.private or self.outgoing.private  # the deviation would reveal the mean without its noise
+        is_private = round_.private or self._server.plan.private  # the deviation would reveal the mean without its noise
         if not is_private and not self.sees_dense:
             facts = replace(facts, deviation=self.history.deviation)
         outcome = chain.run(round_, state, states, facts, self.history.evidence)

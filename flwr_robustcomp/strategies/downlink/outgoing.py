@@ -144,14 +144,7 @@ class Outgoing:
         The round's timeout in seconds, from Flower's ``start``. Resends get the remaining time.
     paused : bool
         Whether `pack` leaves messages unchanged, because a subclass of the strategy may still edit them.
-    private : bool
-        Whether nodes clip for differential privacy. The choice of encoding must then not leak the step's norm before noise.
-    folded : mapping of str to Arraywise
-        Below one bit, the compressors for the subspace of the model's last step, by array name.
     """
-
-    private = False
-    folded: Mapping[str, Arraywise] = {}
 
     def __init__(self, downlink: Downlink | None, key: str, history: RunHistory) -> None:
         require(downlink is None or isinstance(downlink, Downlink), "downlink", downlink, "a Downlink, or None")
@@ -185,10 +178,20 @@ class Outgoing:
             self._nodes = Nodes()
         self._restored = False
 
-    def pack(self, arrays: ArrayRecord, messages: Iterable[Message], grid: object) -> list[Message]:
+    def pack(
+        self,
+        arrays: ArrayRecord,
+        messages: Iterable[Message],
+        grid: object,
+        *,
+        hides_step: bool = False,
+        folded: Mapping[str, Arraywise] | None = None,
+    ) -> list[Message]:
         """Compress the model ``arrays`` in outgoing messages. Messages with the same encoding share one content.
 
         Messages with another model are unchanged. If ``grid`` is not a Grid, as under the old API, nodes cache no model.
+        With ``hides_step``, the choice of encoding does not leak the step's norm, which lacks the noise of a privacy wrapper.
+        Below one bit, ``folded`` has the compressors for the subspace of the model's last step, by array name.
         """
         plain = list(messages)
         if self.paused:
@@ -198,7 +201,8 @@ class Outgoing:
         every = [Sent(message, message.content) for message in plain]
         self._sent = {sent.node: sent for sent in reversed(every)}  # of several messages to a node, only the first is packed
         if plain and self._packs(arrays):
-            forms = self._pack_model(arrays)
+            step = None if hides_step and self.negotiates else self.history.longest_step
+            forms = self._pack_model(arrays, step, folded or {})
             self.traffic.forms.update([*forms, *[Form.DENSE] * (len(every) - len(forms))])
         packed = [sent.message for sent in every]
         self.traffic.count(packed, plain)
@@ -317,15 +321,14 @@ class Outgoing:
         small = is_small_model(stored.shape for stored in wire.npy.shared_model(arrays).stored.values())
         return not small and (isinstance(self._grid, Grid) or not self.downlink.exact)
 
-    def _pack_model(self, arrays: ArrayRecord) -> list[Form]:
+    def _pack_model(self, arrays: ArrayRecord, step: float | None, folded: Mapping[str, Arraywise]) -> list[Form]:
         """Encode the model for each recipient as differences, quantised or dense, and return the `Form` that each got.
 
         Nodes without the client mod that decodes models are skipped.
         """
         asked = [id_ for id_, sent in self._sent.items() if self._carries(sent, arrays) and not self._handler(sent).blind]
-        step = None if self.private and self.negotiates else self.history.longest_step
         if isinstance(self.contents, NegotiatedContents):
-            self.contents.ring.folded = self.folded
+            self.contents.ring.folded = folded
         forms = self.contents.take(arrays, self._nodes, asked, step)
         shared: dict[object, tuple[RecordDict, frozenset[str]]] = {}
         for id_, form in forms.items():

@@ -23,6 +23,7 @@ from flwr_robustcomp.strategies.nodes.steps import StepWatch, good_by_steps
 from flwr_robustcomp.strategies.nodes.symptom_tracker import SymptomTracker, times
 from flwr_robustcomp.strategies.nodes.symptoms import FAR_OUT, Evidence
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, RoundReport, listed, node_label
+from flwr_robustcomp.strategies.round_plan import RoundPlan
 
 __all__ = [
     "Drops",
@@ -102,9 +103,7 @@ class NodeWatch(BaseModel):
         roster: Roster | None,
         evidence: Evidence | None = None,
         *,
-        believed: bool = False,
-        uses_root: bool = False,
-        takes_root: bool = False,
+        plan: RoundPlan | None = None,
         steps: Iterable[float] = (),
         way_back: WayBack | None = None,
         changes: ChangeWatch | None = None,
@@ -112,18 +111,18 @@ class NodeWatch(BaseModel):
     ) -> RoundReport:
         """Record a round; return its report with the findings, warnings and alarm.
 
-        ``roster`` is None for a strategy that takes none. ``believed`` says that nodes are weighted by their reported example
-        counts, ``uses_root`` that clean examples set the weights, and ``takes_root`` that they could. ``steps`` are the norms
-        of the latest steps, and ``changes`` those of the nodes, this round's included.
+        ``roster`` is None for a strategy that takes none. ``steps`` are the norms of the latest steps, and ``changes`` those of
+        the nodes, this round's included.
         """
+        plan = plan or RoundPlan()
         evidence = evidence or Evidence()
         changes = changes or ChangeWatch()
         alarm = self._alarm(report, roster, evidence, steps, changes, way_back, own_suspects)
         # Trust, sizes and a root would each void a privacy guarantee.
-        if evidence.private:
+        if plan.private:
             remedies = Remedies()
         else:
-            remedies = Remedies(roster, uses_root, takes_root, evidence.strict)
+            remedies = Remedies(roster, plan.uses_root, plan.takes_root, evidence.strict)
         news = self.findings.update(
             report.round_,
             evidence,
@@ -143,11 +142,11 @@ class NodeWatch(BaseModel):
         if self.unproven and report.step:
             self.unproven = max(0.0, self.unproven - report.step)
         warning = "\n".join(lines) or None
-        sizes_are_settled = believed or uses_root or "roster" in self.told
+        sizes_are_settled = plan.believes_sizes or plan.uses_root or "roster" in self.told
         if remedies.roster is not None and not (news or report.skipped or sizes_are_settled):
             warning = self._size_warning(report, remedies.roster, evidence, remedies)
         minority_warning = None
-        if report.spread is not None and "minority" not in self.told and not uses_root:
+        if report.spread is not None and "minority" not in self.told and not plan.uses_root:
             minority_warning = self._minority_warning(report)
         if minority_warning:
             self.told.add("minority")

@@ -17,6 +17,7 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import isolated_globals, seeded_python
 from flwr_robustcomp.roster import Roster
+from flwr_robustcomp.strategies.bits.savings import EARLY, Savings
 from flwr_robustcomp.strategies.nodes.changes import ChangeWatch
 from flwr_robustcomp.strategies.nodes.deviation import DeviationTally
 from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
@@ -24,16 +25,24 @@ from flwr_robustcomp.strategies.nodes.incident import Incident
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.nodes.own_suspects import OwnSuspects
 from flwr_robustcomp.strategies.nodes.releases import Releases
-from flwr_robustcomp.strategies.nodes.sampling import Need, Sample, SamplingView, ask_enough, ask_remaining, sample_size
+from flwr_robustcomp.strategies.nodes.sampling import (
+    Need,
+    Sample,
+    Sampler,
+    SamplingView,
+    ask_enough,
+    ask_remaining,
+    sample_size,
+)
 from flwr_robustcomp.strategies.nodes.steps import StepWatch, good_by_steps, growing
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.observer import MetricNames, Observer, Source, harmless
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.tracker import Progress
 from flwr_robustcomp.strategies.replies.evaluation import EvaluationSample
-from flwr_robustcomp.strategies.replies.savings import EARLY, Savings
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RolledBack, RoundReport
+from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
 if TYPE_CHECKING:
@@ -54,15 +63,12 @@ class RunHistory:
     ``arrivals`` waits for.
     """
 
-    sampled: bool | None = None  # whether the latest round left out available nodes; None before the first
-
-    uses_root = False  # whether clean examples set the weights
-    takes_root = False  # whether they would, if the user gave some
     exclusion = Exclusion()  # `Checkpointed` sets this and the next two
     rolled_back: RolledBack | None = None  # until the next report has it
     way_back: WayBack | None = None
     last_sample: Sample | None = None  # of the latest round that trained, since the last start from a checkpoint
     savings: Savings | None = None  # of the latest step, in a run below one bit
+    _plan = RoundPlan()  # of the round whose report comes next
     _left_out = 0  # how many of the connected nodes the exclusion holds back
     _summarised = 0  # the number of reports at the last table of findings
 
@@ -80,7 +86,6 @@ class RunHistory:
         self.metric_names = MetricNames()
         self.roster: Roster | None = None  # by node id; None for a strategy that takes none
         self.releases = Releases()
-        self.believed = False  # whether the strategy weights by reported sizes
         self.evidence = Evidence()
         self._without_quorum = 0
         self._watch = StepWatch()  # of the steps' norms
@@ -134,18 +139,11 @@ class RunHistory:
         """The largest norm among the model's last ten steps; None before the first."""
         return max(self._watch.norms, default=None)
 
-    def ask(
-        self,
-        server_round: int,
-        grid: Grid,
-        sampling: FedAvg,
-        sample: Callable[[Grid], Iterable[Message]],
-        need: Need,
-    ) -> list[Message]:
-        """Sample the round's nodes by calling ``sample`` on the Grid, with quarantined nodes hidden; return its messages.
+    def ask(self, server_round: int, grid: Grid, sampler: Sampler) -> list[Message]:
+        """Sample the round's nodes, with quarantined nodes hidden; return their messages.
 
         Raises `QuorumError` after too many rounds without a quorum. Raises `ConfigurationError` if all nodes failed alike, or
-        if, in round 1, the options of ``sampling`` give too few nodes for the quorum or for the strategy's minimum ``need``.
+        if, in round 1, the sampler's options give too few nodes for the quorum or for its need.
         """
         self.progress.begin_round(server_round)
         if server_round == 1:
@@ -157,15 +155,15 @@ class RunHistory:
         self._connected = len(nodes)
         self._left_out = sum(node in self.exclusion for node in nodes)
         self.resting = 0
-        view = SamplingView(grid, functools.partial(self._available, server_round, sampling, need))
-        draw = functools.partial(self._draw, server_round, sample, view)
-        needs = (need, Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum))
+        view = SamplingView(grid, functools.partial(self._available, server_round, sampler.options, sampler.need))
+        draw = functools.partial(self._draw, server_round, sampler.draw, view)
+        needs = (sampler.need, Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum))
         if self.exclusion and self.last_sample is None:
             messages = ask_remaining(draw, needs, grid, self.exclusion)
         elif self._proven or self.reports or server_round != 1:
             messages = draw()
         else:
-            messages = ask_enough(draw, needs, view, sampling)
+            messages = ask_enough(draw, needs, view, sampler.options)
         if messages:
             self.last_sample = Sample(len(messages) + self.resting, needs)
         return messages
@@ -191,12 +189,23 @@ class RunHistory:
 
     def _draw(self, server_round: int, sample: Callable[[Grid], Iterable[Message]], view: Grid) -> list[Message]:
         if self.sampling_seed is None:
-            messages = list(sample(view))
-        else:
-            with seeded_python(self.sampling_seed, "sample", round_=server_round):
-                messages = list(sample(view))
-        self.sampled = len(messages) + self.resting < self._connected
-        return messages
+            return list(sample(view))
+        with seeded_python(self.sampling_seed, "sample", round_=server_round):
+            return list(sample(view))
+
+    def leaves_out_nodes(self, asked: int) -> bool:
+        """Whether the latest sample, of ``asked`` nodes, lacks some that are neither offline nor in quarantine."""
+        return asked + self.resting < self._connected
+
+    def enter_round(self, plan: RoundPlan, *, lossy: bool) -> None:
+        """Note the settings on which the advice in the round's report depends, and whether anything is rounded on its way."""
+        self._plan = plan
+        self.own_suspects.removable = plan.removable_stages
+        self.own_suspects.lossy = lossy
+
+    def note_savings(self, savings: Savings) -> None:
+        """Keep the latest account of an update's bytes, for the log."""
+        self.savings = savings
 
     def _check_quorum(self, nodes: int) -> None:
         quorum = self.policy.quorum
@@ -307,7 +316,7 @@ class RunHistory:
     def _add_findings(self, report: RoundReport, screened: Screened) -> RoundReport:
         """Return the report with its findings, warnings and alarm, and begin the next round's evidence."""
         evidence = self.evidence
-        evidence.examine(report, screened, uses_root=self.uses_root)
+        evidence.examine(report, screened, uses_root=self._plan.uses_root)
         self.evidence = Evidence(evidence.peak)
         self.changes.update(report.round_, evidence)
         sizes = report.examples.values()
@@ -315,7 +324,6 @@ class RunHistory:
         notable = evidence.symptoms or evidence.collapse or report.alarm or report.trimmed or sizes_differ
         if not notable and not self._has_node_watch:
             return report
-        setup = {"believed": self.believed, "uses_root": self.uses_root, "takes_root": self.takes_root}
         return self.node_watch.judge(
             report,
             self.roster,
@@ -324,7 +332,7 @@ class RunHistory:
             way_back=self.way_back,
             changes=self.changes,
             own_suspects=self.own_suspects,
-            **setup,
+            plan=self._plan,
         )
 
     def log_findings(self) -> None:

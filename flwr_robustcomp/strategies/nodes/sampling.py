@@ -17,7 +17,17 @@ from flwr_robustcomp.packing import RARELY_SAMPLED
 from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
 from flwr_robustcomp.strategies.report import listed
 
-__all__ = ["Need", "Sample", "SamplingView", "ask_enough", "ask_remaining", "gather_nodes", "mark_rare_sampling", "sample_size"]
+__all__ = [
+    "Need",
+    "Sample",
+    "Sampler",
+    "SamplingView",
+    "ask_enough",
+    "ask_remaining",
+    "gather_nodes",
+    "mark_rare_sampling",
+    "sample_size",
+]
 
 _RARE = 0.25
 """Sampling fraction at or below which a node's error feedback residual is too stale to help."""
@@ -54,6 +64,16 @@ class Need:
     trim: Callable[[int], int | None] = lambda nodes: None  # the largest feasible trim for a node count, if any
     wanted: int = 0  # with fewer sampled, the first round starts only once no node has joined for two seconds
     check_remaining: Callable[[int, int], None] | None = None  # replaces `check` if (nodes, left-out nodes) can lower a trim
+
+
+@dataclass(frozen=True)
+class Sampler:
+    """A strategy's way to choose the nodes of a training round."""
+
+    strategy: str  # its name, for messages
+    options: FedAvg  # or anything else with its sampling options and record keys
+    draw: Callable[[Grid], Iterable[Message]]  # samples among the nodes that a Grid lists, and builds their messages
+    need: Need
 
 
 @dataclass(frozen=True)

@@ -103,7 +103,6 @@ class Evidence:
 
     peak: float = 0.0  # the largest median norm so far, slowly fading; 0 before the first
     agreement: Mapping[int, float] = field(default_factory=dict)  # each node's mean cosine with the majority, if known
-    private: bool = False  # whether the run is differentially private
     silenced: Mapping[str, Sequence[int]] = field(default_factory=dict)  # unchanged arrays, and who trained them
     symptoms: dict[int, Symptom] = field(default_factory=dict)  # each node's gravest
     fresh: Sequence[int] = ()  # the nodes with a new reply, so that a stand-in is judged once

@@ -24,14 +24,13 @@ class Training:
     branch: str = ""
     """The checkpoint's latest rollback, if any. Nodes drop the state that they have from another branch."""
 
-    def enter_round(self, server_round: int, model: ArrayRecord) -> int:
-        """Record a round; return its training run's number. Round 1 starts a new run if ``model`` is not the last round's."""
+    def enter_round(self, server_round: int, model: ArrayRecord) -> None:
+        """Record a round. Round 1 starts a new run if ``model`` is not the last round's."""
         if server_round > 1 and self.model is None:
             self.resumed = True
         if server_round == 1 and self.model is not None and not same_model(model, self.model):
             self.number += 1
         self.model = model
-        return self.number
 
 
 def training_on(grid: Grid) -> Training:

@@ -22,13 +22,16 @@ from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.buffers import statistics_of
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spared import is_replaced
-from flwr_robustcomp.strategies.replies.bit_rate import BitRate
 from flwr_robustcomp.strategies.replies.common import MODELS
 from flwr_robustcomp.strategies.replies.padded import PaddedModel, apply_padding
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened, screen
+from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
-__all__ = ["UpdateReceiver", "model_in", "same_model", "with_round"]
+__all__ = ["OFFERS_RECORD", "UpdateReceiver", "model_in", "same_model", "with_round"]
+
+OFFERS_RECORD = "robustcomp.offers"
+"""Name of a checkpoint record whose presence marks a run in which clients may use the per-layer compressor `Arraywise`."""
 
 
 def model_in(message: Message, key: str) -> ArrayRecord | None:
@@ -71,12 +74,8 @@ class UpdateReceiver:
     """
 
     round_ = 0
-    training = 0  # how many trainings came before this one on the same nodes
-    reads_padding = False  # whether the strategy will call `pad`
-    resumed = False  # whether this run took over an earlier run's training
-    branch = ""  # see `wire.offer.BRANCH`
-    rate = BitRate()
-    _subspace = Subspace()  # of the latest request
+    _subspace = Subspace()  # that the latest request offers
+    _offers_padding = False  # likewise
 
     def __init__(
         self,
@@ -101,51 +100,68 @@ class UpdateReceiver:
         self._checked: Layout | None = None
 
     @property
-    def offer(self) -> dict[str, str | int]:
-        """What each training message tells its node: the run's number and branch, whether it resumed, and the reply codec."""
-        offer: dict[str, str | int] = {wire.offer.TRAINING: self.training} if self.training else {}
-        if self.resumed:
+    def _formats(self) -> str:
+        """The formats that the latest request offers for the reply, joined by commas; none unless it is for `Arraywise`."""
+        compressor = self.round_packing.compressor
+        if not isinstance(compressor, Arraywise):
+            return ""
+        formats = [wire.stype_of(compressor.folded(1))]
+        if compressor.folds > 1:
+            formats.append(wire.stype_of(compressor))
+        if self._offers_padding:
+            formats.append(wire.padding.FORMAT)
+        return ",".join(formats)
+
+    def _offer(self, plan: RoundPlan) -> dict[str, str | int]:
+        """Return what each message tells its node: the run's number and branch, whether it resumed, and the reply's codec."""
+        offer: dict[str, str | int] = {wire.offer.TRAINING: plan.training} if plan.training else {}
+        if plan.resumed:
             offer[wire.offer.RESUMED] = 1
-        if self.branch:
-            offer[wire.offer.BRANCH] = self.branch
+        if plan.branch:
+            offer[wire.offer.BRANCH] = plan.branch
         compressor = self.round_packing.compressor
         if isinstance(compressor, Arraywise):
-            formats = [wire.stype_of(compressor.folded(1))]
             if compressor.folds > 1:
-                formats.append(wire.stype_of(compressor))
                 offer[wire.offer.FOLDS] = wire.offer.folds_of(self._subspace)
             if compressor.planes != Arraywise.bits:
                 offer[wire.offer.BITS] = compressor.planes
-            if self._pads:
-                formats.append(wire.padding.FORMAT)
-            offer[wire.offer.READS] = ",".join(formats)
+            offer[wire.offer.READS] = self._formats
         return offer
+
+    def state(self) -> RecordDict:
+        """Return the records for a checkpoint: the formats that the clients may use."""
+        if not self._formats:
+            return RecordDict()
+        return RecordDict({OFFERS_RECORD: ConfigRecord({"reads": self._formats})})
 
     @property
     def round_packing(self) -> Packing:
         """The configured packing, with the bits of the latest request."""
         return self.packing.for_offer(self._subspace)
 
-    def use_two_bits(self, why: str) -> None:
-        """Stop a training that is below one bit from folding the updates of its further requests, and log why."""
-        self.rate = self.rate.at_two_bits(self.packing, why)
-
-    def expect_adaptive_optimiser(self) -> None:
-        """Choose two bits for a server optimiser such as Adam, whose steps k folds would make sqrt(k) times too short."""
-        if self.packing.adaptive:
-            self.use_two_bits("an adaptive server optimiser would divide its steps by the noise of fewer bits")
-
     @property
-    def _pads(self) -> bool:
-        whole = isinstance(self.packing.compressor, Arraywise) and self.packing.granularity == "model"
-        return self.reads_padding and whole and self.norm_order is None
+    def _reads_whole_models(self) -> bool:
+        """Whether an update is one payload of `Arraywise`, without a norm that the client reports."""
+        return (
+            isinstance(self.packing.compressor, Arraywise) and self.packing.granularity == "model" and self.norm_order is None
+        )
 
-    def ask(self, server_round: int, arrays: ArrayRecord, messages: Iterable[Message]) -> list[Message]:
+    def ask(
+        self,
+        server_round: int,
+        arrays: ArrayRecord,
+        messages: Iterable[Message],
+        plan: RoundPlan | None = None,
+        choose_subspace: Callable[[Layout], Subspace] | None = None,
+    ) -> list[Message]:
         """Record the round, its nodes and their models; return the messages with the round number and run metadata added.
 
         The global model is the one in the messages. If they hold different models, it is ``arrays``, and each reply is
-        validated against its node's model. A second call for a round replaces the first.
+        validated against its node's model. A second call for a round replaces the first. Below one bit, the nodes are offered
+        the subspace that is chosen for the global model.
         """
+        plan = plan or RoundPlan()
+        self._offers_padding = plan.reads_padding and self._reads_whole_models
         sent = list(messages)
         if self.packing.changing or self.packing.randomized:
             sent = [with_round(message, server_round, override=bool(self.packing.changing)) for message in sent]
@@ -153,9 +169,9 @@ class UpdateReceiver:
         distinct = {id(model): model for model in models.values()}
         first = next(iter(models.values()), arrays)
         common = first if not arrays or all(same_model(model, first) for model in distinct.values()) else arrays
-        if self.packing.folds > 1:
-            self._subspace = self.rate.offer(self.packing, self._layout(common), server_round)
-        if offer := self.offer:
+        if self.packing.folds > 1 and choose_subspace is not None:
+            self._subspace = choose_subspace(self._layout(common))
+        if offer := self._offer(plan):
             contents = {id(message.content): message.content for message in sent}  # shared contents stay shared
             offering = {identity: wire.offer.with_offer(content, offer) for identity, content in contents.items()}
             sent = [addressed(offering[id(message.content)], message.metadata) for message in sent]
@@ -193,7 +209,7 @@ class UpdateReceiver:
             self.models_per_reply,
             self.sort_order,
             model,
-            reads_padding=self._pads,
+            reads_padding=self._offers_padding,
         )
 
     @property
@@ -233,9 +249,8 @@ class UpdateReceiver:
         Control variates are as large as the weights, so nothing is done unless one of the largest arrays is overwritten.
         """
         expected, updates, layout = self.expected, screened.accepted, self.expected.layout
-        if expected.personal or self.packing.granularity != "model" or self.norm_order is not None:
-            return False
-        if not isinstance(q := expected.spans[0].compressor, Arraywise):
+        q = expected.spans[0].compressor
+        if expected.personal or not self._reads_whole_models or not isinstance(q, Arraywise):
             return False
 
         def replaced(number: int) -> bool:
@@ -247,7 +262,6 @@ class UpdateReceiver:
         if not any(size == max(sizes) and replaced(number) for number, size in enumerate(sizes)):
             return False
         slots = [slot for number, slot in enumerate(layout.compressed) if replaced(number)]
-        self.use_two_bits("the nodes replace some of the model's arrays")
         for index, update in enumerate(updates):
             received, x = model_of(update.node_id), q.decode(update.payloads[0])
             model = PaddedModel(expected.model if received is None else wire.shared_tensors(received), update.padding)

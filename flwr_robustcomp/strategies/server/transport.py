@@ -2,41 +2,36 @@
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
-from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
+from flwr.app import ArrayRecord, Message, RecordDict
 from flwr.serverapp import Grid
-from flwr.serverapp.strategy import FedAvg, Strategy
+from flwr.serverapp.strategy import Strategy
 
-from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.compressors.arraywise.folding import Folding
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, check_internals
 from flwr_robustcomp.flower.callers import callers
 from flwr_robustcomp.flower.grids import grids_in, is_simulated
 from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.packing.spared import can_fold_model
+from flwr_robustcomp.strategies.bits.controller import BitController
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
-from flwr_robustcomp.strategies.flower.private import check_dtypes, check_integers, is_called_by_privacy
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
 from flwr_robustcomp.strategies.nodes.own_suspects import is_lossy
-from flwr_robustcomp.strategies.nodes.sampling import Need, mark_rare_sampling
+from flwr_robustcomp.strategies.nodes.sampling import Sampler, mark_rare_sampling
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.replies.bit_rate import BitRate, Step
 from flwr_robustcomp.strategies.replies.common import Timing
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver
-from flwr_robustcomp.strategies.replies.reading import Reading
-from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
-from flwr_robustcomp.strategies.replies.savings import Savings
+from flwr_robustcomp.strategies.replies.receiver import OFFERS_RECORD, UpdateReceiver
 from flwr_robustcomp.strategies.replies.screening import Screened
-from flwr_robustcomp.strategies.replies.subspaces import align
 from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.collector import Collected, Collector, Reader
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.streaming.grid import Link
@@ -46,9 +41,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Transport"]
 
-_OFFERS = "robustcomp.offers"
-"""Name of a checkpoint record whose presence marks a run in which clients may use the per-layer compressor `Arraywise`."""
-
 _PRIVATE = "under a wrapper for differential privacy, whose noise is meant for an update that counts once"
 
 
@@ -57,8 +49,6 @@ class Transport:
 
     _configured: tuple[Packing, Outgoing] | None = None  # the original pair, while a checkpoint overrides it
     _collector: Collector | None = None  # of the current run
-    _private = False  # whether the app's strategy is wrapped for differential privacy
-    trims: Sequence[int | float] = ()  # the counts or fractions of Byzantine nodes that training expects
     sent_ahead = 0  # bytes of the compressed model in the evaluation since the last training round
 
     def __init__(
@@ -117,8 +107,7 @@ class Transport:
 
         Also raise for asynchronous rounds under differential privacy (``private``). ``strategy`` is a name for the message.
         """
-        self._private = private
-        self._refuse_asynchronous(private, _PRIVATE)
+        self.check_private(private)
         bypassed = self._collector is None or self._collector.bypassed
         self._refuse_asynchronous(bypassed, "unless the rounds run on strategy.begin(grid)")
         if self._collector is not None or self.history.reports or not isinstance(grid, Grid):
@@ -133,50 +122,46 @@ class Transport:
             raise ConfigurationError(f"arrivals.deadline and arrivals.surplus cannot apply, because {remedy}")
         LOG.warning("Deadlines, the straggler cut-off and download limits are off, because %s", remedy)
 
+    def check_private(self, private: bool) -> None:
+        """Raise for asynchronous rounds under differential privacy."""
+        self._refuse_asynchronous(private, _PRIVATE)
+
     def _refuse_asynchronous(self, refused: bool, where: str) -> None:
         require(not (refused and self.arrivals.asynchronous), "arrivals.asynchronous", True, f"false {where}")
 
-    def ask_to_train(
-        self,
-        server_round: int,
-        arrays: ArrayRecord,
-        grid: Grid,
-        sampling: FedAvg,
-        sample: Callable[[Grid], Iterable[Message]],
-        need: Need,
-    ) -> list[Message]:
-        """Return the messages that ``sample`` builds, with the model compressed; record the model and the sampled nodes.
-
-        The first round raises if the options of the strategy ``sampling`` give fewer nodes than ``need`` requires.
-        """
-        asked = self.history.ask(server_round, grid, sampling, sample, need)
-        if server_round == 1:
-            self.receiver.rate = BitRate(self.receiver.rate.most_folds)
-            self.outgoing.folded = {}
+    def sample(self, server_round: int, grid: Grid, sampler: Sampler) -> list[Message]:
+        """Return the training messages as the strategy builds them. The first round raises if it has too few nodes."""
+        messages = self.history.ask(server_round, grid, sampler)
         if self.packing.may_be_unbiased:
-            mark_rare_sampling(asked, len(list(grid.get_node_ids())), sampling.configrecord_key)
-        self.receiver.training = training_on(grid).enter_round(server_round, arrays)
-        self.receiver.resumed = isinstance(grid, Grid) and training_on(grid).resumed  # the old API counts from 1
-        self.receiver.branch = training_on(grid).branch
-        self.outgoing.private = any(wire.offer.offered(message.content, "clipping_norm") for message in asked[:1])
-        self._refuse_asynchronous(self.outgoing.private, _PRIVATE)
+            mark_rare_sampling(messages, len(list(grid.get_node_ids())), sampler.options.configrecord_key)
+        return messages
+
+    def ask_to_train(
+        self, plan: RoundPlan, bits: BitController, arrays: ArrayRecord, messages: list[Message], grid: Grid, config_key: str
+    ) -> list[Message]:
+        """Record the model and the sampled nodes; return their messages with the server's offer, and the model compressed."""
         self.history.exclusion.resolve(grid)
-        if not self.history.reports and (self._private or is_called_by_privacy()):
-            check_integers(wire.shared_tensors(arrays))
-        if self._private or self.outgoing.private:
-            check_dtypes(wire.npy.shared_model(arrays).app_dtypes)
-            self.receiver.use_two_bits("differential privacy would clip the noise of fewer bits along with the update")
-        else:  # under privacy, the noise counts on all sampled nodes, so those abstain instead
-            asked = self.history.exclusion.admitted(asked)
-        asked = self.receiver.ask(server_round, arrays, asked)
-        self.history.own_suspects.lossy = is_lossy(self.receiver.expected, self.outgoing.downlink)
+        if not plan.private:  # the noise counts on all sampled nodes, so those that are left out abstain instead
+            messages = self.history.exclusion.admitted(messages)
+        messages = self.receiver.ask(plan.number, arrays, messages, plan, functools.partial(bits.offer, plan))
+        self.history.enter_round(plan, lossy=is_lossy(self.receiver.expected, self.outgoing.downlink))
         self._expect("train")
         if isinstance(grid, Grid) and not any(map(is_simulated, grids_in(grid))):  # the old API has no Grid
-            self.history.releases.ask(asked, sampling.configrecord_key, first=not self.history.reports)
-        return self.outgoing.pack(arrays, asked, grid)
+            self.history.releases.ask(messages, config_key, first=not self.history.reports)
+        return self.pack(plan, bits, arrays, messages, grid)
 
-    def ask_to_evaluate(self, arrays: ArrayRecord, grid: Grid, sample: Callable[[], Iterable[Message]]) -> list[Message]:
-        """Return the evaluation messages, with the model compressed. Raise if all training so far failed with one error."""
+    def ask_again(
+        self, plan: RoundPlan, bits: BitController, arrays: ArrayRecord, messages: list[Message], grid: Grid
+    ) -> list[Message]:
+        """Like `ask_to_train`, for messages that replace those of the same round."""
+        messages = self.receiver.ask(plan.number, arrays, messages, plan, functools.partial(bits.offer, plan))
+        self.history.releases.sent(messages)
+        return self.pack(plan, bits, arrays, messages, grid)
+
+    def sample_evaluators(
+        self, arrays: ArrayRecord, grid: Grid, sample: Callable[[], Iterable[Message]], trims: Sequence[int | float]
+    ) -> list[Message]:
+        """Return the evaluation messages, and record their nodes. ``trims`` are the Byzantine nodes that training expects."""
         self.history.check()
         training_on(grid).model = arrays
         self.history.progress.note_model(arrays)
@@ -187,10 +172,15 @@ class Transport:
         sampled = self.history.exclusion.admitted(sampled)
         left_out = self.history.exclusion.count
         budget = Budget(len(sampled), missing=0, absent=0, rejected=(), policy=self.policy, rounds_down=True, left_out=left_out)
-        attackers = max(map(budget.expected, self.trims), default=0)
-        asked = self.evaluation.ask(sampled, attackers=attackers)
+        asked = self.evaluation.ask(sampled, attackers=max(map(budget.expected, trims), default=0))
         self._expect("evaluate")
-        return self.outgoing.pack(arrays, asked, grid)
+        return asked
+
+    def pack(
+        self, plan: RoundPlan, bits: BitController, arrays: ArrayRecord, messages: list[Message], grid: Grid
+    ) -> list[Message]:
+        """Return the messages with the model compressed."""
+        return self.outgoing.pack(arrays, messages, grid, hides_step=plan.nodes_clip, folded=bits.downlink)
 
     def _expect(self, kind: str) -> None:
         if self._collector is not None:
@@ -237,46 +227,16 @@ class Transport:
         if self._stand_ins is not None:
             self._stand_ins.forget(rejection.node_id for rejection in screened.rejected)
 
-    def rebase(self, screened: Screened) -> bool:
-        """Handle arrays that most clients overwrite, such as SCAFFOLD's control variates; return whether there are any.
+    def suspend_stand_ins(self, why: str) -> None:
+        """Let no update so far stand in for a late node."""
+        if self._stand_ins is not None:
+            self._stand_ins.suspend(why)
 
-        Each update is rewritten in place as if its node had received zeros in those arrays. That needs the model that the node
-        received, so once such arrays appear, the server stops substituting earlier updates for late nodes.
-        """
-        replaced = self.receiver.rebase(screened, self.outgoing.model_of)
-        if replaced and self._stand_ins is not None:
-            self._stand_ins.suspend("the nodes replace some of the model's arrays")
-        return replaced
-
-    def align(self, screened: Screened, attackers: int) -> Reading | None:
-        """Below one bit, bring the updates into one subspace, in place, and measure them; otherwise return None."""
-        receiver = self.receiver
-        expected = receiver.expected
-        if expected.subspace.folds == 1:
-            self.outgoing.folded = {}
-            return None
-        compressor = cast("Arraywise", expected.spans[0].compressor)
-        fresh = [update for update in screened.accepted if update.node_id not in screened.staleness]
-        folds = {update.node_id: compressor.subspace_of(update.payloads[0]).folds > 1 for update in fresh}
-        self.outgoing.note_folding(folds)
-        if 2 * list(folds.values()).count(False) > len(screened.accepted):
-            receiver.rate = receiver.rate.paused(receiver.round_, 1, "most nodes run an older release")
-        if not can_fold_model(expected.layout.shapes):
-            receiver.use_two_bits("the model has no array that is large enough for fewer")
-        folding = Folding(expected.layout.shapes, compressor.seed, align(screened, expected, compressor))
-        return Reading.take(receiver.round_, screened, expected, folding, attackers, receiver.rate.traces)
-
-    def admits_step(self, reading: Reading) -> bool:
-        """Unfold the arrays whose noise seems to do harm; return False if the round's updates would add to that harm."""
-        self.receiver.rate, is_safe = self.receiver.rate.after_replies(reading)
-        return is_safe
-
-    def note_step(self, reading: Reading, step: Step | None) -> None:
-        """Choose the next round's bits, and tell the downlink the subspace of this round's step."""
-        receiver = self.receiver
-        receiver.rate = receiver.rate.after_step(self.packing, reading, step)
-        self.outgoing.folded = receiver.rate.downlink(self.packing)
-        self.history.savings = Savings.of(reading)
+    def report_traffic(self, server_round: int) -> RoundReport:
+        """Return a round's first report, with the bytes that were sent since the last one."""
+        report = self.outgoing.traffic.account(RoundReport(server_round), bytes_sent_ahead=self.sent_ahead)
+        self.sent_ahead = 0
+        return report
 
     def receive_evaluations(self, replies: Iterable[Message]) -> list[Evaluation]:
         """Return the evaluation replies that pass validation."""
@@ -295,26 +255,16 @@ class Transport:
             return Collected()
         return self._collector.close()
 
-    def state(self) -> RecordDict:
-        """Return the checkpoint state: rejection counts, downlink state, and the compressors that clients may use."""
-        state = RecordDict({LEDGER_RECORD: self.history.state(), **self.history.progress.state(), **self.outgoing.state()})
-        state.update(self.receiver.rate.state())
-        reads = self.receiver.offer.get(wire.offer.READS)
-        if reads:
-            state[_OFFERS] = ConfigRecord({"reads": reads})
-        return state
-
     def restore(self, state: RecordDict) -> None:
-        """Resume from a checkpoint made by `state`.
+        """Restore the history and the downlink from a checkpoint.
 
         If the run began before the default compressor became `Arraywise`, it continues with `Drive`, and does not negotiate
         downlink compression with the clients.
         """
         progress = self.history.progress.restored(state)
-        rate = BitRate.restored(state)
         configured = self._configured or (self.packing, self.outgoing)
         packing, outgoing = configured
-        falls_back = packing.fallback is not packing and _OFFERS not in state
+        falls_back = packing.fallback is not packing and OFFERS_RECORD not in state
         if falls_back:
             LOG.warning("The checkpoint's run began without the compressor arraywise, so it goes on with drive")
             packing = packing.fallback
@@ -322,8 +272,6 @@ class Transport:
                 outgoing = Outgoing(None, outgoing.key, self.history)
         outgoing.restore(state)
         self.packing = self.receiver.packing = packing
-        self.receiver.rate = rate
         self.outgoing = outgoing
-        self.outgoing.folded = rate.downlink(packing)
         self._configured = configured if falls_back else None
         self.history.restore(state.get(LEDGER_RECORD), progress)

@@ -225,7 +225,7 @@ def test_a_solver_that_converges_within_a_round_never_diverges_silently(seed, ca
     rises = caplog.text.count("bits rise")
     assert sum(bool(report.skipped) for report in federation.strategy.reports) <= rises
     assert rises or rank < 1024
-    assert not federation.strategy.receiver.rate.overshot or rank > 16
+    assert not federation.strategy._server.bits.rate.overshot or rank > 16
 
 
 def test_the_bits_rise_where_the_noise_only_stalls_training():

@@ -131,7 +131,7 @@ OTHERS = {
     '"fl-trust"': ("strategies/root/test_trusted_root", "a_root_may_reply_with_an_update_and_with_an_array_record"),
     "models_per_reply": ("strategies/replies/test_further_records", "further_records_are_bounded_with_the_reply"),
     "quorum = 1": ("releases/test_beside_releases", "a_private_run_outlasts_a_failing_node_unless_the_quorum_needs_it"),
-    "report_norm=": ("strategies/test_end_to_end", "an_honest_norm_is_believed"),
+    "report_norm=": ("strategies/server/test_end_to_end", "an_honest_norm_is_believed"),
     "set trim = |set min_train_nodes = ": (
         "strategies/nodes/test_enough_nodes",
         "where_enough_nodes_are_connected_more_of_them_are_to_be_sampled",

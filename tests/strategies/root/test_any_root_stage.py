@@ -99,7 +99,7 @@ def test_a_poor_roots_buffers_stay_in_the_honest_range(run):
 
 
 def test_no_majority_is_offered_padding_that_bypasses_the_stages():
-    assert [rooted.run(rounds=1, root=given)[1].receiver.reads_padding for given in (None, root)] == [True, False]
+    assert [rooted.run(rounds=1, root=given)[1].receiver.expected.reads_padding for given in (None, root)] == [True, False]
 
 
 @pytest.mark.slow

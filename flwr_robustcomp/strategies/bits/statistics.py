@@ -1,13 +1,14 @@
-"""`Reading`: the measurements of a round's packed updates from which the server chooses the bits.
+"""`UpdateStatistics`: the measurements of a round's packed updates from which the server chooses the bits.
 
 Every figure of an array is a median over the nodes, so a minority cannot move it beyond the honest range.
 """
 
 from __future__ import annotations
 
+import enum
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from itertools import compress
 from typing import Annotated, NamedTuple, Self, cast
 
@@ -25,7 +26,7 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason
 
-__all__ = ["ArrayReading", "Reading", "Trace"]
+__all__ = ["ArrayStatistics", "Trace", "Uncompared", "UpdateStatistics", "split_failed"]
 
 _MOST_BLOCKS = 4
 _BLOCK_STRIDE = 16
@@ -46,74 +47,105 @@ class Trace(NamedTuple):
     norm: FiniteFloat  # the median norm
 
 
-class ArrayReading(NamedTuple):
+class Uncompared(enum.Enum):
+    """Why an array's updates have no cosine with those of the last step."""
+
+    OTHER_FOLDS = enum.auto()  # or there was no such step
+    NOTHING_IN_COMMON = enum.auto()  # all signs were renewed, or other rows are trained
+
+
+class ArrayStatistics(NamedTuple):
     """The typical update of an array that can fold."""
 
     trace: Trace
     step: float  # the root mean square that the nodes' mean would have without folding, in the rows that a node trains
-    repetition: float | None  # the cosine between their mean and the last, or 1 if unknown; None if the folds have changed
-    undone: float  # the share of the last update that the nodes agree on undoing
+    repetition: float | Uncompared  # the cosine between their mean and the last
+    undone: float = 0.0  # the share of the last update that the nodes agree on undoing
+    ruined: bool = False  # whether most nodes find the array so far off that they replace it exactly
 
 
 @dataclass(frozen=True)
-class Reading:
+class UpdateStatistics:
     """The measurements of a round's fresh replies. There are no ``arrays`` unless most of these replies must be honest."""
 
     round_: int
     layout: Layout
     phase: int
     attackers: int
-    norms: Mapping[int, float]  # by node id, without the noise of folding; infinite if the node's training has failed
-    arrays: Mapping[str, ArrayReading]
+    norms: Mapping[int, float]  # by node id, without the noise of folding
+    failed: tuple[int, ...]  # the nodes whose training has raised, or whose norm overflows
+    arrays: Mapping[str, ArrayStatistics] = field(default_factory=dict)
     mean_norm: float = 0.0  # that the mean of typical updates has, with the noise of folding
     typical: Coded | None = None  # the update with the median number of bytes
 
     @classmethod
     @np.errstate(all="ignore")  # an update that overflows counts as the longest
-    def take(
+    def of(
         cls,
         round_: int,
         screened: Screened,
-        expected: RoundRequest,
+        request: RoundRequest,
         folding: Folding,
         attackers: int,
         last: Mapping[str, Trace],
     ) -> Self:
         """Measure updates that all lie in the subspace of ``folding``, and compare them with those of the ``last`` step."""
-        layout = expected.layout
-        compressor = cast("Arraywise", expected.spans[0].compressor)
+        layout = request.layout
+        compressor = cast("Arraywise", request.spans[0].compressor)
         payloads = {
             update.node_id: update.payloads[0]
             for update in screened.accepted
-            if update.node_id not in screened.staleness and expected.of(update.node_id).layout == layout
+            if update.node_id not in screened.staleness and request.of(update.node_id).layout == layout
         }
         array_norms = np.reshape([*map(compressor.array_norms, payloads.values())], (-1, len(layout.shapes)))  # (m, arrays)
-        gains = folding.gains
-        norms = dict(zip(payloads, np.hypot.reduce(array_norms / np.sqrt(gains), axis=1).tolist(), strict=True))
-        errors = [rejection for rejection in screened.rejected if rejection.reason is Reason.ERROR_REPLY]
-        norms |= {error.node_id: math.inf for error in errors if error.code not in UNAVAILABLE}
+        unfolded_norms = np.hypot.reduce(array_norms / np.sqrt(folding.gains), axis=1)
+        norms, overflowed = split_failed(dict(zip(payloads, unfolded_norms.tolist(), strict=True)))
+        statistics = cls(round_, layout, folding.subspace.phase, attackers, norms, (*overflowed, *_raised(screened)))
         if len(payloads) <= 2 * attackers:
-            return cls(round_, layout, folding.subspace.phase, attackers, norms, {})
+            return statistics
 
-        updates = [*map(compressor.coded, payloads.values())]
-        trained = np.array([*map(_trained_entries, updates)])  # (m, arrays)
-        steps = np.median(array_norms / np.sqrt(trained.clip(min=1)), axis=0) / gains
-        mean_norms = np.median(array_norms, axis=0)
-        sampler = _Sampler(compressor, [*payloads.values()], folding)
-        arrays = {}
-        for array, slot in enumerate(layout.compressed):
-            if not can_fold(slot.sides):
-                continue
-            name = slot.name
-            sample, trace = sampler.read(array, last.get(name))
-            arrays[name] = _read_array(sample, trace, float(steps[array]), last.get(name))
-            if array in folding.subspace.unfolded and _has_doubled(trace, last.get(name)):
-                arrays[name] = arrays[name]._replace(undone=1.0)  # the nodes find it ruined, and replace it exactly
-            if steps[array] > 0:
-                mean_norms[array] *= arrays[name].step / steps[array]
+        arrays, mean_norm = _measure_arrays(compressor, [*payloads.values()], array_norms, layout, folding, last)
         by_size = sorted(payloads.values(), key=lambda payload: len(payload.body))
-        typical = compressor.coded(by_size[len(by_size) // 2])
-        return cls(round_, layout, folding.subspace.phase, attackers, norms, arrays, math.hypot(*mean_norms), typical)
+        return replace(statistics, arrays=arrays, mean_norm=mean_norm, typical=compressor.coded(by_size[len(by_size) // 2]))
+
+
+def split_failed(norms: Mapping[int, float]) -> tuple[dict[int, float], tuple[int, ...]]:
+    """Return the finite norms, and the nodes of the others."""
+    finite = {node: norm for node, norm in norms.items() if math.isfinite(norm)}
+    return finite, tuple(node for node in norms if node not in finite)
+
+
+def _raised(screened: Screened) -> list[int]:
+    """Return the nodes whose training has raised. One that is merely out of reach says nothing of the model."""
+    errors = [rejection for rejection in screened.rejected if rejection.reason is Reason.ERROR_REPLY]
+    return [error.node_id for error in errors if error.code not in UNAVAILABLE]
+
+
+def _measure_arrays(
+    compressor: Arraywise,
+    payloads: Sequence[Payload],
+    array_norms: Doubles,
+    layout: Layout,
+    folding: Folding,
+    last: Mapping[str, Trace],
+) -> tuple[dict[str, ArrayStatistics], float]:
+    """Return the statistics of each array that can fold, and the norm that the mean of typical updates has."""
+    trained = np.array([_trained_entries(compressor.coded(payload)) for payload in payloads])  # (m, arrays)
+    node_steps = np.median(array_norms / np.sqrt(trained.clip(min=1)), axis=0) / folding.gains
+    mean_norms = np.median(array_norms, axis=0)
+    sampler = _Sampler(compressor, payloads, folding)
+    arrays = {}
+    for number, slot in enumerate(layout.compressed):
+        if not can_fold(slot.sides):
+            continue
+        before = last.get(slot.name)
+        sample, trace = sampler.read(number, before)
+        ruined = number in folding.subspace.unfolded and _has_doubled(trace, before)
+        array = _measure_array(sample, trace, float(node_steps[number]), before)
+        arrays[slot.name] = array._replace(ruined=ruined)
+        if node_steps[number] > 0:
+            mean_norms[number] *= array.step / node_steps[number]
+    return arrays, math.hypot(*mean_norms)
 
 
 def _has_doubled(trace: Trace, last: Trace | None) -> bool:
@@ -160,7 +192,7 @@ class _Sampler:
         return sample, Trace(folds, subspace.phase, starts, np.median(sample, axis=0).tolist(), norm)
 
 
-def _read_array(sample: Doubles, trace: Trace, node_step: float, last: Trace | None) -> ArrayReading:
+def _measure_array(sample: Doubles, trace: Trace, node_step: float, last: Trace | None) -> ArrayStatistics:
     """Measure an array in a sample of m updates, whose typical root mean square is ``node_step``.
 
     The mean itself would shrink if attackers cancelled it. They can only tilt the directions along which this measures.
@@ -168,18 +200,18 @@ def _read_array(sample: Doubles, trace: Trace, node_step: float, last: Trace | N
     folds, phase, _, centre, norm = trace
     along_centre = np.nan_to_num(np.median(sample @ centre) / np.linalg.norm(centre) / norm)
     share_in_mean = float(np.clip(along_centre, len(sample) ** -0.5, 1))  # from unrelated updates to equal ones
-    reading = ArrayReading(trace, share_in_mean * node_step, None, 0.0)
+    step = share_in_mean * node_step
     if last is None or last.folds != folds:
-        return reading
+        return ArrayStatistics(trace, step, Uncompared.OTHER_FOLDS)
     kept_signs = 1.0 if folds == 1 else 1 - (phase - last.phase) / LIFETIME
     has_common_rows = len(last.centre) == len(centre) and norm * last.norm > 0 and any(last.centre)
     if kept_signs <= 0 or not has_common_rows:
-        return reading._replace(repetition=1.0)
+        return ArrayStatistics(trace, step, Uncompared.NOTHING_IN_COMMON)
 
     product = float(np.median(sample @ last.centre)) / kept_signs
-    reading = reading._replace(repetition=product / math.hypot(*last.centre) / (share_in_mean * norm))
+    repetition = product / math.hypot(*last.centre) / (share_in_mean * norm)
     # Means also undo each other where the nodes differ and are sampled. But only amplified noise is the same for all nodes,
     # so the share is one of a whole update.
     if -product > _LEAST_OPPOSITION * last.norm * norm:
-        return reading._replace(undone=-product / last.norm / last.norm)
-    return reading
+        return ArrayStatistics(trace, step, repetition, undone=-product / last.norm / last.norm)
+    return ArrayStatistics(trace, step, repetition)

@@ -4,13 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import cast
 
 from flwr_robustcomp.compressors import Arraywise, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.strategies.replies.common import common_to_most
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
 
-__all__ = ["align"]
+__all__ = ["align", "who_folds"]
+
+
+def who_folds(screened: Screened, request: RoundRequest) -> dict[int, bool]:
+    """Return, by node id, whether a fresh update took the offer to fold; nothing if the round had no such offer."""
+    if request.subspace.folds == 1:
+        return {}
+    compressor = cast("Arraywise", request.spans[0].compressor)
+    fresh = [update for update in screened.accepted if update.node_id not in screened.staleness]
+    return {update.node_id: compressor.subspace_of(update.payloads[0]).folds > 1 for update in fresh}
 
 
 def align(screened: Screened, expected: RoundRequest, compressor: Arraywise) -> Subspace:

@@ -11,7 +11,7 @@ import numpy as np
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.strategies.replies.reading import Reading
+from flwr_robustcomp.strategies.bits.statistics import UpdateStatistics
 from flwr_robustcomp.strategies.report import RoundReport
 
 __all__ = ["EARLY", "Savings"]
@@ -29,12 +29,12 @@ class Savings:
     parts: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, reading: Reading) -> Self:
+    def of(cls, statistics: UpdateStatistics) -> Self:
         """Count the bytes of each array. Arrays with equal folds are listed together, under the name of the largest."""
-        update = reading.typical
+        update = statistics.typical
         if update is None:
             return cls()
-        layout = reading.layout
+        layout = statistics.layout
         blocks = update.blocks
         quantised = np.bincount(blocks.arrays, blocks.sizes * update.sent, len(layout.shapes))
         exact = blocks.tails.lengths * blocks.touched_by(update.rows)[0]
@@ -46,7 +46,7 @@ class Savings:
         groups = {_EXACT: {slot.name: float(math.prod(slot.sides) * slot.dtype.itemsize) for slot in layout.uncompressed}}
         for array in np.flatnonzero(sizes).tolist():
             name = layout.compressed[array].name
-            folds = reading.arrays[name].trace.folds if name in reading.arrays else 1
+            folds = statistics.arrays[name].trace.folds if name in statistics.arrays else 1
             rate = _in_words(planes / folds) if quantised[array] else _EXACT
             groups.setdefault(rate, {})[name] = sizes[array]
         totals = {rate: sum(group.values()) for rate, group in groups.items()}

@@ -1,4 +1,4 @@
-"""`BitRate`: how far a run below one bit folds each array, and when the server unfolds."""
+"""`BitRate`: how far a run below one bit folds each array."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.strategies.replies.reading import Reading, Trace
+from flwr_robustcomp.strategies.bits.reasons import Rise, Signals
+from flwr_robustcomp.strategies.bits.statistics import ArrayStatistics, Trace, Uncompared, UpdateStatistics, split_failed
 from flwr_robustcomp.strategies.report import listed
 
 __all__ = ["BitRate", "Step"]
@@ -39,8 +40,8 @@ At a lasting share of about 1/2, each round adds as much noise as it corrects, a
 _GROWTH = 2.0
 """An update has grown if it is so many times as long as its node's last."""
 
-_SHORTEST_PAUSE = 8
-"""If several updates grow or fail, nothing folds for as many rounds as the run has had, and at least for so many."""
+_WORST_REPETITION = 1.0
+"""An array is taken to repeat its steps exactly until two rounds have been compared."""
 
 _SLOW_PACE = 1
 """The phases of a round if momentum or late replies carry over. They lose the coordinates whose signs are renewed."""
@@ -67,14 +68,9 @@ class _Stored(TypedRecord):
 @with_config(ConfigDict(ser_json_inf_nan="constants"))
 @dataclass(frozen=True)
 class BitRate:
-    """The server's state below one bit. Its mappings are by array name, except ``norms``.
+    """The state of the `BitController`. Its mappings are by array name, except ``norms``.
 
-    An adaptive compressor begins unfolded, and then folds each array as far as the `budget` allows. Two guards also protect a
-    fixed rate. A node multiplies its folded update by k, which is harmless if training moves the model in few directions.
-
-    - A local solver that converges in all directions overshoots k times. The next round then undoes the step, and overshoots
-      further. Such an array is unfolded for good.
-    - If more nodes grow or fail at once than can be Byzantine, the noise may have done that. All arrays unfold for a while.
+    An adaptive compressor begins unfolded, and then folds each array as far as the `budget` allows.
     """
 
     most_folds: _Folds = MOST_FOLDS  # 1 if the run needs two bits
@@ -84,8 +80,9 @@ class BitRate:
     repetitions: Mapping[str, FiniteFloat] = field(default_factory=dict)  # averages, in which the latest counts half
     undone_shares: Mapping[str, float] = field(default_factory=dict)  # the averages that `_MOST_UNDONE` limits
     overshot: tuple[str, ...] = ()
-    norms: Mapping[int, float] = field(default_factory=dict)  # of the last `Reading`
+    norms: Mapping[int, float] = field(default_factory=dict)  # of the last `UpdateStatistics`
     paused_until: int = 0  # the last round in which nothing folds
+    failed: tuple[int, ...] = ()  # as ``norms``
 
     def offer(self, packing: Packing, layout: Layout, round_: int) -> Subspace:
         """Return the subspace of a round. It is offered even if nothing folds, so that the replies show who could."""
@@ -102,85 +99,81 @@ class BitRate:
             by_array.append(folds)
         return Subspace(most, self.phase, by_array=tuple(by_array))
 
-    def at_two_bits(self, packing: Packing, why: str) -> Self:
-        """Return the state in which nothing folds any more, and say why."""
+    def raised(self, packing: Packing, round_: int, rise: Rise) -> Self:
+        """Return the state in which a reason for two bits holds from the next offer on. Log it, unless it held before."""
+        if rise.arrays:
+            names = listed([repr(printable(name, 80)) for name in rise.arrays])
+            LOG.warning(_RISE, f" in {names}", rise.why)
+            return replace(self, overshot=(*self.overshot, *rise.arrays))
+        if rise.rounds:
+            last_round = round_ + rise.rounds
+            if round_ > self.paused_until:
+                LOG.warning(_RISE, f" at least until round {last_round}", rise.why)
+            return replace(self, paused_until=max(self.paused_until, last_round))
         if min(packing.folds, self.most_folds) == 1:
             return self
-        LOG.warning(_RISE, "", why)
+        LOG.warning(_RISE, "", rise.why)
         return type(self)(most_folds=1)
 
-    def paused(self, round_: int, rounds: int, why: str) -> Self:
-        """Return the state in which nothing folds for some rounds after this one. Say why, unless a pause only goes on."""
-        if round_ > self.paused_until:
-            LOG.warning(_RISE, f" at least until round {round_ + rounds}", why)
-        return replace(self, paused_until=max(self.paused_until, round_ + rounds))
-
-    def after_replies(self, reading: Reading) -> tuple[Self, bool]:
-        """Apply the guards to the replies to a folded step. Also return whether the round may take its own step."""
-        rate = replace(self, norms=reading.norms)
-        uses_feedback = reading.phase != self.phase  # such updates have no gain, and grow with their residuals
+    def after_replies(self, statistics: UpdateStatistics) -> tuple[Self, Signals]:
+        """Compare the replies with those before the last step. Also return the harm that folding that step may have done."""
+        rate = replace(self, norms=statistics.norms, failed=statistics.failed)
+        uses_feedback = statistics.phase != self.phase  # such updates have no gain, and grow with their residuals
         folded = [name for name, trace in self.traces.items() if trace.folds > 1]
-        if not folded or uses_feedback or reading.round_ <= self.paused_until:
-            return rate, True
+        if not folded or uses_feedback or statistics.round_ <= self.paused_until:
+            return rate, Signals()
 
-        shares = {name: reading.arrays[name].undone for name in folded if name in reading.arrays}
+        shares = {name: _undone_share(statistics.arrays[name]) for name in folded if name in statistics.arrays}
         averages = {name: (self.undone_shares.get(name, 0.0) + share) / 2 for name, share in shares.items()}
-        rate = replace(rate, undone_shares=averages)
-        overshot = [name for name, average in averages.items() if average > _MOST_UNDONE and name not in self.overshot]
-        if overshot:
-            worst = max(shares[name] for name in overshot)
-            names = listed([repr(printable(name, 80)) for name in overshot])
-            why = f"the nodes undo {worst:.0%} of the last step, as when local training converges within a round"
-            LOG.warning(_RISE, f" in {names}", why)
-            return replace(rate, overshot=(*self.overshot, *overshot)), worst < 1
+        overshoots = {name: shares[name] for name in shares if averages[name] > _MOST_UNDONE and name not in self.overshot}
+        signals = Signals(overshoots=overshoots, grown=self._count_grown(statistics), attackers=statistics.attackers)
+        return replace(rate, undone_shares=averages), signals
 
-        grown = self._count_grown(reading)
-        if grown > max(reading.attackers, 1):
-            why = f"{grown} nodes fail or send far longer updates at once, which the noise of fewer bits may have caused"
-            return rate.paused(reading.round_, max(reading.round_, _SHORTEST_PAUSE), why), False
-        return rate, True
-
-    def _count_grown(self, reading: Reading) -> int:
+    def _count_grown(self, statistics: UpdateStatistics) -> int:
         """Count the nodes that fail, and those whose updates have grown, unless an array that trains again explains that."""
         resting = [name for name, trace in self.traces.items() if trace.norm == 0]
-        if any(reading.arrays[name].trace.norm > 0 for name in resting if name in reading.arrays):
-            return sum(map(math.isinf, reading.norms.values()))
-        longest = max(filter(math.isfinite, self.norms.values()), default=math.inf)
-        return sum(norm > _GROWTH * (self.norms.get(node) or longest) for node, norm in reading.norms.items())
+        if any(statistics.arrays[name].trace.norm > 0 for name in resting if name in statistics.arrays):
+            return len(statistics.failed)
+        if not self.norms:
+            return 0
+        longest = max(self.norms.values())
+        grown = {node for node, norm in statistics.norms.items() if norm > _GROWTH * (self.norms.get(node) or longest)}
+        return len(grown.union(statistics.failed).difference(self.failed))
 
-    def after_step(self, packing: Packing, reading: Reading, step: Step | None) -> Self:
+    def after_step(self, packing: Packing, statistics: UpdateStatistics, step: Step | None) -> Self:
         """Choose the signs and the folds of the next round. Without a ``step`` to measure, only the signs change."""
         if self.most_folds == 1:
             return self
         if step is None:
             return replace(self, phase=(self.phase + PACE) % 2**32, traces={})
-        traces = {name: array.trace for name, array in reading.arrays.items()}
-        if reading.round_ < self.paused_until:  # then the downlink does not fold this step either
+        traces = {name: array.trace for name, array in statistics.arrays.items()}
+        if statistics.round_ < self.paused_until:  # then the downlink does not fold this step either
             traces = {}
         pace = _SLOW_PACE if step.carries_over else PACE
         rate = replace(self, phase=(self.phase + pace) % 2**32, traces=traces)
-        if not packing.adaptive or not reading.mean_norm > 0:
+        if not packing.adaptive or not statistics.mean_norm > 0:
             return rate
-        return rate._within_budget(reading, step, min(packing.folds, self.most_folds))
+        return rate._within_budget(statistics, step, min(packing.folds, self.most_folds))
 
-    def _within_budget(self, reading: Reading, step: Step, most: int) -> Self:
+    def _within_budget(self, statistics: UpdateStatistics, step: Step, most: int) -> Self:
         """Choose each array's next folds. Whatever has lengthened the step, such as momentum, also adds to its noise."""
-        amplification = max(step.learning_rate, step.norm / reading.mean_norm)
+        amplification = max(step.learning_rate, step.norm / statistics.mean_norm)
         model = wire.shared_tensors(step.model)
-        next_round = reading.round_ + 1
+        next_round = statistics.round_ + 1
         repetitions = dict(self.repetitions)
         folds = {}
-        for name, array in reading.arrays.items():
-            if array.repetition is not None:
-                latest = min(max(array.repetition, -1.0), 1.0)
+        for name, array in statistics.arrays.items():
+            is_tested = array.repetition is not Uncompared.OTHER_FOLDS
+            if is_tested:
+                latest = _repetition(array)
                 repetitions[name] = (repetitions.get(name, latest) + latest) / 2
-            repetition = repetitions.get(name, 1.0)  # the worst, until two rounds have been compared
+            repetition = repetitions.get(name, _WORST_REPETITION)
             repeated = repetition * step.learning_rate * array.step
             weights = model[name]
             sample = weights.take(as_tensor(budget.sampled_places(weights.numel()))).double().numpy()
             affordable = budget.affordable_folds(budget.spread(sample), amplification * array.step, repeated, next_round)
             most_here = min(most, most_folds_of(weights.shape))
-            folds[name] = budget.next_folds(array.trace.folds, affordable, most_here, tested=array.repetition is not None)
+            folds[name] = budget.next_folds(array.trace.folds, affordable, most_here, tested=is_tested)
         return replace(self, folds=folds, repetitions=repetitions)
 
     def downlink(self, packing: Packing) -> dict[str, Arraywise]:
@@ -201,7 +194,8 @@ class BitRate:
         """Return the records for a checkpoint; none unless the run is set below one bit."""
         if self == BitRate():
             return RecordDict()
-        text = TypeAdapter(BitRate).dump_json(self, exclude={"most_folds"}).decode()
+        stored = replace(self, norms={**self.norms, **dict.fromkeys(self.failed, math.inf)})  # the format has one field
+        text = TypeAdapter(BitRate).dump_json(stored, exclude={"most_folds", "failed"}).decode()
         return RecordDict({_RECORD: _Stored(most_folds=self.most_folds, rate=text).record()})
 
     @classmethod
@@ -215,4 +209,16 @@ class BitRate:
         except ValidationError as error:
             why = printable(one_line(error), 300)
             raise ConfigurationError(f"{_RECORD!r} must be what a checkpoint leaves: {why}") from error
-        return replace(rate, most_folds=stored.most_folds)
+        norms, failed = split_failed(rate.norms)
+        return replace(rate, most_folds=stored.most_folds, norms=norms, failed=failed)
+
+
+def _undone_share(array: ArrayStatistics) -> float:
+    """Return the share of an array's last step that the nodes undo. Those that replace a ruined array undo all of it."""
+    return 1.0 if array.ruined else array.undone
+
+
+def _repetition(array: ArrayStatistics) -> float:
+    if isinstance(array.repetition, Uncompared):
+        return _WORST_REPETITION
+    return min(max(array.repetition, -1.0), 1.0)

@@ -1,0 +1,43 @@
+"""`RoundPlan`, the frozen description of a training round."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+__all__ = ["RoundPlan"]
+
+
+@dataclass(frozen=True)
+class RoundPlan:
+    """The facts about a round that are settled before its messages leave. The parts of the `Server` only read them.
+
+    The strategy states its own, and `Server.configure_train` adds those of the combiner, the sample and the Grid. The trim and
+    the step are not among them, because an override of ``aggregate_train`` may still change those (`AggregationPlan`).
+    """
+
+    number: int = 0
+
+    # From the strategy
+    strict: bool = False
+    adaptive_step: bool = False  # whether the server's step is Adam's
+    reads_padding: bool = False  # whether the nodes may be offered `wire.padding`
+    believes_sizes: bool = False  # whether the nodes are weighted by the sizes that they report, without a cap
+    uses_root: bool = False  # whether clean examples set the weights
+    takes_root: bool = False  # whether they would, if the user gave some
+    removable_stages: Collection[str] = ()  # those that the value false removes, without a conflict with other settings
+
+    # Differential privacy
+    adds_noise: bool = False  # whether the app's strategy is wrapped for it
+    nodes_clip: bool = False  # whether the messages ask for clipping, which a wrapper around the plugin can also do
+
+    # From the sample and the Grid
+    sampled: bool | None = None  # whether available nodes were left out; None if nobody was asked
+    training: int = 0  # how many trainings came before this one on the same nodes
+    resumed: bool = False  # whether this run took over an earlier run's training
+    branch: str = ""  # see `wire.offer.BRANCH`
+
+    @property
+    def private(self) -> bool:
+        """Whether anybody adds noise for differential privacy. Nothing may then reveal the mean without that noise."""
+        return self.adds_noise or self.nodes_clip

@@ -1,0 +1,121 @@
+"""The two ways to make the next model of a round's updates: the packed mean, or the app's own strategy."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from flwr.serverapp.strategy import Bulyan, FedTrimmedAvg, MultiKrum
+
+from flwr_robustcomp.roster import Roster
+from flwr_robustcomp.strategies.core.round import SkippedRound
+from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, has_rule, is_optimiser
+from flwr_robustcomp.strategies.hosting import Combined, Host
+from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
+from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.round_plan import RoundPlan
+from flwr_robustcomp.strategies.server.transport import Transport
+
+__all__ = ["AppStrategy", "Combiner", "PackedMean", "Traits"]
+
+
+@dataclass(frozen=True)
+class Traits:
+    """The properties of a combiner that the other parts must allow for. The defaults are those of a plain mean."""
+
+    takes_plain_steps: bool = True  # whether the model follows the mean, without an optimiser or a step of the app's
+    has_optimiser: bool = False
+    has_adaptive_optimiser: bool = False
+    has_rule: bool = False  # whether it is a robust rule of Flower's
+    trims: Sequence[int | float] = ()  # the count or fraction of Byzantine nodes that this rule expects
+    adds_noise: bool = False  # for differential privacy
+    reads_padding: bool = False
+    reads_updates: bool = False  # one by one, and not only their mean
+
+
+class Combiner(Protocol):
+    """The part of a `Server` that makes the next model."""
+
+    @property
+    def traits(self) -> Traits:
+        """The combiner's properties, as they are now."""
+
+    def prepare(self, screened: Screened, plan: RoundPlan, trim: int, step_size: float) -> bool:
+        """Fit the replies to this combiner, in place, before the defence; return whether the nodes replace some arrays."""
+
+    def combine(self, updates: AcceptedUpdates, trim: int) -> Combined:
+        """Return the next model, or why there is none. At most ``trim`` of the updates are Byzantine."""
+
+
+class PackedMean:
+    """Subtracts the defence's aggregate from the model, and decodes no single update."""
+
+    traits = Traits()
+
+    def prepare(self, screened: Screened, plan: RoundPlan, trim: int, step_size: float) -> bool:
+        """Leave the replies as they are."""
+        return False
+
+    def combine(self, updates: AcceptedUpdates, trim: int) -> Combined:
+        """Take the step, unless it overflows."""
+        try:
+            return Combined(updates.mean())
+        except SkippedRound as skipped:
+            return Combined(skipped=str(skipped), counted=False)
+
+
+@dataclass(frozen=True)
+class AppStrategy:
+    """Lets the app's own strategy, which ``host`` runs, aggregate the updates."""
+
+    host: Host
+    transport: Transport
+
+    @property
+    def traits(self) -> Traits:
+        """The properties of the strategy. The app may replace it between rounds."""
+        host = self.host
+        has_optimiser = is_optimiser(host.core)
+        applies_updates_itself = host.has_own_code and host.differences
+        return Traits(
+            takes_plain_steps=host.averages and not (has_optimiser or applies_updates_itself),
+            has_optimiser=has_optimiser,
+            has_adaptive_optimiser="FedOpt" in flower_ancestors(host.core),
+            has_rule=has_rule(host.core),
+            trims=_trims_of(host.core),
+            adds_noise=host.private,
+            reads_padding=not host.private,
+            reads_updates=not host.stays_packed,
+        )
+
+    def prepare(self, screened: Screened, plan: RoundPlan, trim: int, step_size: float) -> bool:
+        """Reject the replies that would break the strategy. Zero padding moves the start of the step, past the stages."""
+        receiver = self.transport.receiver
+        is_first_round = not self.transport.history.reports
+        self.host.screen(screened, receiver.expected, trim, warn=is_first_round and step_size == 1)
+        arrays_replaced = False
+        if self.host.may_sum and step_size == 1 and not plan.private:
+            arrays_replaced = receiver.rebase(screened, self.transport.outgoing.model_of)
+        receiver.pad(screened, trim)
+        return arrays_replaced
+
+    def combine(self, updates: AcceptedUpdates, trim: int) -> Combined:
+        """Give the strategy the defence's mean if that is all it needs, and otherwise replies that are decoded when read.
+
+        If it raises, the round is skipped, unless the exception `ends_run`.
+        """
+        if isinstance(updates, KeptUpdates) and self.host.stays_packed:
+            return self.host.attempt(functools.partial(self.host.combine_packed, updates))
+        from flwr_robustcomp.strategies.hosting.dense_aggregation import DenseAggregation  # noqa: PLC0415 - not for the default
+
+        return DenseAggregation(self.host, self.transport.history.roster or Roster()).combine(updates, trim)
+
+
+def _trims_of(strategy: object) -> tuple[int | float, ...]:
+    if isinstance(strategy, MultiKrum | Bulyan):
+        return (strategy.num_malicious_nodes,)
+    if isinstance(strategy, FedTrimmedAvg):
+        return (float(strategy.beta),)
+    return ()

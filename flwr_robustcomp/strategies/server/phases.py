@@ -1,0 +1,256 @@
+"""The phases that take a round's validated replies to its result. Each returns a value, or raises `Skip`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+from flwr.app import ArrayRecord
+from torch import Tensor
+
+from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.flower.clipping import skipped_arrays
+from flwr_robustcomp.strategies.bits.controller import Observed
+from flwr_robustcomp.strategies.core.finish import Finish
+from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
+from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
+from flwr_robustcomp.strategies.hosting import Combined
+from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates, sizes_of
+from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
+from flwr_robustcomp.strategies.report import NO_GARBAGE, RoundReport
+from flwr_robustcomp.strategies.round_plan import RoundPlan
+from flwr_robustcomp.strategies.server.combiners import Traits
+from flwr_robustcomp.strategies.server.transport import Transport
+
+__all__ = ["AggregationPlan", "Defended", "Received", "RoundResult", "Skip", "admit", "defend", "finish", "select"]
+
+
+@dataclass(frozen=True)
+class AggregationPlan:
+    """The defence, as a strategy passes it to `Server` with a round's replies.
+
+    Attributes
+    ----------
+    name : str
+        The strategy's class name.
+    aggregate : callable or None
+        Runs the defence stages. If None, the app's strategy gets all accepted updates, scaled by ``step_size``.
+    trim, trims
+        The count or fraction of Byzantine nodes that the strategy expects, and the same for each stage that expects any.
+    radius : float or None
+        The radius of the l2 ball that the model is projected onto.
+    believes_sizes : bool
+        Whether reported example counts serve as weights when no Byzantine nodes are expected.
+    rooted : bool
+        Whether a root weights the nodes, in the place of a robust rule of Flower's.
+    learning_rate : float
+        The factor on the mean update that ``aggregate`` has already put into its step.
+    """
+
+    name: str
+    aggregate: Callable[[Round], Outcome] | None = None
+    trim: int | float = 0
+    trims: Sequence[int | float] = ()
+    radius: float | None = None
+    believes_sizes: bool = False
+    step_size: float = 1.0
+    rooted: bool = False
+    learning_rate: float = 1.0
+
+
+class Received(NamedTuple):
+    """A round's validated replies, fitted to the combiner and in one subspace."""
+
+    plan: RoundPlan
+    combiner: Traits
+    request: RoundRequest
+    screened: Screened
+    trim: int  # how many of the accepted updates may be Byzantine
+    bits: Observed
+    report: RoundReport  # with the round's traffic
+
+
+class Defended(NamedTuple):
+    """A round after the defence. Without a defence there is no ``outcome``, and the report keeps every update."""
+
+    round_: Round
+    report: RoundReport
+    outcome: Outcome | None = None
+
+
+@dataclass(frozen=True)
+class RoundResult:
+    """A training round's report, new model (``arrays``; None if skipped), and the ``metrics`` of the app's strategy, if any."""
+
+    report: RoundReport
+    screened: Screened
+    arrays: ArrayRecord | None = None
+    metrics: Mapping[str, Any] | None = None
+    outcome: Outcome | None = None
+
+
+class Skip(Exception):
+    """Ends a round without a new model. ``quorum`` is false if it counts towards the failures in a row that end the run."""
+
+    def __init__(
+        self, report: RoundReport, why: str | None, *, quorum: bool = True, metrics: Mapping[str, Any] | None = None
+    ) -> None:
+        super().__init__(why)
+        self.report = replace(report, skipped=why, quorum=quorum)
+        self.metrics = metrics
+
+
+def admit(received: Received, transport: Transport) -> Round:
+    """Return the defence's input, if the replies meet the quorum and may move the model."""
+    screened = received.screened
+    request = received.request
+    shortfall = transport.policy.shortfall(len(screened.accepted), screened.voters)
+    if shortfall is not None:
+        raise Skip(received.report, shortfall, quorum=False)
+    if received.bits.overshoots:  # before the defence and the app's strategy, which would remember the round
+        raise Skip(received.report, "the step overshoots at so few bits")
+
+    asked = {*screened.asked, *screened.late}
+    if received.plan.adds_noise:  # every node that was asked counts, if only with a zero update
+        missing = len(asked) - len(screened.accepted)
+        absent = 0
+    else:
+        missing = screened.missing if transport.arrivals.cuts else 0
+        malformed = {rejection.node_id for rejection in screened.rejected if rejection.reason not in NO_GARBAGE}
+        silent = asked - malformed - {update.node_id for update in screened.accepted}
+        absent = max(0, len(silent) - missing) + transport.history.resting
+    known_norms = {}
+    if request.sort_order is not None:
+        known_norms[request.sort_order] = _norms(received, request.sort_order)
+    return Round(
+        received.report.round_,
+        transport.packing if request.subspace.folds > 1 else transport.packing.folded(1),
+        request.layout,
+        request.spans,
+        transport.receiver.model,
+        screened.accepted,
+        screened.rejected,
+        transport.policy,
+        left_out=transport.history.exclusion.count,
+        missing=missing,
+        absent=absent,
+        known_norms=known_norms,
+        asked=len(asked) - len(screened.abstentions),
+        private=received.plan.adds_noise,
+        full_norms=screened.full_norms,
+        stand_ins=frozenset(screened.staleness),
+        needs_terms=received.combiner.reads_updates,
+    )
+
+
+def _norms(received: Received, order: float) -> dict[int, float]:
+    """Return the norm of every update. Under differential privacy buffers count too, as they reach the mean as they are."""
+    screened = received.screened
+    request = received.request
+    norms = {}
+    for update in screened.accepted:
+        node = update.node_id
+        norms[node] = screened.norms.get(node) or request.of(node).norm(update, order)
+    if received.plan.adds_noise:
+        skipped = skipped_arrays(request.model)
+        for update in screened.accepted:
+            buffers = {name: array for name, array in (update.buffers | update.exact).items() if name not in skipped}
+            norms[update.node_id] = math.hypot(norms[update.node_id], _distance(buffers, request.model))
+    return norms
+
+
+def _distance(arrays: Mapping[str, Tensor], model: Mapping[str, Tensor]) -> float:
+    """Return the l2 distance between ``arrays`` and the model's arrays of the same names."""
+    return math.hypot(*(finite_norm((array.double() - model[name].double()).reshape(-1)) for name, array in arrays.items()))
+
+
+def defend(received: Received, round_: Round, defence: AggregationPlan) -> Defended:
+    """Let the defence drop, clip and weight the updates, and add what it did to the report."""
+    report = received.report
+    if defence.aggregate is None:
+        return Defended(round_, replace(report, kept=tuple(round_.nodes), delta=median_delta(round_.updates)))
+    try:
+        outcome = defence.aggregate(round_)
+    except SkippedRound as skipped:
+        report = replace(report, trimmed=skipped.trimmed, filtered=skipped.filtered, norms=skipped.norms)
+        raise Skip(report, str(skipped), quorum=False) from skipped
+    except ConfigurationError as error:
+        raise Skip(report, str(error), quorum=False) from error
+    overflow = check_outcome(outcome, round_, defence.name)
+    if overflow is not None:
+        raise Skip(report, overflow)
+    report = _with_outcome(report, round_, outcome, defence.trim)
+    if not is_finite_model(outcome.state):
+        raise Skip(replace(report, kept=()), "what the step carries overflows")
+    return Defended(round_, report, outcome)
+
+
+def _with_outcome(report: RoundReport, round_: Round, outcome: Outcome, trim: int | float) -> RoundReport:
+    weight_of = dict(zip(round_.nodes, outcome.weights, strict=True))
+    sizes = {**outcome.sizes, **outcome.credited_sizes}
+    total = sum(sizes.values())
+    weaknesses = [note for note in (outcome.weakened, round_.budget.shortfall(trim)) if note]
+    return replace(
+        report,
+        kept=tuple(node for node, weight in weight_of.items() if weight > 0),
+        delta=median_delta(round_.updates),
+        trimmed={node: outcome.norms.get(node, 0.0) for node, weight in weight_of.items() if weight <= 0},
+        threshold=outcome.threshold,
+        norms=dict(outcome.norms),
+        weakened="; ".join(weaknesses) or None,
+        filtered=dict(outcome.filtered),
+        survived=dict(outcome.survived),
+        spread=outcome.spread,
+        weights={node: size / total for node, size in sizes.items()},
+    )
+
+
+def select(received: Received, defended: Defended, defence: AggregationPlan) -> AcceptedUpdates:
+    """Return the combiner's input: the updates that the defence kept, clipped when they are read.
+
+    This also chooses the model that the step starts from, its repairs, and any buffers that no stage has set.
+    """
+    request = received.request
+    round_ = defended.round_
+    outcome = defended.outcome
+    start = round_.model
+    repairs_ranges = not (request.personal or received.plan.private)
+    trim = round_.to_trim(defence.trim) if repairs_ranges else None
+    if outcome is None:
+        sizes: dict[int, Any] = {update.node_id: update.metrics[request.weight_key] for update in round_.updates}
+        return AcceptedUpdates(received.screened, request, Finish(round_, start, trim), sizes, defence.step_size)
+
+    kept = {node: weight for node, weight in zip(round_.nodes, outcome.weights, strict=True) if weight > 0}
+    sizes = sizes_of(round_.updates, outcome.sizes)
+    if any(update.padding for update in round_.updates):  # the app undoes padding by these sizes, whatever was clipped
+        kept = {node: sizes[node] for node in kept}
+    if request.personal.keys() & kept:  # the step starts from the mean of the models that the nodes were sent
+        models = [request.of(node).model for node in kept]
+        start = {name: weighted_mean([model[name] for model in models], list(kept.values())) for name in start}
+    buffers = outcome.buffers
+    if buffers is None:  # weighted means only without any trim; otherwise medians
+        weights = None
+        if defence.believes_sizes and kept and not defence.trim and not defence.trims:
+            weights = outcome.weights
+        buffers = new_buffers(round_.updates, round_.layout, start, weights)
+    repairs = Finish(round_, start, trim, defence.radius)
+    unanimous = defence.rooted and received.combiner.has_rule
+    return KeptUpdates(received.screened, request, repairs, sizes, outcome.step_size, outcome, buffers, unanimous)
+
+
+def finish(received: Received, defended: Defended, combined: Combined) -> RoundResult:
+    """Return the round's result, after any corrections that the stages make to the next model."""
+    screened = received.screened
+    outcome = defended.outcome
+    counted = set()
+    if combined.counted:
+        counted = {update.node_id for update in screened.accepted} - screened.spent  # a host may have rejected some more
+    report = replace(defended.report, kept=tuple(node for node in defended.report.kept if node in counted))
+    model = combined.model
+    if model is None:
+        raise Skip(report, combined.skipped, quorum=combined.quorum, metrics=combined.metrics)
+    if outcome is not None and outcome.after_step is not None:
+        model = outcome.after_step(model)
+    return RoundResult(replace(report, step=model.step), screened, model.arrays, combined.metrics, outcome)
