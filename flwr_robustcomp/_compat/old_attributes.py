@@ -131,12 +131,13 @@ def server(server: Any) -> None:
     transport = vars(server.transport)
     receiver, outgoing, history = (vars(transport[part]) for part in ("receiver", "outgoing", "history"))
     server.bits = _ours("strategies.bits.controller:BitController")(transport["packing"], receiver.pop("rate", None))
+    receiver["_offers_padding"] = receiver.pop("reads_padding", False) and transport["receiver"]._reads_whole_models
     server._trims = transport.pop("trims", ())
     server.plan = history["_plan"] = _ours("strategies.round_plan:RoundPlan")(
         receiver.get("round_", 0),
-        believes_sizes=history.pop("believed", False),
-        uses_root=history.pop("uses_root", False),
-        takes_root=history.pop("takes_root", False),
+        uncapped_sizes=history.pop("believed", False),
+        root_sets_weights=history.pop("uses_root", False),
+        could_use_root=history.pop("takes_root", False),
         adds_noise=transport.pop("_private", False),
         nodes_clip=outgoing.pop("private", False),
         sampled=history.pop("sampled", None),

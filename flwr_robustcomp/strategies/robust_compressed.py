@@ -334,7 +334,7 @@ class RobustCompressed(CompressedStrategy):
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.roster = self.history.roster = resolved_on(self.roster, grid)
         self._connected = []
-        if self.roster.sites or self._server.plan.believes_sizes:
+        if self.roster.sites or self._server.plan.uncapped_sizes:
             self._connected = list(grid.get_node_ids())
         facts = self._facts()
         if chain.root_stage and self.root and self.root.has_filter_options:
@@ -352,9 +352,9 @@ class RobustCompressed(CompressedStrategy):
             strict=chain.is_strict,
             adaptive_step=isinstance(self.step, Adam),
             reads_padding=self.root is None,  # padding bypasses the stages where a majority agrees on it
-            believes_sizes=self.weighting == "examples",
-            uses_root=bool(chain.root_stage),
-            takes_root=chain.default_filters and type(self.rule) is Mean and self.root is None,
+            uncapped_sizes=self.weighting == "examples",
+            root_sets_weights=bool(chain.root_stage),
+            could_use_root=chain.default_filters and type(self.rule) is Mean and self.root is None,
             removable_stages=tuple(chain.removable),
         )
 
@@ -368,8 +368,7 @@ class RobustCompressed(CompressedStrategy):
         self._states = states = dict(before)
         chain = self._chain
         facts = self._facts()
-        is_private = round_.private or self._server.plan.private  # the deviation would reveal the mean without its noise
-        if not is_private and not self.sees_dense:
+        if not self._server.plan.private and not self.sees_dense:  # the deviation would reveal the mean without its noise
             facts = replace(facts, deviation=self.history.deviation)
         outcome = chain.run(round_, state, states, facts, self.history.evidence)
         last_stage = next((stage.name for stage in chain.stages if stage.runs_last), None)

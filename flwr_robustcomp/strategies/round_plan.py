@@ -21,10 +21,12 @@ class RoundPlan:
     # From the strategy
     strict: bool = False
     adaptive_step: bool = False  # whether the server's step is Adam's
-    reads_padding: bool = False  # whether the nodes may be offered `wire.padding`
-    believes_sizes: bool = False  # whether the nodes are weighted by the sizes that they report, without a cap
-    uses_root: bool = False  # whether clean examples set the weights
-    takes_root: bool = False  # whether they would, if the user gave some
+    reads_padding: bool = False  # whether the nodes may be offered `wire.padding`; the combiner must agree
+
+    # From the strategy, for the advice in the log
+    uncapped_sizes: bool = False  # whether the cap on reported sizes is lifted
+    root_sets_weights: bool = False  # whether a stage weights the nodes by clean examples; a filter that reads them does not
+    could_use_root: bool = False  # whether such a stage would, if the user gave some
     removable_stages: Collection[str] = ()  # those that the value false removes, without a conflict with other settings
 
     # Differential privacy

@@ -44,8 +44,9 @@ class BitController:
         self.rate = BitRate() if rate is None else rate
         self.downlink: Mapping[str, Arraywise] = self.rate.downlink(packing)
 
-    def begin_round(self, plan: RoundPlan) -> None:
-        """Heed the strategy's settings. Of an earlier training, only the need for two bits remains."""
+    def begin_round(self, plan: RoundPlan, packing: Packing) -> None:
+        """Heed the strategy's settings as they are now. Of an earlier training, only the need for two bits remains."""
+        self._packing = packing
         if plan.number == 1:
             self.rate = BitRate(self.rate.most_folds)
             self.downlink = {}
@@ -64,13 +65,14 @@ class BitController:
         older = list(who_folds(screened, request).values()).count(False)
         mostly_older = 2 * older > len(screened.accepted)
         small_arrays = not can_fold_model(request.layout.shapes)
-        self._raise_bits(plan, replace(signals, mostly_older=mostly_older, small_arrays=small_arrays))
+        signals = replace(signals, mostly_older=mostly_older, small_arrays=small_arrays)
+        self._raise_bits(plan, signals)  # first, because a run that stops folding is not searched for harm
 
         compressor = cast("Arraywise", request.spans[0].compressor)
         folding = Folding(request.layout.shapes, compressor.seed, align(screened, request, compressor))
         statistics = UpdateStatistics.of(plan.number, screened, request, folding, signals.attackers, self.rate.traces)
-        self.rate, effects = self.rate.after_replies(statistics)
-        return Observed(statistics, overshoots=self._raise_bits(plan, effects))
+        self.rate, signals = self.rate.after_replies(statistics, signals)
+        return Observed(statistics, overshoots=self._raise_bits(plan, signals))
 
     def observe_step(self, statistics: UpdateStatistics, step: Step | None) -> None:
         """Choose the next round's bits, for both directions. ``step`` is None if there is no new model to measure."""

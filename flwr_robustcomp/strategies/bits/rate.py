@@ -102,9 +102,10 @@ class BitRate:
     def raised(self, packing: Packing, round_: int, rise: Rise) -> Self:
         """Return the state in which a reason for two bits holds from the next offer on. Log it, unless it held before."""
         if rise.arrays:
-            names = listed([repr(printable(name, 80)) for name in rise.arrays])
-            LOG.warning(_RISE, f" in {names}", rise.why)
-            return replace(self, overshot=(*self.overshot, *rise.arrays))
+            arrays = [name for name in rise.arrays if name not in self.overshot]
+            if arrays:
+                LOG.warning(_RISE, f" in {listed([repr(printable(name, 80)) for name in arrays])}", rise.why)
+            return replace(self, overshot=(*self.overshot, *arrays))
         if rise.rounds:
             last_round = round_ + rise.rounds
             if round_ > self.paused_until:
@@ -115,18 +116,18 @@ class BitRate:
         LOG.warning(_RISE, "", rise.why)
         return type(self)(most_folds=1)
 
-    def after_replies(self, statistics: UpdateStatistics) -> tuple[Self, Signals]:
-        """Compare the replies with those before the last step. Also return the harm that folding that step may have done."""
+    def after_replies(self, statistics: UpdateStatistics, signals: Signals) -> tuple[Self, Signals]:
+        """Compare the replies with those before the last step, and add any signs of harm from folding it to the ``signals``."""
         rate = replace(self, norms=statistics.norms, failed=statistics.failed)
         uses_feedback = statistics.phase != self.phase  # such updates have no gain, and grow with their residuals
         folded = [name for name, trace in self.traces.items() if trace.folds > 1]
         if not folded or uses_feedback or statistics.round_ <= self.paused_until:
-            return rate, Signals()
+            return rate, signals
 
         shares = {name: _undone_share(statistics.arrays[name]) for name in folded if name in statistics.arrays}
         averages = {name: (self.undone_shares.get(name, 0.0) + share) / 2 for name, share in shares.items()}
         overshoots = {name: shares[name] for name in shares if averages[name] > _MOST_UNDONE and name not in self.overshot}
-        signals = Signals(overshoots=overshoots, grown=self._count_grown(statistics), attackers=statistics.attackers)
+        signals = replace(signals, overshoots=overshoots, grown=self._count_grown(statistics))
         return replace(rate, undone_shares=averages), signals
 
     def _count_grown(self, statistics: UpdateStatistics) -> int:

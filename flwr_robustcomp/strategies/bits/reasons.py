@@ -38,7 +38,10 @@ class Rise(NamedTuple):
 
 
 def reasons_for_two_bits(packing: Packing, plan: RoundPlan, signals: Signals) -> Iterator[Rise]:
-    """Yield every reason that holds. `BitController` asks whenever it learns more of a round, and applies them in order.
+    """Yield every reason that holds, in the order in which they are applied and logged.
+
+    `BitController` asks several times a round, each time with all that is known so far. A reason that holds already has no
+    further effect.
 
     A node multiplies its folded update by k, which is harmless if training moves the model in few directions. The last two
     reasons guard against the other case.

@@ -71,7 +71,6 @@ class UpdateStatistics:
     round_: int
     layout: Layout
     phase: int
-    attackers: int
     norms: Mapping[int, float]  # by node id, without the noise of folding
     failed: tuple[int, ...]  # the nodes whose training has raised, or whose norm overflows
     arrays: Mapping[str, ArrayStatistics] = field(default_factory=dict)
@@ -100,7 +99,7 @@ class UpdateStatistics:
         array_norms = np.reshape([*map(compressor.array_norms, payloads.values())], (-1, len(layout.shapes)))  # (m, arrays)
         unfolded_norms = np.hypot.reduce(array_norms / np.sqrt(folding.gains), axis=1)
         norms, overflowed = split_failed(dict(zip(payloads, unfolded_norms.tolist(), strict=True)))
-        statistics = cls(round_, layout, folding.subspace.phase, attackers, norms, (*overflowed, *_raised(screened)))
+        statistics = cls(round_, layout, folding.subspace.phase, norms, (*overflowed, *_raised(screened)))
         if len(payloads) <= 2 * attackers:
             return statistics
 
@@ -133,7 +132,7 @@ def _measure_arrays(
     trained = np.array([_trained_entries(compressor.coded(payload)) for payload in payloads])  # (m, arrays)
     node_steps = np.median(array_norms / np.sqrt(trained.clip(min=1)), axis=0) / folding.gains
     mean_norms = np.median(array_norms, axis=0)
-    sampler = _Sampler(compressor, payloads, folding)
+    sampler = _BlockSampler(compressor, payloads, folding)
     arrays = {}
     for number, slot in enumerate(layout.compressed):
         if not can_fold(slot.sides):
@@ -161,7 +160,7 @@ def _trained_entries(update: Coded) -> Doubles:
     return np.add.reduceat(rows.lengths * update.rows, rows.firsts, dtype=float)
 
 
-class _Sampler:
+class _BlockSampler:
     """Decodes a few blocks of each array. It takes those that most nodes send, because most rows of an embedding are idle."""
 
     def __init__(self, compressor: Arraywise, payloads: Sequence[Payload], folding: Folding) -> None:

@@ -122,7 +122,7 @@ class NodeWatch(BaseModel):
         if plan.private:
             remedies = Remedies()
         else:
-            remedies = Remedies(roster, plan.uses_root, plan.takes_root, evidence.strict)
+            remedies = Remedies(roster, plan.root_sets_weights, plan.could_use_root, evidence.strict)
         news = self.findings.update(
             report.round_,
             evidence,
@@ -142,11 +142,11 @@ class NodeWatch(BaseModel):
         if self.unproven and report.step:
             self.unproven = max(0.0, self.unproven - report.step)
         warning = "\n".join(lines) or None
-        sizes_are_settled = plan.believes_sizes or plan.uses_root or "roster" in self.told
+        sizes_are_settled = plan.uncapped_sizes or plan.root_sets_weights or "roster" in self.told
         if remedies.roster is not None and not (news or report.skipped or sizes_are_settled):
             warning = self._size_warning(report, remedies.roster, evidence, remedies)
         minority_warning = None
-        if report.spread is not None and "minority" not in self.told and not plan.uses_root:
+        if report.spread is not None and "minority" not in self.told and not plan.root_sets_weights:
             minority_warning = self._minority_warning(report)
         if minority_warning:
             self.told.add("minority")

@@ -316,7 +316,7 @@ class RunHistory:
     def _add_findings(self, report: RoundReport, screened: Screened) -> RoundReport:
         """Return the report with its findings, warnings and alarm, and begin the next round's evidence."""
         evidence = self.evidence
-        evidence.examine(report, screened, uses_root=self._plan.uses_root)
+        evidence.examine(report, screened, uses_root=self._plan.root_sets_weights)
         self.evidence = Evidence(evidence.peak)
         self.changes.update(report.round_, evidence)
         sizes = report.examples.values()

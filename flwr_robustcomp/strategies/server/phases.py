@@ -24,7 +24,7 @@ from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.combiners import Traits
 from flwr_robustcomp.strategies.server.transport import Transport
 
-__all__ = ["AggregationPlan", "Defended", "Received", "RoundResult", "Skip", "admit", "defend", "finish", "select"]
+__all__ = ["AggregationPlan", "Defended", "Reception", "RoundResult", "Skip", "admit", "defend", "finish", "select"]
 
 
 @dataclass(frozen=True)
@@ -60,11 +60,11 @@ class AggregationPlan:
     learning_rate: float = 1.0
 
 
-class Received(NamedTuple):
+class Reception(NamedTuple):
     """A round's validated replies, fitted to the combiner and in one subspace."""
 
     plan: RoundPlan
-    combiner: Traits
+    traits: Traits  # of the combiner
     request: RoundRequest
     screened: Screened
     trim: int  # how many of the accepted updates may be Byzantine
@@ -102,7 +102,7 @@ class Skip(Exception):
         self.metrics = metrics
 
 
-def admit(received: Received, transport: Transport) -> Round:
+def admit(received: Reception, transport: Transport) -> Round:
     """Return the defence's input, if the replies meet the quorum and may move the model."""
     screened = received.screened
     request = received.request
@@ -141,11 +141,11 @@ def admit(received: Received, transport: Transport) -> Round:
         private=received.plan.adds_noise,
         full_norms=screened.full_norms,
         stand_ins=frozenset(screened.staleness),
-        needs_terms=received.combiner.reads_updates,
+        needs_terms=received.traits.reads_updates,
     )
 
 
-def _norms(received: Received, order: float) -> dict[int, float]:
+def _norms(received: Reception, order: float) -> dict[int, float]:
     """Return the norm of every update. Under differential privacy buffers count too, as they reach the mean as they are."""
     screened = received.screened
     request = received.request
@@ -166,7 +166,7 @@ def _distance(arrays: Mapping[str, Tensor], model: Mapping[str, Tensor]) -> floa
     return math.hypot(*(finite_norm((array.double() - model[name].double()).reshape(-1)) for name, array in arrays.items()))
 
 
-def defend(received: Received, round_: Round, defence: AggregationPlan) -> Defended:
+def defend(received: Reception, round_: Round, defence: AggregationPlan) -> Defended:
     """Let the defence drop, clip and weight the updates, and add what it did to the report."""
     report = received.report
     if defence.aggregate is None:
@@ -207,7 +207,7 @@ def _with_outcome(report: RoundReport, round_: Round, outcome: Outcome, trim: in
     )
 
 
-def select(received: Received, defended: Defended, defence: AggregationPlan) -> AcceptedUpdates:
+def select(received: Reception, defended: Defended, defence: AggregationPlan) -> AcceptedUpdates:
     """Return the combiner's input: the updates that the defence kept, clipped when they are read.
 
     This also chooses the model that the step starts from, its repairs, and any buffers that no stage has set.
@@ -236,11 +236,11 @@ def select(received: Received, defended: Defended, defence: AggregationPlan) -> 
             weights = outcome.weights
         buffers = new_buffers(round_.updates, round_.layout, start, weights)
     repairs = Finish(round_, start, trim, defence.radius)
-    unanimous = defence.rooted and received.combiner.has_rule
+    unanimous = defence.rooted and received.traits.has_rule
     return KeptUpdates(received.screened, request, repairs, sizes, outcome.step_size, outcome, buffers, unanimous)
 
 
-def finish(received: Received, defended: Defended, combined: Combined) -> RoundResult:
+def finish(received: Reception, defended: Defended, combined: Combined) -> RoundResult:
     """Return the round's result, after any corrections that the stages make to the next model."""
     screened = received.screened
     outcome = defended.outcome

@@ -28,7 +28,7 @@ from flwr_robustcomp.strategies.server.combiners import AppStrategy, Combiner, P
 from flwr_robustcomp.strategies.server.phases import (
     AggregationPlan,
     Defended,
-    Received,
+    Reception,
     RoundResult,
     Skip,
     admit,
@@ -84,7 +84,7 @@ class Server:
 
     def configure_train(self, plan: RoundPlan, arrays: ArrayRecord, grid: Grid, sampler: Sampler) -> list[Message]:
         """Begin a round with the strategy's part of its ``plan``, and return the messages, with the model compressed."""
-        self.bits.begin_round(plan)
+        self.bits.begin_round(plan, self.transport.receiver.packing)
         self.transport.check_begun(grid, sampler.strategy, private=self.private)
         messages = self.transport.sample(plan.number, grid, sampler)
         self.plan = self._completed(plan, arrays, grid, messages)
@@ -92,13 +92,13 @@ class Server:
         return self.transport.ask_to_train(self.plan, self.bits, arrays, messages, grid, sampler.options.configrecord_key)
 
     def _completed(self, plan: RoundPlan, arrays: ArrayRecord, grid: Grid, messages: Sequence[Message]) -> RoundPlan:
-        combiner = self.combiner.traits
+        traits = self.combiner.traits
         training = training_on(grid)
         training.enter_round(plan.number, arrays)
         return replace(
             plan,
-            reads_padding=plan.reads_padding and combiner.reads_padding,
-            adds_noise=combiner.adds_noise,
+            reads_padding=plan.reads_padding and traits.reads_padding,
+            adds_noise=traits.adds_noise,
             nodes_clip=any(wire.offer.offered(message.content, "clipping_norm") for message in messages[:1]),
             sampled=self.transport.history.leaves_out_nodes(len(messages)) if messages else None,
             training=training.number,
@@ -143,11 +143,11 @@ class Server:
         self.transport.settle(received.screened)
         return result
 
-    def _receive(self, server_round: int, replies: Iterable[Message], defence: AggregationPlan) -> Received:
+    def _receive(self, server_round: int, replies: Iterable[Message], defence: AggregationPlan) -> Reception:
         """Validate the replies as they come, fit them to the combiner, and show them to the controller of the bits."""
         transport = self.transport
-        combiner = self.combiner.traits
-        self._trims = (defence.trim, *defence.trims, *combiner.trims)
+        traits = self.combiner.traits
+        self._trims = (defence.trim, *defence.trims, *traits.trims)
         screened = transport.receive(replies)
         trim = min(trim_of(defence.trim, screened.voters), _largest_minority(len(screened.accepted)))
         arrays_replaced = self.combiner.prepare(screened, self.plan, trim, defence.step_size)
@@ -157,16 +157,16 @@ class Server:
         transport.outgoing.note_folding(who_folds(screened, request))
         most_expected = max(trim_of(each, screened.voters) for each in self._trims)
         signals = Signals(
-            adaptive_optimiser=combiner.has_adaptive_optimiser,
+            adaptive_optimiser=traits.has_adaptive_optimiser,
             arrays_replaced=arrays_replaced,
             attackers=min(most_expected, _largest_minority(screened.voters)),
         )
         observed = self.bits.observe_replies(self.plan, screened, request, signals)
         if arrays_replaced:  # an earlier update cannot be rebased, as the model that its node received is gone
             transport.suspend_stand_ins("the nodes replace some of the model's arrays")
-        return Received(self.plan, combiner, request, screened, trim, observed, transport.report_traffic(server_round))
+        return Reception(self.plan, traits, request, screened, trim, observed, transport.report_traffic(server_round))
 
-    def _observe_defence(self, received: Received, defended: Defended) -> None:
+    def _observe_defence(self, received: Reception, defended: Defended) -> None:
         """Tell the history how far each node moves the model, so that it can trace a collapse."""
         outcome = defended.outcome
         if outcome is None:
@@ -175,7 +175,7 @@ class Server:
         norms = {**outcome.norms, **received.screened.norms}
         history.evidence.moves = measure_moves(defended.round_, norms, outcome.weights, followed=history.changes.directions)
 
-    def _observe_step(self, received: Received, defended: Defended, model: NextModel | None, learning_rate: float) -> None:
+    def _observe_step(self, received: Reception, defended: Defended, model: NextModel | None, learning_rate: float) -> None:
         """Show the step to the controller of the bits. The app's strategy may return no model, or one of another form."""
         statistics = received.bits.statistics
         if statistics is None:
@@ -185,12 +185,12 @@ class Server:
             outcome = defended.outcome
             has_momentum = outcome is not None and (outcome.has_momentum or bool(outcome.state))
             has_late_replies = self.transport.arrivals.staleness_limit > 0
-            carries_over = received.combiner.has_optimiser or has_momentum or has_late_replies
+            carries_over = received.traits.has_optimiser or has_momentum or has_late_replies
             step = Step(model.arrays, model.step, learning_rate, carries_over)
         self.bits.observe_step(statistics, step)
         self.transport.history.note_savings(Savings.of(statistics))
 
-    def _observe_result(self, received: Received, arrays: ArrayRecord | None) -> None:
+    def _observe_result(self, received: Reception, arrays: ArrayRecord | None) -> None:
         """Let the history compare the running variances, unless noise for privacy would hide them."""
         if not received.screened.accepted or self.plan.private:
             return

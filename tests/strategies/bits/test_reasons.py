@@ -44,6 +44,7 @@ def raised(causes):
     rate = FOLDING
     for rise in reasons_for_two_bits(AUTO, RoundPlan(ROUND, **settings), Signals(**facts)):
         rate = rate.raised(AUTO, ROUND, rise)
+        assert rate.raised(AUTO, ROUND, rise) == rate
     return rate
 
 
@@ -93,3 +94,11 @@ def test_a_strict_subclass_that_builds_its_own_messages_gets_two_bits():
     federation = Federation(regression(), compressor=QUARTER)
     federation.run(START, 2, strategy=Sampling(compressor=Arraywise(0.25), strict=True, fraction_evaluate=0.0))
     assert bits(federation, 2)[0] == pytest.approx(2, rel=0.03)
+
+
+def test_the_bits_follow_a_packing_that_is_set_later():
+    federation = Federation(regression(), compressor=QUARTER)
+    strategy = RobustCompressed(compressor=Arraywise(), fraction_evaluate=0.0)
+    strategy.packing = strategy.receiver.packing = Packing.of(Arraywise(0.25))
+    federation.run(START, 2, strategy=strategy)
+    assert bits(federation, 2)[0] == pytest.approx(0.25, rel=0.03)
