@@ -84,6 +84,8 @@ def spectral(spectral: Any) -> None:
 def replica(replica: Any) -> None:
     if "values" not in (state := vars(replica)):
         state.update(vars(type(replica).of(state["version"], state.pop("arrays"))))
+    compact = _ours("downlink.replica:compact")
+    state["values"] = {name: compact(values, state["dtypes"][name]) for name, values in state["values"].items()}
 
 
 def _packing_of(state: dict[str, Any]) -> Any:

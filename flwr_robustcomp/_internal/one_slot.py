@@ -36,10 +36,19 @@ class OneSlot(Generic[T]):
         ``subjects`` are compared with ``is``, which suits large objects, and are kept alive with the result. If ``make``
         raises, the exception propagates and nothing is cached.
         """
-        if (last := self._last) is not None:
-            old_subjects, old_options, result = last
-            if len(old_subjects) == len(subjects) and old_options == options and all(map(operator.is_, old_subjects, subjects)):
-                return result
+        last = self._last
+        if last is not None and _is_same(last[0], subjects) and last[1] == options:
+            return last[2]
+        del last
+        self.clear()  # the old result may be as large as the new one
         result = make()
         self._last = (subjects, options, result)
         return result
+
+    def clear(self) -> None:
+        """Let go of the result and of its subjects."""
+        self._last = None
+
+
+def _is_same(old: Sequence[object], new: Sequence[object]) -> bool:
+    return len(old) == len(new) and all(map(operator.is_, old, new))

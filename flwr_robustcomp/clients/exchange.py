@@ -170,7 +170,7 @@ class TrainingMod(ABC):
 
     def _exact(self, exchange: Exchange) -> dict[str, Array]:
         wanted = self.reply == "weights" and self.uncompressed
-        return read_exact(exchange.layout, exchange.values, exchange.arrays) if wanted else {}
+        return read_exact(exchange.layout, exchange.values.views, exchange.arrays) if wanted else {}
 
     def exchange(self, message: Message, answer: Message) -> Exchange:
         """Pair a request with its reply, and find the model in each; `ConfigurationError` if it is missing or ambiguous."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -12,6 +12,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._internal.device import on_cpu
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.clients import initial_arrays
+from flwr_robustcomp.clients.state.folder import release_pages
 from flwr_robustcomp.downlink.config import Form
 from flwr_robustcomp.downlink.records import (
     HEADER,
@@ -19,10 +20,12 @@ from flwr_robustcomp.downlink.records import (
     NOTHING,
     RESEND,
     UNPACKED,
+    Acknowledgement,
     Header,
     Held,
     Kept,
     Resend,
+    arrays_after,
     arrays_digest,
     has_downlink,
     model_record,
@@ -34,7 +37,7 @@ from flwr_robustcomp.downlink.records import (
     references_in,
     snapshot_record,
 )
-from flwr_robustcomp.downlink.replica import Replica
+from flwr_robustcomp.downlink.replica import Replica, is_fast
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.flower import LOG, private_copy
 from flwr_robustcomp.protocol import bundling
@@ -130,6 +133,7 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
         content = _resolved(message.content, context) if refers else message.content  # may call the app's function
         with on_cpu():
             received = receive(content, context.state)
+        del content  # the arrays that were found take as much memory as the model
     except initial_arrays.Lacking as error:
         return _ask_again(message, _held_version(context.state), error, lacks=error.digests)
     except Unreadable as error:
@@ -143,8 +147,12 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
     answer = _marking_errors(handle, message)
     if not answer.has_error():  # an error reply cannot report a new version, so the node keeps the old one
         context.state.update(received.kept)
-        answer.content[HELD] = received.held.record()
+        answer.content[HELD] = _acknowledgement(received.held).record()
     return answer
+
+
+def _acknowledgement(held: Held) -> Acknowledgement:
+    return Acknowledgement(version=held.version, digest=held.digest, format=3 if is_fast(held.digest) else None)
 
 
 def _resolved(content: RecordDict, context: Context) -> RecordDict:
@@ -187,7 +195,7 @@ def _read_kept(content: RecordDict) -> Received | None:
     try:
         header = Header.model_validate_json(str(wire.offer.offered(content, wire.offer.KEEP)))
         arrays = content.array_records[header.key]
-        received = _decode_once(header, lambda: _verify(read_model(arrays, header.version), header))
+        received = _decode_once(header, lambda: _verify([read_model(arrays, header.version)], header))
     except (KeyError, ValueError) as error:
         LOG.debug("The model is not kept as a replica: %s", error)
         return None
@@ -197,12 +205,7 @@ def _read_kept(content: RecordDict) -> Received | None:
 def _read_quantised(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
     if not header.version:
         return Received(header.key, _unpacked(arrays), held, {})  # keep the old replica: a later message may build on it
-
-    def make() -> _Version:
-        replica = read_change(arrays, Replica.empty())
-        return _verify(replace(replica, version=header.version), header)
-
-    return _decode_once(header, make)
+    return _decode_once(header, lambda: _verify(arrays_after([arrays], Replica.empty()), header))
 
 
 def _unpacked(arrays: ArrayRecord) -> ArrayRecord:
@@ -220,20 +223,19 @@ def _read_replica(header: Header, arrays: ArrayRecord, held: Held, state: Record
         if ahead:
             changes = changes[held.version - header.base :]
 
-    def make() -> _Version:
-        if header.base or ahead:
-            replica = _replica_in(state, held)
-        else:
-            replica = Replica.empty()
-        for change in changes:
-            replica = read_change(change, replica)
-        return _verify(replica, header)
+    def decoded() -> Iterator[Replica]:
+        if not (header.base or ahead):
+            yield from arrays_after(changes, Replica.empty())
+            return
+        for one in arrays_after(changes, _replica_in(state, held)):
+            yield one
+            release_pages(state.array_records[ARRAYS])
 
-    return _decode_once(header, make)
+    return _decode_once(header, lambda: _verify(decoded(), header))
 
 
 def _read_snapshot(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
-    return _decode_once(header, lambda: _verify(read_snapshot(arrays, header.version, header.dtypes), header))
+    return _decode_once(header, lambda: _verify([read_snapshot(arrays, header.version, header.dtypes)], header))
 
 
 _READERS = {Form.QUANTISED: _read_quantised, Form.REPLICA: _read_replica, Form.DENSE: _read_snapshot}
@@ -260,18 +262,28 @@ def _decode_once(header: Header, make: Callable[[], _Version]) -> Received:
     return Received(header.key, version.model, held, {ARRAYS: version.arrays, HELD: kept.record()})
 
 
-def _verify(replica: Replica, header: Header) -> _Version:
-    """Verify a decoded model's version and hash against the server's header; return its ArrayRecords, or raise `WireError`."""
-    if header.checksum is None:
-        same = replica.digest == header.digest
-    else:
-        same = replica.checksum == header.checksum
-    if not same or replica.version != header.version:
-        got = Held(version=replica.version, digest=replica.digest)
-        raise WireError(f"the message makes {header.target}, this node got {got}")
-    arrays = shared_record(snapshot_record(replica))
+def _verify(parts: Iterable[Replica], header: Header) -> _Version:
+    """Serialise the ``parts`` of a model as they are decoded; `WireError` unless it has the hash in the server's header."""
+    wire.npy.forget_model()
+    arrays = ArrayRecord()
+    model_dtypes: list[str] = []
+    for part in parts:
+        arrays.update(shared_record(snapshot_record(part)))
+        model_dtypes.extend(part.dtypes.values())
+    replica = read_snapshot(arrays, header.version, model_dtypes)
+    if not _has_hash(replica, header):
+        digest = replica.fast_digest if is_fast(header.digest) else replica.digest
+        raise WireError(f"the message makes {header.target}, this node got {Held(version=replica.version, digest=digest)}")
     dtypes = narrow_dtypes(replica)
     return _Version(arrays, dtypes, model_record(replica) if dtypes else arrays)
+
+
+def _has_hash(replica: Replica, header: Header) -> bool:
+    if is_fast(header.digest):
+        return replica.fast_digest == header.digest
+    if header.checksum is None:
+        return replica.digest == header.digest
+    return replica.checksum == header.checksum
 
 
 def _held_version(state: RecordDict) -> Held:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Self
@@ -10,14 +11,14 @@ import numpy as np
 from flwr.app import Array
 
 from flwr_robustcomp import wire
-from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.clients.exchange import Exchange
 from flwr_robustcomp.clients.update import Reply, replied_array, replied_values, tied_arrays, write_update
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.compressors.coding.values import Values, as_numpy, rounded
+from flwr_robustcomp.compressors.coding.values import Values, narrowed, rounded
 from flwr_robustcomp.packing.buffers import same_values
 from flwr_robustcomp.packing.layout import Slot
 from flwr_robustcomp.packing.padding import Padding, is_weight_matrix, padded_entries, padding_of
+from flwr_robustcomp.packing.precision import as_loaded
 from flwr_robustcomp.packing.spans import Span
 from flwr_robustcomp.packing.spared import is_fragile, is_non_negative, replaced_arrays, spared_arrays
 from flwr_robustcomp.wire import npy
@@ -61,7 +62,7 @@ class Trained:
         layout, model, arrays = exchange.layout, exchange.values, exchange.take()
         for name in exact:
             del arrays[name]  # so its update is zero
-        tied = tied_arrays(layout, model, arrays) if reply == "weights" and not clipped else {}
+        tied = tied_arrays(layout, model.views, arrays) if reply == "weights" and not clipped else {}
         buffers = {
             slot.name: replied_array(arrays[slot.name], slot) if slot.name in arrays else npy.write(model.stored[slot.name])
             for slot in layout.uncompressed
@@ -85,10 +86,16 @@ class Trained:
                 filled = np.where(padded_entries(self.padding[slot.name], slot.sides), *self._values(slot))
                 self.arrays[slot.name] = npy.restored(npy.write(npy.Stored.of(filled, slot.dtype_name)), slot.app_dtype)
 
+    @functools.cached_property
+    def moved(self) -> dict[str, Slot]:
+        """The arrays whose update is not zero, by name."""
+        slots = self.exchange.layout.compressed
+        return {slot.name: slot for slot in slots if slot.name in self.arrays and self._has_moved(slot)}
+
     def spared(self, bits: int = 2) -> set[str]:
         """Return the names of the arrays to send unquantised: small ones, and those that the noise of ``bits`` could ruin."""
         slots = self.exchange.layout.compressed
-        moved = {slot.name: slot for slot in slots if slot.name in self.arrays and self._moved(slot)}
+        moved = self.moved
         shapes = {slot.name: slot.sides for slot in slots}
         spared = spared_arrays(shapes, moved, lambda name: is_fragile(*self._values(moved[name]), bits))
         return spared | replaced_arrays((name, *self._values(slot)) for name, slot in moved.items())
@@ -119,27 +126,32 @@ class Trained:
         for slot in reversed(slots):  # malloc gives memory back from the end of its heap
             if slot.name in self.arrays:
                 x = out[slot.start - slots[0].start : slot.stop - slots[0].start]
-                before, after = self.exchange.values[slot.name], replied_values(self.arrays.pop(slot.name), slot)
+                before, after = self._before_and_after(slot, self.arrays.pop(slot.name))
                 write_update(x, before, after, self.reply)
                 if keep_range and self.reply == "weights" and is_non_negative(after):
-                    _keep_positive(x, before.reshape(-1), after.reshape(-1), slot.dtype_name)
+                    _keep_positive(x, self.exchange.values.views[slot.name].reshape(-1), after.reshape(-1), slot.dtype_name)
 
-    def _moved(self, slot: Slot) -> bool:
+    def _has_moved(self, slot: Slot) -> bool:
         if self.reply == "update":
             return bool(replied_values(self.arrays[slot.name], slot).any())
         return not same_values(*self._values(slot))
 
     def _values(self, slot: Slot) -> tuple[Values, Values]:
         """Return one array's values before and after training; if the app replies with an update, both are those before."""
-        before = self.exchange.values[slot.name]
-        return before, before if self.reply == "update" else replied_values(self.arrays[slot.name], slot)
+        before, after = self._before_and_after(slot, self.arrays[slot.name])
+        return before, before if self.reply == "update" else after
+
+    def _before_and_after(self, slot: Slot, replied: Array) -> tuple[Values, Values]:
+        """Return the values that the app has trained from, and those of its reply."""
+        received = self.exchange.values.views[slot.name]
+        after = replied_values(replied, slot)
+        if self.reply == "update":
+            return received, after
+        return as_loaded(received, after), after
 
 
 def _keep_positive(x: Values, before: Values, after: Values, dtype: str) -> None:
     """Shrink the update x = before - after in place where rounding it to ``dtype`` would make a positive new weight zero."""
     lost = np.flatnonzero((after > 0) & (rounded(x, dtype) >= before))
-    if dtype == "bfloat16":
-        limits = torch.from_numpy(before[lost]).bfloat16()
-        x[lost] = as_numpy(torch.nextafter(limits, limits.new_tensor(-torch.inf)))
-    else:
-        x[lost] = np.nextafter(before[lost], -np.inf)
+    limits = narrowed(before[lost], dtype)
+    x[lost] = np.nextafter(limits, np.full_like(limits, -np.inf))

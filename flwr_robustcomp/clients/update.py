@@ -11,7 +11,7 @@ from flwr.app import Array, ArrayRecord
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.lazy import is_instance, torch
 from flwr_robustcomp.compressors import Compressor, Payload, keeping_zeros, working_dtype
-from flwr_robustcomp.compressors.coding.values import Values, as_numpy, rounded
+from flwr_robustcomp.compressors.coding.values import Values, as_view, narrowed, rounded
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.packing.buffers import same_values, statistics_of
 from flwr_robustcomp.packing.conversion import COMPLEX, INTEGERS, app_shape, to_floats
@@ -103,7 +103,7 @@ def read_update(
     for slot in slots:
         part = x.numpy()[slot.start - first : slot.stop - first]
         if slot.name in arrays:
-            write_update(part, as_numpy(model[slot.name]), replied_values(arrays[slot.name], slot), reply)
+            write_update(part, as_view(model[slot.name]), replied_values(arrays[slot.name], slot), reply)
         else:
             part[...] = 0
     return x
@@ -140,11 +140,11 @@ def replied_values(array: Array, slot: Slot) -> Values:
 
 def _cast(stored: npy.Stored, dtype: str) -> Values:
     """Return an array's values in ``dtype``; `WireError` if that would drop imaginary parts, or change integers' values."""
-    values = stored.values
     if stored.dtype == dtype:
-        return values
+        return stored.view
+    values = stored.values
     if dtype in COMPLEX or not np.iscomplexobj(values):
-        cast = rounded(values, dtype)
+        cast = narrowed(values, dtype)
         if dtype not in INTEGERS or np.array_equal(rounded(cast, stored.dtype), values):
             return cast
     raise WireError(f"dtype must be {dtype}, got {stored.dtype}: give it the same dtype in initial_arrays")

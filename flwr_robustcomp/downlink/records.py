@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Literal, Self
 
 from flwr.app import Array, ArrayRecord, RecordDict
@@ -16,10 +16,9 @@ from pydantic import Field
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.compressors.coding.values import rounded
-from flwr_robustcomp.compressors.payload import DTYPE_NAMES, torch_dtype, working_name
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_name
 from flwr_robustcomp.downlink.config import Form
-from flwr_robustcomp.downlink.replica import Added, Change, Part, Replaced, Replica, plus
+from flwr_robustcomp.downlink.replica import Added, Change, Part, Replaced, Replica, compact, each_array, plus
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.flower.sent_as import SentAs
@@ -33,11 +32,13 @@ __all__ = [
     "NOTHING",
     "RESEND",
     "UNPACKED",
+    "Acknowledgement",
     "Header",
     "Held",
     "Kept",
     "Resend",
     "array_bytes",
+    "arrays_after",
     "arrays_digest",
     "change_record",
     "has_downlink",
@@ -94,6 +95,11 @@ class Held(TypedRecord):
     version: Version = 0
     digest: Digest = ""
 
+    @property
+    def held(self) -> Held:
+        """The version and digest, without the fields of a subclass."""
+        return Held(version=self.version, digest=self.digest)
+
     def __str__(self) -> str:
         return f"version {self.version} ({self.digest})" if self.version else "no version"
 
@@ -110,22 +116,23 @@ class Resend(Held):
     resolved: Literal[True] | None = None  # the message had references, and it found them all
 
 
+class Acknowledgement(Held):
+    """A reply's word on the version that its node now holds."""
+
+    format: Literal[3] | None = None  # of the `Header` that the node can read; said only to a server that makes such digests
+
+
 class Kept(Held):
     """The metadata that a node stores with its copy of the model: version, hash and the model's dtypes."""
 
-    format: Literal[1] = 1
+    format: Literal[1, 2] = 2  # format 1 stores every half type as float32
     dtypes: Names = ()
-
-    @property
-    def held(self) -> Held:
-        """The version and digest, without the dtypes."""
-        return Held(version=self.version, digest=self.digest)
 
 
 class Header(TypedRecord):
     """Describes the model in a server's message: its encoding, and the node's model version before and after decoding."""
 
-    format: Literal[1, 2] = 1
+    format: Literal[1, 2, 3] = 1
     form: Annotated[Form, Field(strict=False)]
     key: str  # of the model's ArrayRecord
     base: Version = 0  # the replica version needed for decoding; 0 for none
@@ -133,7 +140,7 @@ class Header(TypedRecord):
     version: Version = 0  # the version after decoding; 0 if the node keeps no replica
     digest: Digest = ""
     dtypes: Names = ()  # for a dense replica: see `narrow_dtypes`
-    checksum: int | None = None  # in format 2, the node verifies this instead of the digest
+    checksum: int | None = None  # only in format 2, for a node that may be unable to verify the digest quickly
 
     @classmethod
     def between(cls, key: str, base: Held, target: Held) -> Self:
@@ -158,7 +165,8 @@ class Header(TypedRecord):
 def change_record(change: Change, version: int | None = None) -> ArrayRecord:
     """Serialise a model diff as one Array per changed array. With a ``version``, their names get the prefix ``<version>:``."""
     prefix = "" if version is None else f"{version}:"
-    return record_of((prefix + name, _array_of(part)) for name, part in change.items())
+    arrays = each_array(lambda name: _array_of(change[name]), change)
+    return record_of((prefix + name, array) for name, array in arrays.items())
 
 
 def _array_of(part: Part) -> Array:
@@ -170,19 +178,18 @@ def _array_of(part: Part) -> Array:
 
 
 def snapshot_record(replica: Replica) -> ArrayRecord:
-    """Serialise the shared model copy as dense Arrays, in the precision in which it is stored (float32 for half types)."""
-    return record_of((name, npy.write(npy.Stored(v, working_name(replica.dtypes[name])))) for name, v in replica.values.items())
+    """Serialise the shared model copy as dense Arrays, in the precision in which it is stored."""
+    return record_of((name, npy.write(npy.Stored.of(v, dtype_name(v.dtype)))) for name, v in replica.values.items())
 
 
 def model_record(replica: Replica) -> ArrayRecord:
     """Serialise the shared model copy as dense Arrays in the model's original dtypes."""
-    values, dtypes = replica.values, replica.dtypes
-    return record_of((n, npy.write(npy.Stored.of(rounded(values[n], dtypes[n]), dtypes[n]))) for n in values)
+    return record_of((name, npy.write(npy.Stored.of(v, replica.dtypes[name]))) for name, v in replica.values.items())
 
 
 def narrow_dtypes(replica: Replica) -> tuple[str, ...]:
     """Return the original dtype of each array if the model copy stores half-precision arrays as float32; else ``()``."""
-    if all(working_name(dtype) == dtype for dtype in replica.dtypes.values()):
+    if all(dtype_name(values.dtype) == replica.dtypes[name] for name, values in replica.values.items()):
         return ()
     return tuple(dtype if dtype in DTYPE_NAMES else "" for dtype in replica.dtypes.values())
 
@@ -259,6 +266,21 @@ def read_change(arrays: Mapping[str, Array], replica: Replica) -> Replica:
     return replica.after({name: part_of(array, name, replica) for name, array in arrays.items()})
 
 
+def arrays_after(changes: Sequence[Mapping[str, Array]], replica: Replica) -> Iterator[Replica]:
+    """Apply untrusted changes as `read_change` does, but yield each array of the result by itself, in the model's order."""
+    names = replica.values.keys() if replica.version or not changes else changes[0].keys()
+    for change in changes:
+        for name in change.keys() - names:
+            raise WireError(f"the replica has no array {name[:64]!r}")
+    for name in names:
+        one = Replica.empty()
+        if replica.version:
+            one = Replica(replica.version, {name: replica.values[name]}, {name: replica.dtypes[name]})
+        for change in changes:
+            one = read_change({name: change[name]} if name in change else {}, one)
+        yield one
+
+
 def part_of(array: Array, name: str, replica: Replica) -> Part:
     """Parse an untrusted Array as a change to array ``name`` of the node's model copy; `WireError` if it is malformed."""
     old = replica.values.get(name)
@@ -268,7 +290,7 @@ def part_of(array: Array, name: str, replica: Replica) -> Part:
         return Replaced(wire.rounded.read(array, old), array.dtype)
     if not wire.is_packed(array):
         stored = npy.read(array, None if old is None else old.shape, replica.dtypes.get(name))
-        return Replaced(stored.values, stored.dtype)
+        return Replaced(stored.view, stored.dtype)
     compressor = wire.compressor_of(array)
     if not compressor.exact_decode or compressor.wants_matrices:
         raise WireError(f"a model is not sent by {compressor.codec!r}")
@@ -303,13 +325,13 @@ def read_snapshot(arrays: Mapping[str, Array], version: int, narrow: Sequence[st
     named = dict(zip(kept, narrow, strict=False))
     dtypes = {name: named[name] if named.get(name) in DTYPE_NAMES else stored.dtype for name, stored in kept.items()}
     for name, stored in kept.items():
-        if working_name(dtypes[name]) != stored.dtype:
+        if stored.dtype not in (dtypes[name], working_name(dtypes[name])):
             raise WireError(f"array {name[:64]!r} of {dtypes[name]} is not kept in {stored.dtype}")
-    return Replica(version, {name: stored.entries for name, stored in kept.items()}, dtypes)
+    return Replica(version, {name: compact(stored.view, dtypes[name]) for name, stored in kept.items()}, dtypes)
 
 
 def read_model(arrays: ArrayRecord, version: int) -> Replica:
     """Return a dense model as this ``version`` of the shared model copy; `ConfigurationError` if an Array cannot be read."""
     model = npy.shared_model(arrays)
     dtypes = {name: stored.dtype for name, stored in model.stored.items()}
-    return Replica(version, {name: model[name].astype(working_name(dtypes[name]), copy=False) for name in model}, dtypes)
+    return Replica(version, model.views, dtypes)

@@ -1,38 +1,81 @@
 """The replica v: the copy of the model that server and nodes update identically, bit for bit.
 
-Arrays are stored in working precision (float32 for half types). Changes are decoded exactly and added elementwise in version
-order, so v does not depend on the processor, BLAS or threads. `Replica.digest` verifies each version.
+An array is stored in the model's dtype. Only the compressors of other downlinks give a half type values that it cannot hold,
+and such an array is stored as float32. Changes are decoded exactly and added elementwise in version order, so v does not depend
+on the processor, BLAS or threads. A digest verifies each version.
 """
 
 from __future__ import annotations
 
 import functools
 import hashlib
+import math
 import zlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
+import xxhash
 
+from flwr_robustcomp import kernels
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors import Arraywise, Compressor, Payload, vector_norm
-from flwr_robustcomp.compressors.coding.values import Values, as_numpy, as_tensor, is_finite, rounded
-from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_dtype, working_name
+from flwr_robustcomp.compressors.coding.values import BAND, Values, as_tensor, as_view, is_finite, narrowed, widened
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.packing.buffers import is_mask, same_values, statistics_of
+from flwr_robustcomp.packing.layout import Shaped
 from flwr_robustcomp.packing.spared import is_fragile, spared_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["Added", "Change", "Part", "Replaced", "Replica", "change_of", "change_to", "lossy_arrays", "packed_sizes", "plus"]
+__all__ = [
+    "Added",
+    "Change",
+    "Part",
+    "Replaced",
+    "Replica",
+    "change_of",
+    "change_to",
+    "compact",
+    "each_array",
+    "is_fast",
+    "lossy_arrays",
+    "packed_sizes",
+    "plus",
+]
+
+T = TypeVar("T")
+
+_FAST = "x"
+"""The first character of a `Replica.fast_digest`, which is no hexadecimal digit."""
+
+
+def is_fast(digest: str) -> bool:
+    """Whether a digest is a `Replica.fast_digest`."""
+    return digest.startswith(_FAST)
+
+
+def each_array(work: Callable[[str], T], arrays: Mapping[str, Shaped]) -> dict[str, T]:
+    """Return ``work(name)`` for each of some arrays. If they are large, several threads share them."""
+    names = list(arrays)
+    entries = sum(math.prod(array.shape) for array in arrays.values())
+    return dict(zip(names, kernels.mapped(lambda i: work(names[i]), range(len(names)), entries), strict=True))
+
+
+def compact(values: Values, dtype: str) -> Values:
+    """Return an array as the replica stores it: in the model's ``dtype``, unless that would change a bit of its values."""
+    narrow = narrowed(values, dtype)
+    if narrow is values or np.array_equal(widened(narrow).view(np.uint32), values.view(np.uint32)):
+        return narrow
+    return values
 
 
 def _kept(tensor: Tensor) -> Values:
-    """Convert a model tensor to a NumPy array of the same dtype, except that half types become float32."""
-    return tensor.detach().cpu().to(torch_dtype(working_name(dtype_name(tensor.dtype)))).numpy()
+    return as_view(tensor.detach().cpu())
 
 
 def _is_compressible(tensor: Tensor) -> bool:
@@ -41,11 +84,11 @@ def _is_compressible(tensor: Tensor) -> bool:
 
 def plus(old: Values | None, x: Values, dtype: str) -> Values:
     """Return ``old + x`` (``x`` if ``old`` is None), rounded to the model's precision ``dtype``. May overwrite ``x``."""
-    x = rounded(x, dtype).astype(x.dtype, copy=False)
+    x = narrowed(x, dtype)
     if old is not None:
         with np.errstate(over="ignore", invalid="ignore"):
-            x += old
-    return rounded(x, dtype).astype(x.dtype, copy=False)
+            np.add(x, old, out=x, dtype=working_name(dtype), casting="unsafe")
+    return x
 
 
 @dataclass(frozen=True)
@@ -66,12 +109,12 @@ class Added:
         return dtype_name(self.payload.dtype)
 
     def onto(self, old: Values | None) -> Values:
-        """Return ``old`` (None for zeros) plus the decompressed difference; float32 if the model uses a half type."""
-        x = as_numpy(self.compressor.decompress(self.payload))
-        if isinstance(self.compressor, Arraywise):
+        """Return ``old`` (None for zeros) plus the decompressed difference."""
+        x = as_view(self.compressor.decompress(self.payload))
+        if isinstance(self.compressor, Arraywise) or old is None:
             return plus(old, x, self.dtype)
         with np.errstate(over="ignore", invalid="ignore"):
-            return x if old is None else np.asarray(old + x)
+            return compact(np.asarray(widened(old) + widened(x)), self.dtype)
 
 
 @dataclass(frozen=True)
@@ -93,8 +136,8 @@ class Replaced:
         return self.values.shape
 
     def onto(self, old: Values | None) -> Values:
-        """Return the array's new values, with half types widened to float32; its ``old`` values are ignored."""
-        return self.values.astype(working_name(self.dtype), copy=False)
+        """Return the array's new values; its ``old`` values are ignored."""
+        return compact(self.values, self.dtype)
 
 
 Part = Added | Replaced
@@ -109,7 +152,7 @@ class Replica:
     """One immutable version of v, the copy of the model that server and nodes share."""
 
     version: int  # how many changes made it; 0 is the replica without arrays, which a node holds at first
-    values: Mapping[str, Values]  # in the model's order, and in working precision; not to be written to
+    values: Mapping[str, Values]  # in the model's order, and `compact`; not to be written to
     dtypes: Mapping[str, str]  # of the model's arrays
 
     @classmethod
@@ -125,13 +168,23 @@ class Replica:
 
     @functools.cached_property
     def arrays(self) -> Mapping[str, Tensor]:
-        """The arrays of this model copy as tensors, by name, in working precision (float32 for half types)."""
+        """The `values` as tensors, which share their memory."""
         return {name: as_tensor(values) for name, values in self.values.items()}
+
+    @functools.cached_property
+    def peaks(self) -> Mapping[str, float]:
+        """The largest magnitude in each floating array."""
+        floating = {name: tensor for name, tensor in self.arrays.items() if tensor.is_floating_point()}
+        return each_array(lambda name: vector_norm(floating[name], math.inf), floating)
 
     @property
     def size(self) -> int:
-        """The size of this model copy in bytes, as stored (float32 for half types)."""
-        return sum(values.nbytes for values in self.values.values())
+        """The size of this model copy in bytes, with half types as float32."""
+        return sum(values.size * np.dtype(working_name(self.dtypes[name])).itemsize for name, values in self.values.items())
+
+    def widened(self) -> Replica:
+        """Return the same version with half types as float32, which is how every release can read it."""
+        return Replica(self.version, {name: widened(values) for name, values in self.values.items()}, self.dtypes)
 
     def after(self, change: Change) -> Replica:
         """Return the next version of this model copy, with a diff applied; `WireError` if names, shapes or dtypes conflict."""
@@ -142,7 +195,7 @@ class Replica:
             if known is not None and (tuple(known.shape), self.dtypes[name]) != (part.shape, part.dtype):
                 has = f"{tuple(known.shape)[:8]} of {self.dtypes[name]}"
                 raise WireError(f"array {name[:64]!r} must be {has}, got {part.shape[:8]} of {part.dtype}")
-        values = {**self.values, **{name: part.onto(self.values.get(name)) for name, part in change.items()}}
+        values = {**self.values, **each_array(lambda name: change[name].onto(self.values.get(name)), change)}
         return Replica(self.version + 1, values, {**self.dtypes, **{name: part.dtype for name, part in change.items()}})
 
     def model(self) -> dict[str, Tensor]:
@@ -150,8 +203,15 @@ class Replica:
         return {name: tensor.to(torch_dtype(self.dtypes[name])) for name, tensor in self.arrays.items()}
 
     @functools.cached_property
+    def fast_digest(self) -> str:
+        """Hash of version and content, 16 characters. It detects corruption; only the server's word could be forged."""
+        by_array = each_array(lambda name: xxhash.xxh3_64_digest(_bytes_of(self.values[name])), self.values)
+        pieces = [str(self.version).encode(), *(self._label(name) + digest for name, digest in by_array.items())]
+        return _FAST + xxhash.xxh3_64_hexdigest(b"".join(pieces))[1:]
+
+    @functools.cached_property
     def digest(self) -> str:
-        """Hash of version and content, 16 hexadecimal digits."""
+        """The slower hash that every release can verify, 16 hexadecimal digits."""
         digest = hashlib.blake2b(digest_size=8)
         for piece in self._hashed():
             digest.update(piece)
@@ -159,14 +219,23 @@ class Replica:
 
     @functools.cached_property
     def checksum(self) -> int:
-        """CRC-32 of version and content. It is much faster than `digest`, and detects corruption but not forgery."""
+        """CRC-32 of what `digest` covers. A node that reads rounded models, but knows no `fast_digest`, verifies this."""
         return functools.reduce(lambda crc, piece: zlib.crc32(piece, crc), self._hashed(), 0)
 
     def _hashed(self) -> Iterator[bytes | memoryview]:
         yield str(self.version).encode()
         for name, values in self.values.items():
-            yield f"\0{name}\0torch.{self.dtypes[name]}\0{values.shape}\0".encode()  # the prefix is in the format
-            yield memoryview(values.ravel().view(np.uint8))  # type: ignore[arg-type]  # as numpy is typed
+            yield self._label(name)
+            flat = values.ravel()
+            for start in range(0, flat.size, BAND):
+                yield _bytes_of(widened(flat[start : start + BAND]))
+
+    def _label(self, name: str) -> bytes:
+        return f"\0{name}\0torch.{self.dtypes[name]}\0{self.values[name].shape}\0".encode()  # the prefix is in the format
+
+
+def _bytes_of(values: Values) -> memoryview:
+    return memoryview(values.ravel().view(np.uint8))  # type: ignore[arg-type]  # as numpy is typed
 
 
 def change_of(model: Mapping[str, Tensor], replica: Replica, compressors: Mapping[str, Compressor]) -> dict[str, Part]:
@@ -174,12 +243,18 @@ def change_of(model: Mapping[str, Tensor], replica: Replica, compressors: Mappin
 
     Unchanged arrays are omitted. Arrays named in ``compressors`` get a compressed difference, and the others are replaced.
     """
-    parts: dict[str, Part] = {}
-    for name, tensor in model.items():
-        old = replica.arrays.get(name)
-        if old is None or not same_values(old.numpy(), tensor.detach().to(old.dtype).numpy()):
-            parts[name] = (_packed(tensor, old, compressors[name]) if name in compressors else None) or Replaced.by(tensor)
-    return parts
+
+    def part_for(name: str) -> Part | None:
+        tensor = model[name].detach()
+        if name in replica.values and same_values(replica.values[name], _kept(tensor)):
+            return None
+        added = None
+        if name in compressors:
+            added = _packed(tensor, replica.arrays.get(name), peaks.get(name, 0.0), compressors[name])
+        return added or Replaced.by(tensor)
+
+    peaks = replica.peaks if compressors else {}
+    return {name: part for name, part in each_array(part_for, model).items() if part is not None}
 
 
 def change_to(
@@ -217,7 +292,7 @@ def lossy_arrays(
     shapes = {name: tuple(tensor.shape) for name, tensor in model.items() if _is_compressible(tensor)}
 
     def fragile(name: str) -> bool:  # a layer that begins at zero says nothing of the others of its shape
-        before, after = replica.values[name], as_numpy(model[name])
+        before, after = replica.values[name], _kept(model[name])
         return name in decaying or (is_fragile(before, after, bits) and bool(before.any() or after.any()))
 
     exact = spared_arrays(shapes, shapes.keys() - resting, fragile).union(resting, _exact_arrays(model, uncompressed))
@@ -236,15 +311,14 @@ def _exact_arrays(model: Mapping[str, Tensor], uncompressed: Sequence[str]) -> s
     return exact
 
 
-def _packed(tensor: Tensor, old: Tensor | None, compressor: Compressor) -> Added | None:
+def _packed(tensor: Tensor, old: Tensor | None, old_peak: float, compressor: Compressor) -> Added | None:
     """Compress ``tensor - old``; return None if the difference or the updated array would not be finite."""
     dtype = tensor.dtype
-    wide = tensor.detach().to(working_dtype(dtype))
-    x = (wide if old is None else wide - old).to(dtype)
+    x = tensor if old is None else (tensor - old).to(dtype)
     if not is_finite(x.reshape(-1)):
         return None
     added = Added(compressor, compressor.compress(x))
     if isinstance(compressor, Arraywise) and old is not None:  # the payload's norm rules out overflow without decoding
-        if compressor.norm(added.payload) + vector_norm(old, torch.inf) < torch.finfo(dtype).max / 2:
+        if compressor.norm(added.payload) + old_peak < torch.finfo(dtype).max / 2:
             return added
-    return added if np.isfinite(rounded(added.onto(None if old is None else old.numpy()), added.dtype)).all() else None
+    return added if np.isfinite(narrowed(added.onto(None if old is None else as_view(old)), added.dtype)).all() else None

@@ -125,6 +125,8 @@ def same_values(first: npt.NDArray[Any], second: npt.NDArray[Any]) -> bool:
     first, second = first.reshape(-1), second.reshape(-1)
     for start in range(0, first.size, _BLOCK):
         left, right = first[start : start + _BLOCK], second[start : start + _BLOCK]
+        if left.dtype == right.dtype and left.tobytes() == right.tobytes():  # half types compare slowly
+            continue
         if (differ := left != right).any() and (differ & ~(np.isnan(left) & np.isnan(right))).any():
             return False
     return True

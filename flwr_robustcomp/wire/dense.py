@@ -9,7 +9,6 @@ import numpy as np
 from flwr.app import Array, ArrayRecord
 
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.compressors import dtype_name
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor
 from flwr_robustcomp.packing.conversion import app_shape, from_floats
@@ -187,14 +186,10 @@ def for_app(arrays: ArrayRecord, app_dtypes: Mapping[str, str]) -> ArrayRecord:
     return record_of((name, npy.restored(array, app_dtypes.get(name))) for name, array in arrays.items())
 
 
-_MODEL: OneSlot[dict[str, Tensor]] = OneSlot()
-
-
 def shared_tensors(record: ArrayRecord) -> dict[str, Tensor]:
     """Return a model as tensors, converted as by `npy.shared_model`, and cached so that a process decodes it only once.
 
     Never write to the tensors: they are shared between callers and, where possible, with the record's bytes (`view_dense`). The
     cache is keyed by the identity of the immutable ``data`` bytes.
     """
-    model = npy.shared_model(record)
-    return _MODEL.get([model], None, lambda: dict(LazyTensors(model)))
+    return npy.shared_model(record).tensors

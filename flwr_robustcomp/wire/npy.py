@@ -7,9 +7,9 @@ import math
 import re
 import struct
 from collections.abc import Iterator, Mapping
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from io import BytesIO
-from typing import Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -17,16 +17,20 @@ from flwr.app import Array, ArrayRecord
 
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.compressors import dtype_name
-from flwr_robustcomp.compressors.coding.values import Values
+from flwr_robustcomp.compressors.coding.values import Values, as_tensor, narrowed, numpy_dtype, widened
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.packing.conversion import COMPLEX, INTEGERS, app_dtype_of, from_floats, to_floats
 from flwr_robustcomp.wire.packed import IDENTITY, stype_of
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = [
     "NUMPY",
     "DenseModel",
     "Stored",
     "VectorBuffer",
+    "forget_model",
     "last_bytes",
     "read",
     "read_any",
@@ -80,20 +84,22 @@ class Stored(NamedTuple):
         return self.entries.shape
 
     @property
-    def values(self) -> Values:
-        """The array's numbers as a NumPy array; bfloat16, which is stored as int16 bits, is converted to a float32 copy."""
+    def view(self) -> Values:
+        """The array's numbers in their own dtype, without a copy."""
         if self.dtype != "bfloat16":
             return self.entries
-        wide = self.entries.astype(np.int32)
-        wide <<= 16
-        return wide.view(np.float32)
+        return self.entries.view(numpy_dtype(self.dtype))
+
+    @property
+    def values(self) -> Values:
+        """The array's numbers as a NumPy array; bfloat16 is converted to a float32 copy."""
+        return widened(self.view) if self.dtype == "bfloat16" else self.entries
 
     @classmethod
     def of(cls, values: Values, dtype: str) -> Stored:
-        """Wrap values as an array of ``dtype``, which must represent them exactly; bfloat16 is converted to its int16 bits."""
-        if dtype == "bfloat16":  # the upper half of a float32
-            return cls(np.array(values.view(np.int32) >> 16, np.int16), dtype)
-        return cls(values.astype(dtype, copy=False), dtype)
+        """Wrap values as an array of ``dtype``, rounded if they have another."""
+        entries = narrowed(values, dtype)
+        return cls(entries.view(np.int16) if dtype == "bfloat16" else entries, dtype)
 
 
 def read(array: Array, shape: tuple[int, ...] | None = None, dtype: str | None = None) -> Stored:
@@ -164,6 +170,16 @@ class DenseModel(Mapping[str, Values]):
         self.stored = stored
         self.app_dtypes = app_dtypes or {}
 
+    @cached_property
+    def tensors(self) -> dict[str, Tensor]:
+        """The arrays as tensors, of which none is a copy."""
+        return {name: as_tensor(view) for name, view in self.views.items()}
+
+    @cached_property
+    def views(self) -> dict[str, Values]:
+        """The arrays in their own dtypes, of which none is a copy."""
+        return {name: stored.view for name, stored in self.stored.items()}
+
     def __getitem__(self, name: str) -> Values:
         return self.stored[name].values
 
@@ -184,6 +200,11 @@ def shared_model(record: ArrayRecord) -> DenseModel:
     """
     form = [(name, array.dtype, array.shape, array.stype) for name, array in record.items()]
     return _MODEL.get([array.data for array in record.values()], form, lambda: _readable(record))
+
+
+def forget_model() -> None:
+    """Let go of the model that `shared_model` has read last, before its successor takes as much memory."""
+    _MODEL.clear()
 
 
 def _readable(record: ArrayRecord) -> DenseModel:

@@ -17,6 +17,7 @@ from flwr.app import Array
 from flwr_robustcomp._internal.lazy import is_instance, torch
 from flwr_robustcomp.component import find_subclass
 from flwr_robustcomp.compressors import COMPRESSORS, Arraywise, Compressor, Identity, Payload, dtype_name
+from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.construction import constructing
 from flwr_robustcomp.errors import ConfigurationError, WireError
@@ -30,7 +31,7 @@ __all__ = [
     "is_packed",
     "norm_key",
     "pack",
-    "pack_values",
+    "pack_encoded",
     "packed_fields",
     "read_packed",
     "stype_of",
@@ -76,10 +77,10 @@ def packed_fields(payload: Payload, compressor: Compressor) -> tuple[str, tuple[
     return dtype_name(payload.dtype), payload.shape, stype_of(compressor), data
 
 
-def pack_values(x: Floats, dtype: str, compressor: Arraywise) -> Array:
-    """Compress a NumPy vector into a Flower Array without importing torch, to the same bytes as for a tensor of ``dtype``."""
-    scalars, body = compressor.encode_values(x, dtype)
-    return Array(dtype, x.shape, stype_of(compressor), struct.pack(compressor.header, *scalars) + body)
+def pack_encoded(encoded: tuple[Scalars, bytes], compressor: Arraywise, size: int, dtype: str) -> Array:
+    """Write the header scalars and the body of a vector as a Flower Array, without importing torch."""
+    scalars, body = encoded
+    return Array(dtype, (size,), stype_of(compressor), struct.pack(compressor.header, *scalars) + body)
 
 
 def unpack_values(array: Array, compressor: Arraywise, shape: tuple[int, ...], dtype: str) -> Floats:

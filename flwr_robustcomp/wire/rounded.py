@@ -13,8 +13,8 @@ from enum import IntEnum
 import numpy as np
 from flwr.app import Array
 
-from flwr_robustcomp.compressors.coding.values import Values, rounded
-from flwr_robustcomp.compressors.payload import DTYPE_NAMES, working_name
+from flwr_robustcomp.compressors.coding.values import Values, narrowed, numpy_dtype
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, working_name
 from flwr_robustcomp.errors import WireError
 
 __all__ = ["STYPE", "Kind", "nearest", "read", "write"]
@@ -38,12 +38,14 @@ def nearest(values: Values) -> Values:
 
     If bfloat16 holds all the float32 values exactly, they keep their eight significant bits.
     """
+    if dtype_name(values.dtype) == "bfloat16":
+        return values
     with np.errstate(over="ignore"):
         bits = values.astype(np.float32).view(np.uint32)
     if bits.astype(np.uint16).any():
         bits += 0x10000
         bits &= 0xFFFE0000
-    return bits.view(np.float32).astype(values.dtype, copy=False)
+    return narrowed(bits.view(np.float32), dtype_name(values.dtype))
 
 
 def write(values: Values, dtype: str, kind: Kind = Kind.VALUES) -> Array:
@@ -58,17 +60,25 @@ def write(values: Values, dtype: str, kind: Kind = Kind.VALUES) -> Array:
             bits = values.view(np.uint32)
             planes = [bits, bits >> 8, bits >> 16 & 1]
         else:
-            bits = nearest(values).astype(np.float32, copy=False).view(np.uint32)
-            planes = [bits >> 23, bits >> 24 & 0x80 | bits >> 16 & 0x7F]  # the exponent, then the sign and the mantissa
+            low, high = _upper_bytes(nearest(values))
+            planes = [high << 1 | low >> 7, high & 0x80 | low & 0x7F]  # the exponent, then the sign and the mantissa
         coder = zlib.compressobj(memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
         for plane in planes:  # each gets its own codes
-            parts += [coder.compress(plane.astype(np.uint8).tobytes()), coder.flush(zlib.Z_BLOCK)]
+            parts += [coder.compress(plane.astype(np.uint8, copy=False).tobytes()), coder.flush(zlib.Z_BLOCK)]
         parts.append(coder.flush())
     return Array(dtype, values.shape, STYPE, b"".join(parts))
 
 
+def _upper_bytes(values: Values) -> tuple[Values, Values]:
+    """Return the third and the fourth byte of each value as a float32, which are all that bfloat16 has."""
+    if dtype_name(values.dtype) != "bfloat16":
+        values = narrowed(values, "float32")
+    entries = values.ravel().view(np.uint8).reshape(values.size, -1)
+    return entries[:, -2].copy(), entries[:, -1].copy()
+
+
 def read(array: Array, old: Values | None = None) -> Values:
-    """Decode an untrusted Array of the rounding downlink codec to at least float32; `WireError` if it is invalid.
+    """Decode an untrusted Array of the rounding downlink codec to its dtype; `WireError` if it is invalid.
 
     ``old`` is the node's current copy of the array, needed if the Array modifies it instead of replacing it. A Huffman code
     needs at least one bit per symbol, so the received size bounds the memory allocated.
@@ -78,13 +88,11 @@ def read(array: Array, old: Values | None = None) -> Values:
     if array.dtype not in DTYPE_NAMES or not 0 < len(shape) <= 32 or not all(type(n) is int and n > 0 for n in shape):
         raise WireError(f"a rounded array must have entries and a floating dtype, got {shape[:8]} of {array.dtype[:32]!r}")
     size = math.prod(shape)
-    working = working_name(array.dtype)
-    if old is not None and (old.shape, old.dtype.name) != (shape, working):
+    if old is not None and (old.shape, working_name(old.dtype.name)) != (shape, working_name(array.dtype)):
         raise WireError(f"a rounded array must be {old.shape[:8]} of {old.dtype}, got {shape[:8]} of {array.dtype}")
     values: Values
     if data[:1] == bytes([Kind.VALUES]):
-        exponent, rest = (plane.astype(np.uint16) for plane in _planes(data, 2, size))
-        values = (((rest & 0x80) << 8 | exponent << 7 | rest & 0x7F).astype(np.uint32) << 16).view(np.float32)
+        values = _joined(_planes(data, 2, size), array.dtype)
     elif old is not None and data == bytes([Kind.ROUND]):
         values = nearest(old)
     elif old is not None and array.dtype == "float32" and data[:1] == bytes([Kind.REST]):
@@ -92,9 +100,20 @@ def read(array: Array, old: Values | None = None) -> Values:
         values = (old.view(np.int32).ravel() + (low | middle << 8) - (negative << 16)).view(np.float32)
     else:
         raise WireError(f"{len(data)} bytes of kind {list(data[:1])} are no rounded array of the shape {shape[:8]}")
-    if not np.isfinite(values).all() or (array.dtype != working and (rounded(values, array.dtype) != values).any()):
+    result = narrowed(values, array.dtype)
+    if not np.isfinite(result).all() or (result is not values and (result != values).any()):
         raise WireError(f"a rounded array must hold finite numbers of {array.dtype}")
-    return values.astype(working, copy=False).reshape(shape)
+    return result.reshape(shape)
+
+
+def _joined(planes: Values, dtype: str) -> Values:
+    """Join the two planes of `Kind.VALUES` to float32, or to bfloat16 for an array of that ``dtype``."""
+    exponent, rest = planes
+    wanted = numpy_dtype(dtype if dtype == "bfloat16" else "float32")
+    entries = np.zeros((exponent.size, wanted.itemsize), np.uint8)
+    entries[:, -2] = exponent << 7 | rest & 0x7F
+    entries[:, -1] = rest & 0x80 | exponent >> 1
+    return entries.reshape(-1).view(wanted)
 
 
 def _planes(data: bytes, count: int, size: int) -> Values:

@@ -87,7 +87,7 @@ def test_a_state_that_does_not_fit_asks_again_and_takes_a_dense_one(state: str, 
     if state == "lost":
         broken.clear()
     elif state == "other format":
-        broken[HELD] = ConfigRecord({**broken.config_records[HELD], "format": 2})
+        broken[HELD] = ConfigRecord({**broken.config_records[HELD], "format": 3})
     elif state == "other dtype":
         broken[ARRAYS] = to_arrays({name: tensor.double() for name, tensor in MODEL.items()})
     else:
@@ -153,7 +153,7 @@ def test_nodes_of_a_process_share_a_version() -> None:
 @pytest.mark.parametrize(
     ("field", "value", "said"),
     [
-        ("format", 3, "format"),
+        ("format", 4, "format"),
         ("form", "sparse", "form"),
         ("key", "weights", "'weights' must be an ArrayRecord"),
         ("base", 5, "builds on version 5"),

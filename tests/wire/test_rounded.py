@@ -43,7 +43,7 @@ def test_the_rest_restores_every_bit_and_bfloat16_loses_none():
     )
     assert read(write(x, "float32", Kind.REST), nearest(x)).tobytes() == x.tobytes()
     halves = (x.view(np.uint32) & 0xFFFF0000).view(np.float32)
-    assert read(write(halves, "bfloat16")).tobytes() == halves.tobytes()
+    assert read(write(halves, "bfloat16")).astype(np.float32).tobytes() == halves.tobytes()
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -25,7 +26,9 @@ from flwr_robustcomp.clients.update import (
     check_names,
 )
 from flwr_robustcomp.compressors import NORM_ORDERS, Arraywise, Choice, Compressor, Payload, vector_norm
-from flwr_robustcomp.compressors.coding.values import rounded
+from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.coding.values import narrowed
+from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower.size_mod import count_packed_arrays
@@ -37,7 +40,7 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.wire import offer
 from flwr_robustcomp.wire.dense import LazyTensors
 from flwr_robustcomp.wire.npy import VectorBuffer
-from flwr_robustcomp.wire.packed import pack_values
+from flwr_robustcomp.wire.packed import pack_encoded
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -361,18 +364,24 @@ def _moves_zeros(compressor: Compressor) -> bool:
 
 
 def _encode_without_torch(trained: Trained, compressor: Arraywise) -> Array:
-    """Compress the update to the same bytes as `CompressionMod.pack`, using NumPy only, because importing torch is slow."""
+    """Compress the update to the same bytes as `CompressionMod.pack`, a few arrays at a time, and without the slow torch."""
     layout = trained.exchange.layout
     spared = trained.spared(compressor.planes)
-    spared_indices = [i for i, slot in enumerate(layout.compressed) if slot.name in spared]
-    compressor = compressor.for_shapes(layout.shapes).sparing(spared_indices)
-    x = np.zeros(layout.dim, working_name(layout.dtype_name))
-    trained.take_update(layout.compressed, x, keep_range=True)
-    try:
-        return pack_values(rounded(x, layout.dtype_name).astype(x.dtype, copy=False), layout.dtype_name, compressor)
-    except ConfigurationError:
-        check_finite_update(layout.compressed, x)
-        raise
+    numbers = {slot.name: number for number, slot in enumerate(layout.compressed)}
+    compressor = compressor.for_shapes(layout.shapes).sparing(numbers[name] for name in spared)
+
+    def read(arrays: range) -> Floats:
+        slots = layout.compressed[arrays.start : arrays.stop]
+        x = np.zeros(slots[-1].stop - slots[0].start, working_name(layout.dtype_name))
+        trained.take_update(slots, x, keep_range=True)
+        if x.dtype.name != layout.dtype_name:
+            x[:] = narrowed(x, layout.dtype_name)
+        if not math.isfinite(array_norm(x, math.inf)):
+            check_finite_update(slots, x)
+        return x
+
+    encoded = compressor.encode_in_groups(read, {numbers[name] for name in trained.moved}, layout.dtype_name)
+    return pack_encoded(encoded, compressor, layout.dim, layout.dtype_name)
 
 
 @dataclass

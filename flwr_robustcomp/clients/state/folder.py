@@ -31,7 +31,7 @@ from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.flower import LOG
 
-__all__ = ["OPEN_FOLDER", "SETTING", "Filed", "hollow", "in_memory", "state_folder", "with_vectors"]
+__all__ = ["OPEN_FOLDER", "SETTING", "Filed", "hollow", "in_memory", "release_pages", "state_folder", "with_vectors"]
 
 _ALIGNED = 64
 """The alignment of each array in a state file, in bytes; NumPy would copy unaligned data."""
@@ -102,9 +102,17 @@ class Filed(TypedRecord):
             record[name] = _with_data(array, cast("bytes", data))  # a memoryview acts as bytes, but lacks their methods
             start += length + _padding(length)
             checksum = zlib.crc32(data, checksum)
+            release_pages(record)
         if checksum != self.checksum:
             raise ValueError(f"{path} has another content than was written")
         return record
+
+
+def release_pages(record: ArrayRecord) -> None:
+    """Give back the memory in which the parts of a record's file were read, if it has one. They can still be read again."""
+    data: object = next((array.data for array in record.values()), None)
+    if isinstance(data, memoryview) and isinstance(data.obj, mmap.mmap):
+        data.obj.madvise(mmap.MADV_DONTNEED)
 
 
 def hollow(record: ArrayRecord) -> ArrayRecord:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import math
 from dataclasses import dataclass
+from itertools import pairwise
 
 import numpy as np
 
@@ -21,6 +22,9 @@ WORD = 64
 
 _PIECE = 64 * MAX_BLOCK
 """Number of coordinates processed at a time: 1 MiB in float32."""
+
+_GROUP = 4 * _PIECE
+"""The most coordinates of several arrays that are held densely at a time."""
 
 
 @dataclass(frozen=True)
@@ -107,6 +111,15 @@ class Blocks:
         for piece in self.pieces:
             pieces[piece.array].append(piece)
         return pieces
+
+    @functools.cached_property
+    def groups(self) -> list[range]:
+        """The indices of consecutive arrays that are processed together: small ones, or a large one by itself."""
+        firsts = [0]
+        for array, stop in enumerate(self.edges[1:].tolist()):
+            if array > firsts[-1] and stop - self.edges[firsts[-1]] > _GROUP:
+                firsts.append(array)
+        return [range(first, stop) for first, stop in pairwise([*firsts, self.edges.size - 1])]
 
     def touched_by(self, rows: Mask | None) -> tuple[Mask, Mask]:
         """Return two masks: which arrays, and which rotation blocks, overlap the model rows marked in ``rows`` (None: all)."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, ClassVar, Literal, Self, cast
 
@@ -309,14 +309,12 @@ class Arraywise(ShapeAware):
             by_array = (1,) * len(shapes)
         return Subspace(self.folds, self.phase, by_array=by_array)
 
-    def _subspace_for(self, x: Floats) -> Subspace:
-        """Return the round's subspace, with the whole of each large array that x must send exactly."""
-        shapes = self._shapes(x.shape)
+    def _subspace_for(self, shapes: tuple[tuple[int, ...], ...], has_moved: Callable[[int], bool]) -> Subspace:
+        """Return the round's subspace, with the whole of each large array that has moved and must be sent exactly."""
         asked = self._asked(shapes)
         if self.subspace is not None or self.folds == 1:
             return asked
-        arrays = np.split(x.reshape(-1), blocks_of(shapes).edges[1:-1])
-        unfolded = [i for i in Folding(shapes, self.seed, asked).arrays if i in self.exact and arrays[i].any()]
+        unfolded = [i for i in Folding(shapes, self.seed, asked).arrays if i in self.exact and has_moved(i)]
         return asked._replace(unfolded=tuple(unfolded))
 
     def _check_subspace(self, subspace: Subspace, shape: Sequence[int]) -> None:
@@ -340,8 +338,22 @@ class Arraywise(ShapeAware):
 
     def encode_values(self, x: Floats, dtype: str) -> tuple[Scalars, bytes]:
         """Encode a NumPy array in working precision as header scalars and a body. ``dtype`` names the model's dtype."""
-        form = self._form(x.shape, dtype, self._subspace_for(x))
-        return self._serialise(form, x.reshape(-1), self.exact, unbiased=form.folding.arrays if self._has_gain else ())
+        flat = x.reshape(-1)
+        shapes = self._shapes(x.shape)
+        edges = blocks_of(shapes).edges
+        subspace = self._subspace_for(shapes, lambda array: bool(flat[edges[array] : edges[array + 1]].any()))
+        form = self._form(x.shape, dtype, subspace)
+        return self._serialise(form, flat, self.exact, unbiased=form.folding.arrays if self._has_gain else ())
+
+    def encode_in_groups(self, read: Callable[[range], Floats], moved: Container[int], dtype: str) -> tuple[Scalars, bytes]:
+        """Return the bytes of `encode_values` for a model's update that is never whole.
+
+        ``read`` returns some consecutive arrays as one vector, and is called once for each. Those that have not ``moved`` are
+        zero.
+        """
+        form = self._form((_total_size(self.shapes),), dtype, self._subspace_for(self.shapes, moved.__contains__))
+        unbiased = form.folding.arrays if self._has_gain else ()
+        return self._write(form, form.encode_in_groups(read, self.exact, unbiased, least_error=self.least_error))
 
     def _serialise(self, form: Form, x: Floats, exact: Collection[int], unbiased: Collection[int]) -> tuple[Scalars, bytes]:
         return self._write(form, form.encode(form.fold(x, unbiased), exact, least_error=self.least_error))

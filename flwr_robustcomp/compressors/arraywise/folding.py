@@ -172,6 +172,13 @@ class Folding:
         """For each array, its size over its folded size. The squared norm of an unbiased update grows by this factor."""
         return np.asarray(np.diff(blocks_of(self.shapes).edges) / np.diff(blocks_of(self.folded_shapes).edges))
 
+    def of_arrays(self, arrays: range) -> Folding:
+        """Return the folding of some consecutive arrays, as if they were the whole model."""
+        part = slice(arrays.start, arrays.stop)
+        unfolded = tuple(array - arrays.start for array in self.subspace.unfolded if array in arrays)
+        subspace = self.subspace._replace(unfolded=unfolded, by_array=self.subspace.by_array[part])
+        return Folding(self.shapes[part], self.seed, subspace)
+
     def overlaps(self, earlier: Folding) -> npt.NDArray[np.float64]:
         """Return, for each array, the share of its folded coordinates that mean the same as in an earlier folding."""
         kept_signs = 0.0

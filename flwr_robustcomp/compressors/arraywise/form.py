@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, cast
 
 import numpy as np
@@ -122,6 +122,7 @@ class Form:
     bits: int
     seed: int
     round_: int
+    first_block: int = 0  # its index in the whole model, if these arrays are only a part of that
 
     @functools.cached_property
     def blocks(self) -> Blocks:
@@ -139,7 +140,7 @@ class Form:
 
     def rotate(self, x: Floats, piece: Piece) -> Floats:
         """Apply the round's shared Hadamard rotation to x, the slice of an array that ``piece`` describes."""
-        return rotate(x, self.seed, self.round_, first=piece.first_sign)
+        return rotate(x, self.seed, self.round_, first=self.first_block * MAX_BLOCK + piece.first_sign)
 
     def encode(self, x: Floats, exact: Collection[int] = (), *, least_error: bool = False) -> Coded:
         """Quantise a folded vector, except the arrays at the indices ``exact``. Raise ValueError if it is not finite.
@@ -168,6 +169,25 @@ class Form:
         sent = touched_blocks & ~np.isin(blocks.arrays, list(exact_bodies))
         norms, planes = self._quantise_blocks(x, sent, least_error=least_error)
         return Coded(blocks, None if rows.all() else rows, tails, exact_bodies, sent, norms, planes)
+
+    def encode_in_groups(
+        self, read: Callable[[range], Floats], exact: Collection[int], unbiased: Collection[int], *, least_error: bool
+    ) -> Coded:
+        """Like `fold` and `encode`, for a vector that is never whole. ``read`` returns some consecutive arrays of it.
+
+        The last arrays come first. A caller that frees them then gives memory back, which malloc does from its heap's end.
+        """
+        groups = blocks_of(self.folding.shapes).groups
+        parts = []
+        for arrays in reversed(groups):
+            first_block = int(self.blocks.arrays.searchsorted(arrays.start))
+            form = replace(self, folding=self.folding.of_arrays(arrays), first_block=first_block)
+            folded = form.fold(read(arrays), _within(arrays, unbiased))
+            part = form.encode(folded, _within(arrays, exact), least_error=least_error)
+            own_entries = {arrays.start + array: entries.copy() for array, entries in part.exact.items()}
+            parts.append(replace(part, exact=own_entries))
+            del folded, part
+        return _joined(self.blocks, parts[::-1])
 
     def _quantise_blocks(self, x: Floats, sent: Mask, *, least_error: bool) -> tuple[Floats, Planes]:
         """Rotate and quantise the blocks of x that are ``sent``; return their norms and their bitmaps."""
@@ -265,6 +285,25 @@ class Form:
             return entries.copy()
         with np.errstate(invalid="ignore"):  # a signalling NaN
             return entries.astype(np.float32)
+
+
+def _within(group: range, arrays: Collection[int]) -> list[int]:
+    """Return the indices that some arrays have in a group."""
+    return [array - group.start for array in group if array in arrays]
+
+
+def _joined(blocks: Blocks, parts: Sequence[Coded]) -> Coded:
+    """Join the payloads of consecutive groups of arrays. Their exact arrays already have the indices of the whole."""
+    rows = np.concatenate([np.ones(len(part.blocks.rows), np.bool_) if part.rows is None else part.rows for part in parts])
+    return Coded(
+        blocks,
+        None if rows.all() else rows,
+        np.concatenate([part.tails for part in parts]),
+        {array: entries for part in parts for array, entries in part.exact.items()},
+        np.concatenate([part.sent for part in parts]),
+        np.concatenate([part.norms for part in parts]),
+        np.concatenate([part.planes for part in parts], axis=1),
+    )
 
 
 def subspace_size(subspace: Subspace) -> int:

@@ -5,42 +5,62 @@ from __future__ import annotations
 import ctypes
 import math
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.compressors.ops.norms import array_norm
+from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.compressors.payload import dtype_name, working_name
 from flwr_robustcomp.errors import WireError
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 __all__ = [
+    "BAND",
     "Values",
     "as_numpy",
     "as_tensor",
+    "as_view",
     "check_finite",
     "check_scale",
     "is_finite",
+    "narrowed",
+    "numpy_dtype",
     "round_to",
     "rounded",
     "values_from_bytes",
     "values_in_bytes",
     "values_to_bytes",
     "values_view",
+    "widened",
 ]
 
 Values = npt.NDArray[Any]
-"""A NumPy array of any dtype; bfloat16 values are held as float32."""
+"""A NumPy array of any dtype. bfloat16 values are held as float32, or else in the dtype that `numpy_dtype` gives."""
+
+BAND = 1 << 18
+"""So many entries of a large array are worked on at a time, so that the temporaries stay in the cache."""
 
 _SHORT = 4096
 """Up to this length, NumPy checks a vector sooner than a kernel can be called."""
 
 
+def numpy_dtype(name: str) -> np.dtype[Any]:
+    """Return the NumPy dtype of a name. Arithmetic in bfloat16 is slow and coarse, so compute on `widened` values."""
+    if name != "bfloat16":
+        return np.dtype(name)
+    import ml_dtypes  # noqa: PLC0415 - only for such a model
+
+    return cast("np.dtype[Any]", np.dtype(ml_dtypes.bfloat16))
+
+
 def as_tensor(values: Values) -> Tensor:
     """Wrap an array as a tensor without copying. If the array is read-only, the caller must not write to the tensor."""
+    if dtype_name(values.dtype) == "bfloat16":
+        return as_tensor(values.view(np.int16)).view(torch.bfloat16)
     if not values.flags.writeable:  # torch does not know read-only memory, and warns of it
         interface = values.__array_interface__
         writeable = {**interface, "data": (interface["data"][0], False)}
@@ -48,12 +68,34 @@ def as_tensor(values: Values) -> Tensor:
     return torch.from_numpy(values)
 
 
-def rounded(values: Values, dtype: str) -> Values:
-    """Cast values to the named dtype, without a copy if they already have it; bfloat16 is returned as float32."""
+def as_view(tensor: Tensor) -> Values:
+    """Return a CPU tensor's entries as a NumPy array of the same dtype, without a copy."""
+    if tensor.dtype == torch.bfloat16:
+        return tensor.view(torch.int16).numpy().view(numpy_dtype("bfloat16"))
+    return tensor.numpy()
+
+
+def narrowed(values: Values, dtype: str) -> Values:
+    """Cast values to the named dtype, without a copy if they already have it."""
     with np.errstate(over="ignore", invalid="ignore"):
-        if dtype == "bfloat16":
-            return as_numpy(as_tensor(values.astype(np.float32, copy=False)).bfloat16())
-        return values.astype(dtype, copy=False)
+        if dtype == "bfloat16" and dtype_name(values.dtype) != dtype:
+            values = values.astype(np.float32, copy=False)  # as torch rounds a double
+        return values.astype(numpy_dtype(dtype), copy=False)
+
+
+def widened(values: Values) -> Values:
+    """Return half-precision values as float32, and any others as they are."""
+    dtype = dtype_name(values.dtype)
+    if working_name(dtype) == dtype:
+        return values
+    with np.errstate(invalid="ignore"):  # a signalling NaN
+        return values.astype(np.float32)
+
+
+def rounded(values: Values, dtype: str) -> Values:
+    """Like `narrowed`, but bfloat16 is returned as float32."""
+    values = narrowed(values, dtype)
+    return widened(values) if dtype == "bfloat16" else values
 
 
 def as_numpy(flat: Tensor) -> npt.NDArray[np.floating]:
@@ -63,10 +105,9 @@ def as_numpy(flat: Tensor) -> npt.NDArray[np.floating]:
 
 def is_finite(flat: Tensor) -> bool:
     """Whether a vector on the CPU has neither NaN nor infinity."""
-    values = as_numpy(flat)
-    if values.size <= _SHORT:
-        return bool(np.isfinite(values).all())
-    return math.isfinite(array_norm(values, math.inf))
+    if flat.numel() <= _SHORT:
+        return bool(np.isfinite(as_numpy(flat)).all())
+    return math.isfinite(vector_norm(flat, math.inf))
 
 
 def round_to(value: float, dtype: torch.dtype) -> float:

@@ -173,6 +173,8 @@ def vector_norm(x: Tensor, order: float) -> float:
     processor and with any thread count.
     """
     flat = x.detach().reshape(-1)
+    if order == math.inf and flat.element_size() == 2 and flat.numel():  # without a wider copy
+        return float(max(map(abs, flat.aminmax())))
     return array_norm(flat.to(working_dtype(flat.dtype)).cpu().numpy(), order)
 
 

@@ -161,10 +161,11 @@ class Contents:
 
         If that copy exceeds `_MOST_FOR_A_REPLICA` times the model's size, return ``content`` unchanged.
         """
-        self._snapshot = self._snapshot or records.snapshot_record(ring.replica)
-        if array_bytes(self._snapshot) > _MOST_FOR_A_REPLICA * self._dense_size:
+        if ring.replica.size > _MOST_FOR_A_REPLICA * self._dense_size:
             return content
-        header = Header(form=Form.DENSE, key=self.key, dtypes=records.narrow_dtypes(ring.replica), **ring.held.model_dump())
+        replica = ring.replica.widened()
+        self._snapshot = self._snapshot or records.snapshot_record(replica)
+        header = Header(form=Form.DENSE, key=self.key, dtypes=records.narrow_dtypes(replica), **ring.held.model_dump())
         return self._with_model(content, header, self._snapshot, node)
 
     def lose_snapshot(self) -> None:

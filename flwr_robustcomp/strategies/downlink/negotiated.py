@@ -12,20 +12,22 @@ from __future__ import annotations
 import math
 import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import compress
 from typing import Annotated, Any, Literal, cast
 
 import numpy as np
+import xxhash
 from flwr.app import Array, ArrayRecord, RecordDict
 from pydantic import Field
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import Arraywise, vector_norm
+from flwr_robustcomp.compressors import Arraywise, dtype_name, vector_norm
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
-from flwr_robustcomp.compressors.coding.values import Values, as_numpy, as_tensor, values_in_bytes
+from flwr_robustcomp.compressors.coding.values import Values, as_tensor, as_view, values_in_bytes
 from flwr_robustcomp.downlink import Form, cheapest
 from flwr_robustcomp.downlink.records import NOTHING, Header, Names, Version, array_bytes, change_record
-from flwr_robustcomp.downlink.replica import Change, Replaced, Replica, change_of, lossy_arrays
+from flwr_robustcomp.downlink.replica import Change, Replaced, Replica, change_of, each_array, is_fast, lossy_arrays
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing.buffers import same_values
@@ -59,6 +61,8 @@ _CLOSE_TO_WEIGHTS = 1 / 128
 _CLOSE_TO_LAG = 1 / 4
 """It also gets them until the errors of all paused arrays take at most this share of the error that ``lag`` allows."""
 
+_BEYOND_CRC = 1 << 32
+
 _REFERENCES = "robustcomp.downlink.references"
 """Name of the checkpoint record with the references that can stand for Arrays of the kept changes."""
 
@@ -72,7 +76,7 @@ _UNFOLDED = (
 
 
 class _Checksums(TypedRecord):
-    """The default downlink's state: each model array's CRC-32, which arrays may be compressed, and when it last rounded."""
+    """The default downlink's state: a hash of each model array, which arrays may be compressed, and when it last rounded."""
 
     arrays: Annotated[tuple[int, ...], Field(strict=False)] = ()
     lossy: Names = ()
@@ -99,9 +103,11 @@ class NegotiatedRing(Ring):
     compressed diff. Otherwise it has trained before and is *paused*: it gets further diffs until its copy is close, then none.
     """
 
-    folded: Mapping[str, Arraywise] = {}  # see `Outgoing`
+    folded: Mapping[str, Arraywise] = {}  # see `Outgoing.pack`
     _checksums = _NO_CHECKSUMS
     _references: Mapping[str, Array] = {}  # by the label of the Array that each can stand for, ``<version>:<name>``
+    _uncoded: Mapping[str, Replaced] = {}  # the initial arrays, by label, that no node has needed so far
+    _serves_older = False  # whether some node verifies only the slow digest
     _has_unfolded = False  # whether a change has not fitted into the subspace
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -138,18 +144,30 @@ class NegotiatedRing(Ring):
         return version < self._checksums.folded_at
 
     def follow(
-        self, model: Mapping[str, Tensor], step: float | None, whole: int, in_use: Collection[int], *, settled: bool = True
+        self,
+        model: Mapping[str, Tensor],
+        step: float | None,
+        whole: int,
+        in_use: Collection[int],
+        *,
+        settled: bool = True,
+        serves_older: bool = False,
     ) -> None:
         """Move the shared model copy towards ``model`` if that changed, and drop the diffs that no node needs.
 
         ``in_use`` lists the versions that nodes hold. ``step`` is the largest recent step norm, which scales the allowed error.
         ``whole`` bounds the buffer of diffs, in bytes. Rounded frozen arrays become exact only if the federation has
-        ``settled``, because the next newcomer would have them rounded again.
+        ``settled``, because the next newcomer would have them rounded again. If it ``serves_older`` nodes, the coming versions
+        get the digest that every release can verify.
         """
-        checksums = tuple(zlib.crc32(values_in_bytes(tensor.reshape(-1))) for tensor in model.values())
-        if checksums == self._checksums.arrays:
+        self._serves_older = serves_older
+        if 1 not in self._changes:
+            self._uncoded = {}
+        checksums = tuple(each_array(lambda name: _fingerprint(model[name]), model).values())
+        unchanged = map(_is_unchanged, model.values(), checksums, self._checksums.arrays)
+        resting = set(compress(model, unchanged))
+        if len(resting) == len(model):
             return
-        resting = {name for name, now, last in zip(model, checksums, self._checksums.arrays, strict=False) if now == last}
         if self.replica.version:
             before = self.replica
         else:
@@ -167,12 +185,12 @@ class NegotiatedRing(Ring):
         if not usable:
             self.replica = Replica.of(self.replica.version + 1, model)
             self._changes = {}
-            self._digests = {self.replica.version: self.replica.digest}
+            self._digests = {self.replica.version: self._digest_of(self.replica)}
             self._note(gap=0.0)
             return
         kept = []
         if not settled and self.was_rounded:
-            kept = [name for name in frozen if same_values(nearest(as_numpy(model[name])), before.values[name])]
+            kept = [name for name in frozen if same_values(nearest(as_view(model[name])), before.values[name])]
             self._note(frozen_rounded=bool(kept))
         copies = {name: before.arrays[name].to(model[name].dtype) for name in (*kept, *close)}
         self.advance({**model, **copies}, step, whole)
@@ -180,6 +198,10 @@ class NegotiatedRing(Ring):
         self._refer_to_frozen()
         for version in [version for version in self._changes if version < min(usable)]:  # one spare, for unsaved states
             del self._changes[version], self._digests[version - 1]
+
+    def _digest_of(self, replica: Replica) -> str:
+        """Return the fast digest, unless a node is known to be older. An exact downlink never finds that out."""
+        return replica.digest if self._serves_older or self.downlink.exact else replica.fast_digest
 
     def _close_copies(self, paused: Mapping[str, Tensor], step: float | None) -> dict[str, float]:
         """Return the errors, by name, of the ``paused`` arrays whose copies are so close that they need no further diff."""
@@ -216,22 +238,35 @@ class NegotiatedRing(Ring):
         checksums = self._checksums
         decided = {*checksums.lossy, *checksums.frozen, *checksums.decaying}
         large = [name for name, x in model.items() if name not in decided and x.is_floating_point() and x.numel() > SMALL_ARRAY]
-        decaying = [name for name in large if is_decaying(before.values[name], as_numpy(model[name]), self._bits)]
+        decaying = [name for name in large if is_decaying(before.values[name], as_view(model[name]), self._bits)]
         self._note(decaying=(*checksums.decaying, *decaying))
 
     def begin_with_model(self, model: Mapping[str, Tensor]) -> None:
         """Keep the first model as the change from version 0, with references to its large arrays.
 
-        That change holds rounded values, and a reference stands for exact ones. The next change rounds both to the same.
+        That change holds rounded values, and a reference stands for exact ones. The next change rounds both to the same. Until
+        a node or a checkpoint needs an array, the change has its reference, and its values are those that the app holds.
         """
         names = self.roundable()
-        self._changes = {1: self.whole(names, version=1)}
         self._digests = {0: "", **self._digests}
         sizes = {name: values.size for name, values in self.replica.values.items()}
         large = size_beyond(sizes.values(), _SENT_SHARE)
-        self._references = {f"1:{name}": self._reference_to(name) for name in sizes if sizes[name] >= large}
+        referred = {name: values for name, values in self.replica.values.items() if values.size >= large}
+        self._references = {f"1:{name}": array for name, array in each_array(self._reference_to, referred).items()}
+        self._uncoded = {f"1:{name}": part for name, part in self._replacements(names).items()}
+        arrays = {**self._references, **self._code(self._uncoded.keys() - self._references.keys())}
+        self._changes = {1: record_of((f"1:{name}", arrays[f"1:{name}"]) for name in sizes)}
         if names:
             self.round(names, model)
+
+    def _forget(self, bound: int) -> None:
+        super()._forget(bound - sum(_rounded_size(part.values.size) for part in self._uncoded.values()))
+
+    def _code(self, labels: Collection[str]) -> ArrayRecord:
+        """Return the Arrays of those initial arrays among the ``labels`` that are not coded yet, and let go of their values."""
+        parts = {label: part for label, part in self._uncoded.items() if label in labels}
+        self._uncoded = {label: part for label, part in self._uncoded.items() if label not in parts}
+        return change_record(parts)
 
     def _reference_to(self, name: str) -> Array:
         return wire.reference.write(wire.npy.Stored.of(self.replica.values[name], self.replica.dtypes[name]))
@@ -250,9 +285,12 @@ class NegotiatedRing(Ring):
     def referring(self, chain: ArrayRecord, lacks: Collection[str]) -> ArrayRecord:
         """Return changes with references in the place of initial arrays, except for the digests that a node ``lacks``."""
         usable = {label: a for label, a in self._references.items() if label in chain and wire.reference.read(a) not in lacks}
-        if not usable:
+        coded = self._code(chain.keys() - usable.keys())
+        if coded:
+            self._changes[1].update(coded)
+        if not usable and not coded:
             return chain
-        return record_of({**chain, **usable}.items())
+        return record_of({**chain, **coded, **usable}.items())
 
     def _change(self, model: Mapping[str, Tensor], step: float | None) -> tuple[Change, Replica]:
         aim = {**model, **{name: self._aim(name, model[name]) for name in self._checksums.lossy}}
@@ -308,7 +346,7 @@ class NegotiatedRing(Ring):
         """Return only the missing bits for the arrays that a change replaces, and that the nodes hold rounded."""
         rests = {}
         for name, part in change.items():
-            if not (isinstance(part, Replaced) and part.dtype == "float32" and _is_roundable(part.values, part.dtype)):
+            if not (isinstance(part, Replaced) and part.dtype == "float32" and _is_roundable(new, name)):
                 continue
             if nearest(new.values[name]).tobytes() == self.replica.values[name].tobytes():
                 rests[name] = Replaced(new.values[name], part.dtype, Kind.REST)
@@ -318,22 +356,25 @@ class NegotiatedRing(Ring):
     def roundable(self) -> list[str]:
         """Return the names of the arrays to round to about ten bits per weight when a node is sent the whole model."""
         values = self.replica.values
-        dtypes = self.replica.dtypes
         if self.downlink.exact:
             return []
         lossy = self._checksums.lossy + self._checksums.frozen
         large = size_beyond([values[name].size for name in lossy], _EXACT_SHARE)
-        return [name for name in lossy if values[name].size >= large and _is_roundable(values[name], dtypes[name])]
+        return [name for name in lossy if values[name].size >= large and _is_roundable(self.replica, name)]
 
-    def whole(self, names: Collection[str], version: int | None = None) -> ArrayRecord:
+    def whole(self, names: Collection[str]) -> ArrayRecord:
         """Serialise all arrays of the shared model copy: those in ``names`` rounded to about ten bits, the rest exact."""
+        return change_record(self._replacements(names))
+
+    def _replacements(self, rounded: Collection[str]) -> dict[str, Replaced]:
         values = self.replica.values
         dtypes = self.replica.dtypes
-        return change_record({n: Replaced(values[n], dtypes[n], Kind.VALUES if n in names else None) for n in values}, version)
+        return {name: Replaced(values[name], dtypes[name], Kind.VALUES if name in rounded else None) for name in values}
 
     def round(self, names: Collection[str], model: Mapping[str, Tensor]) -> None:
         """Round the named arrays of the nodes' model copy, as a new version, and store that copy's distance to ``model``."""
-        change = {name: Replaced(nearest(self.replica.values[name]), self.replica.dtypes[name], Kind.ROUND) for name in names}
+        values = {name: self.replica.values[name] for name in names}
+        change = each_array(lambda name: Replaced(nearest(values[name]), self.replica.dtypes[name], Kind.ROUND), values)
         replica = self.replica.after(change)
         self._append(change, replica)
         gap = distance({name: model[name] for name in model if name not in self._checksums.frozen}, replica.arrays)
@@ -341,6 +382,8 @@ class NegotiatedRing(Ring):
 
     def state(self) -> RecordDict:
         """Return the shared model copy, its recent diffs and its rounding state as records for a checkpoint."""
+        if 1 in self._changes:
+            self._changes[1].update(self._code(self._uncoded))
         state = RecordDict({**super().state(), _CHECKSUMS: self._checksums.record()})
         if self._references:
             state[_REFERENCES] = record_of(self._references.items())
@@ -352,13 +395,30 @@ class NegotiatedRing(Ring):
         super().restore(RecordDict() if checksums is None else state)
         self._checksums = checksums or _NO_CHECKSUMS
         self._references = {}
+        self._uncoded = {}
         if self.downlink.initial_arrays and _REFERENCES in state:
             self._references = dict(arrays_in(state, _REFERENCES))
 
 
+def _rounded_size(entries: int) -> int:
+    """Estimate the bytes of a rounded array."""
+    return entries * 6 // 5
+
+
+def _fingerprint(tensor: Tensor) -> int:
+    """Return a hash of an array's bytes. It has 63 bits, and lies beyond the CRC-32 that a checkpoint up to format 10 has."""
+    return xxhash.xxh3_64_intdigest(values_in_bytes(tensor.reshape(-1))) >> 1 | _BEYOND_CRC
+
+
+def _is_unchanged(tensor: Tensor, fingerprint: int, last: int) -> bool:
+    if last < _BEYOND_CRC:
+        return zlib.crc32(values_in_bytes(tensor.reshape(-1))) == last
+    return fingerprint == last
+
+
 def _has_noise(tensor: Tensor, copy: Values) -> bool:
     """Whether the nodes' ``copy`` of an array is neither exact nor rounded, as after a compressed diff."""
-    values = as_numpy(tensor)
+    values = as_view(tensor)
     return not (same_values(values, copy) or same_values(nearest(values), copy))
 
 
@@ -367,9 +427,9 @@ def _moved_rows(tensor: Tensor, old: Values) -> Tensor:
 
     A row counts as untrained if rounding it gives the row in ``old``. Such rows, common in embeddings, then cost no traffic.
     """
-    if old.ndim < 2:
+    if old.ndim < 2 or dtype_name(tensor.dtype) == "bfloat16":  # which rounding leaves as it is
         return tensor
-    new = as_numpy(tensor).reshape(len(old), -1)
+    new = as_view(tensor).reshape(len(old), -1)
     old = old.reshape(len(old), -1)
     if not (nearest(new[:, :16]) == old[:, :16]).all(axis=1).any():  # the first columns rule out most arrays
         return tensor
@@ -377,17 +437,18 @@ def _moved_rows(tensor: Tensor, old: Values) -> Tensor:
     return as_tensor(np.where(resting, old, new)).to(tensor.dtype).reshape(tensor.shape)
 
 
-def _is_roundable(values: Values, dtype: str) -> bool:
+def _is_roundable(replica: Replica, name: str) -> bool:
     """Whether an array may be sent rounded; scalars and empty arrays may not.
 
     It must be all zeros, or have a non-integer value and a largest magnitude that is safe from overflow and underflow.
     """
+    values = replica.values[name]
     if values.ndim == 0 or values.size == 0:
         return False
-    largest = max(-float(values.min(initial=0)), float(values.max(initial=0)))
+    largest = replica.peaks[name]
     if largest == 0:
         return True
-    limit = 6e4 if dtype == "float16" else 1e30
+    limit = 6e4 if replica.dtypes[name] == "float16" else 1e30
     if not 1e-30 < largest < limit:
         return False
     return any((part != np.rint(part)).any() for part in (values.flat[:64], values))  # the first entries settle most arrays
@@ -415,7 +476,7 @@ class NegotiatedContents(Contents):
         names = ring.roundable()
         if names:  # the size is an estimate, because most rounds send no whole model
             dense_bytes = array_bytes(ArrayRecord({name: arrays[name] for name in names}))
-            rounded_bytes = sum(model[name].numel() * 6 // 5 for name in names)
+            rounded_bytes = sum(_rounded_size(model[name].numel()) for name in names)
             self._shot = Shot(self._dense_size - dense_bytes + rounded_bytes, lambda: ring.whole(names))
         lacking = [known[id_] for id_ in asked if not known[id_].pause and self._cheapest(known[id_]) is Form.QUANTISED]
         if lacking and ring.age and self._may_round(lacking, len(asked)):
@@ -434,7 +495,8 @@ class NegotiatedContents(Contents):
         if ring.downlink.initial_arrays and ring.chain(NOTHING) is not None:
             in_use.add(1)  # by the nodes that are still to come
             bound += self._dense_size
-        ring.follow(model, step, bound, in_use, settled=self._is_settled(nodes, asked))
+        serves_older = any(node.older for node in nodes.by_id.values())
+        ring.follow(model, step, bound, in_use, settled=self._is_settled(nodes, asked), serves_older=serves_older)
         if begins and ring.downlink.initial_arrays:
             ring.begin_with_model(model)
 
@@ -465,7 +527,8 @@ class NegotiatedContents(Contents):
     def _cheapest(self, node: Node, *, whole: bool = False) -> Form:
         """Return the smallest encoding of the model that a node can decode; ``whole`` rules out diffs to its copy."""
         sizes = self._sizes(node.version)
-        if whole or (node.older and not self.ring.is_plain_since(node.version)):
+        suits_older = self.ring.is_plain_since(node.version) and not is_fast(self.ring.held.digest)
+        if whole or (node.older and not suits_older):
             sizes[Form.REPLICA] = None
         cannot_unfold = not node.folds and self.ring.is_folded_since(node.version)
         if cannot_unfold:
@@ -489,14 +552,21 @@ class NegotiatedContents(Contents):
     def _with_model(self, content: RecordDict, header: Header, arrays: ArrayRecord, node: Node) -> RecordDict:
         """Return ``content`` with the encoded model ``arrays`` and its header.
 
-        A rounded model that equals the other nodes' copy gets that copy's version number, which tells ``node`` to keep it. Once
-        the copy has been rounded, headers also carry its CRC, unless ``node`` runs an older release.
+        A rounded model that equals the other nodes' copy gets that copy's version number, which tells ``node`` to keep it.
         """
         if header.form is Form.QUANTISED and not self.ring.age:
             header = header.model_copy(update=self.ring.held.model_dump())
-        if header.version and self.ring.was_rounded and not node.older:
-            header = header.model_copy(update={"format": 2, "checksum": self.ring.replica.checksum})
-        return super()._with_model(content, header, arrays, node)
+        return super()._with_model(content, self._verifiable(header, node), arrays, node)
+
+    def _verifiable(self, header: Header, node: Node) -> Header:
+        """Return a header in the latest format that a node is known to read. Format 2 adds the replica's CRC."""
+        if not header.version or node.older:
+            return header
+        if is_fast(header.digest) and node.checks_fast:
+            return header.model_copy(update={"format": 3})
+        if is_fast(header.digest) or self.ring.was_rounded:
+            return header.model_copy(update={"format": 2, "checksum": self.ring.replica.checksum})
+        return header
 
     def _dense(self, content: RecordDict, ring: Ring, node: Node) -> RecordDict:
         """Return ``content`` with the shared model copy as ordinary dense arrays, and a note that the node may cache it."""
@@ -505,6 +575,6 @@ class NegotiatedContents(Contents):
             model = wire.shared_tensors(self._snapshot)
             lagging = {name: v for name, v in ring.replica.model().items() if v.data_ptr() != model[name].data_ptr()}
             self._snapshot.update(wire.to_arrays(lagging))
-        header = Header(form=Form.DENSE, key=self.key, **ring.held.model_dump())
+        header = self._verifiable(Header(form=Form.DENSE, key=self.key, **ring.held.model_dump()), node)
         offer = {wire.offer.KEEP: header.model_dump_json(exclude_defaults=True)}
         return wire.offer.with_offer(RecordDict({**content, self.key: self._snapshot}), offer)

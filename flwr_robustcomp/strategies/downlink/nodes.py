@@ -73,6 +73,7 @@ class Node:
     handlers: defaultdict[str, Handler] = field(default_factory=lambda: defaultdict(Handler))  # by the kind of message
     lacks: frozenset[str] = frozenset()  # the digests of the initial arrays that it has asked for
     folds: bool = True  # whether its latest update was folded as offered, so that it can read folded changes
+    checks_fast: bool = False  # whether it has said that it verifies a fast digest, and so needs no checksum beside that
 
     def built_on_replica(self, *, could: bool) -> None:
         """Record whether the node ``could`` apply model diffs. Each further failure suspends its diffs for longer."""

@@ -24,6 +24,7 @@ from flwr_robustcomp.downlink.records import (
     HELD,
     RESEND,
     UNPACKED,
+    Acknowledgement,
     Header,
     Held,
     Resend,
@@ -334,7 +335,7 @@ class Outgoing:
         for id_, form in forms.items():
             sent, node = self._sent[id_], self._nodes.by_id[id_]
             sent.base = self.contents.held(node.version) if form is Form.REPLICA else None
-            encoding = (id(sent.plain), form, sent.base, node.older, node.lacks)
+            encoding = (id(sent.plain), form, sent.base, node.older, node.checks_fast, node.lacks)
             if encoding not in shared:
                 content = self.contents.of(sent.plain, form, node)
                 if node.older and wire.ROUND_RECORD in content:  # it may have been upgraded
@@ -398,6 +399,8 @@ class Outgoing:
             return None
         if node.older and not wire.release.is_older(content):
             node.older = False
+        if RESEND in content:
+            node.checks_fast = False  # it may have gone back to an earlier release
         if RESEND in content and (why := self._read_lacks(Resend.read(content[RESEND]), sent)) is not None:
             return why
         needs_replica = sent.base is not None and sent.base.version > 0
@@ -413,7 +416,10 @@ class Outgoing:
                 return _OLDER % why
             return why
         if HELD in content:
-            node.version = self._known(reported := Held.read(content.pop(HELD)))
+            acknowledgement = Acknowledgement.read(content.pop(HELD))
+            reported = acknowledgement.held
+            node.version = self._known(reported)
+            node.checks_fast = acknowledgement.format is not None
             if self.contents.ring is not None and not self.contents.ring.made(reported) and reported != sent.header.target:
                 LOG.warning(
                     "\t> node %d says that it holds %s, which was never sent: it gets the whole model", sent.node, reported

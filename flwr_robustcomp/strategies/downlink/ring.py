@@ -12,7 +12,8 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from flwr_robustcomp._internal.one_slot import OneSlot
-from flwr_robustcomp.compressors import dtype_name, vector_norm
+from flwr_robustcomp.compressors import dtype_name, vector_norm, working_dtype
+from flwr_robustcomp.compressors.coding.values import BAND
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.downlink.records import (
     NOTHING,
@@ -27,7 +28,7 @@ from flwr_robustcomp.downlink.records import (
     read_snapshot,
     snapshot_record,
 )
-from flwr_robustcomp.downlink.replica import Change, Replica, change_to
+from flwr_robustcomp.downlink.replica import Change, Replica, change_to, each_array
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.strategies.flower.stateful import arrays_in
@@ -100,7 +101,10 @@ class Ring:
     def _append(self, change: Change, replica: Replica) -> None:
         self.replica = replica
         self._changes[replica.version] = change_record(change, replica.version)
-        self._digests[replica.version] = replica.digest
+        self._digests[replica.version] = self._digest_of(replica)
+
+    def _digest_of(self, replica: Replica) -> str:
+        return replica.digest
 
     def fits(self, model: Mapping[str, Tensor]) -> bool:
         """Whether a model has the array names, shapes and dtypes of the shared model copy; always true while that is empty."""
@@ -188,10 +192,14 @@ def _by_version(changes: ArrayRecord, kept: _Known) -> dict[int, ArrayRecord]:
 
 def distance(model: Mapping[str, Tensor], arrays: Mapping[str, Tensor]) -> float:
     """Return the Euclidean distance between a model and its copy ``arrays`` over floating-point arrays, in double precision."""
-    total = 0.0
-    for name, tensor in model.items():
-        if tensor.is_floating_point() and tensor.numel():
-            gap = tensor.detach().to(arrays[name].dtype) - arrays[name]
-            norm = vector_norm(gap, 2)
-            total += 0.0 if math.isnan(norm) else norm**2  # an array with NaN or infinity travels exactly
-    return math.sqrt(total)
+
+    def squared_distance(name: str) -> float:
+        wide = working_dtype(model[name].dtype)
+        weights = model[name].detach().reshape(-1)
+        copy = arrays[name].reshape(-1)
+        bands = [slice(start, start + BAND) for start in range(0, len(weights), BAND)]
+        norms = [vector_norm(weights[band].to(wide) - copy[band], 2) for band in bands]
+        return 0.0 if any(map(math.isnan, norms)) else math.hypot(*norms) ** 2  # an array with NaN or infinity travels exactly
+
+    floating = {name: tensor for name, tensor in model.items() if tensor.is_floating_point() and tensor.numel()}
+    return math.sqrt(sum(each_array(squared_distance, floating).values()))

@@ -33,7 +33,7 @@ def sampled_change(
         if name in lossy:
             places = sampled_places(tensor.numel())[:count]
             with np.errstate(over="ignore", invalid="ignore"):
-                part = tensor.take(as_tensor(places)).double().numpy() - replica[name].take(places)
+                part = tensor.take(as_tensor(places)).double().numpy() - replica[name].take(places).astype(np.float64)
         parts.append(part)
     return np.nan_to_num(np.concatenate(parts), posinf=0, neginf=0)
 
