@@ -241,7 +241,7 @@ def server_step(
     layout, arrays, grid = Layout.of(start), ArrayRecord(start), InProcessGrid(ClientApp(), nodes)
 
     rounds = itertools.count(1)
-    clipped_sums = _counted(PackedArrays, "write_clipped")
+    clipped_sums = _counted(PackedArrays, "clipped")
 
     def answer(node: int, request: Message) -> Message:
         local = update_of((node + round_of(request)) % nodes)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, partial, reduce
+from functools import cached_property, partial
 from itertools import accumulate, compress
 from statistics import median
 from typing import Any, cast
@@ -18,14 +18,16 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp import kernels
+from flwr_robustcomp.compressors.array_sum import ArraySum
 from flwr_robustcomp.compressors.arraywise import Arraywise, queries
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
 from flwr_robustcomp.compressors.arraywise.folding import Folding, Subspace
 from flwr_robustcomp.compressors.arraywise.planes import Doubles
+from flwr_robustcomp.compressors.arraywise.stack import Stack
 from flwr_robustcomp.compressors.arraywise.windows import DecodedWindows, Windows
 from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.coding.masks import Floats, Mask
-from flwr_robustcomp.compressors.coding.values import as_numpy
+from flwr_robustcomp.compressors.coding.values import as_numpy, as_tensor
 from flwr_robustcomp.compressors.identity import Identity
 from flwr_robustcomp.compressors.ops.clipping import ClippedSum
 from flwr_robustcomp.compressors.ops.columns import Reader, decoded_rows, fits_a_block
@@ -141,40 +143,62 @@ class PackedArrays:
             for total, values, weight in zip(_arrays(out.numpy(), self.shapes), decoded, row, strict=True):
                 total += weight * values
 
-    def write_clipped(
-        self, out: Tensor, factors: Doubles, weights: Doubles, spared: Mask, clipping: Clipping, bounds: Floats | None = None
-    ) -> Doubles:
-        """Scale each update's arrays by ``factors`` (m, arrays), clip each coordinate, and write the weighted sum to ``out``.
+    def weighted(self, weights: Doubles, dtype: np.dtype[np.floating]) -> list[ArraySum]:
+        """Return the weighted sum of the payloads, array by array. ``weights`` has shape (m, arrays)."""
+        q = self.compressor
+        counted = np.flatnonzero(weights.any(axis=1)).tolist()
+        if isinstance(q, Arraywise) and counted and q.have_one_form(self.payloads):
+            stack = Stack(q.form(self.payloads[0]), [q.coded(self.payloads[i]) for i in counted])
+            sum_of = partial(queries.folded_sum, stack, weights[counted], queries.touched_rows(stack.vectors), dtype)
+            return [ArraySum(self.folding, array, partial(sum_of, array)) for array in range(len(self.shapes))]
+        total = np.zeros(blocks_of(self.shapes).edges[-1], dtype)
+        self.add(as_tensor(total), weights)
+        whole = Folding(self.shapes, 0, Subspace())
+        return [ArraySum(whole, array, entries.copy) for array, entries in enumerate(_arrays(total, self.shapes))]
 
-        ``spared`` marks updates that are not clipped. ``bounds``, shape (2, d), receives each coordinate's range. Both outputs
-        must start as zeros. Returns shape (2, m, arrays): the fraction of the l1 norm that is left, then the relative l2 error.
+    def clipped(
+        self,
+        factors: Doubles,
+        weights: Doubles,
+        spared: Mask,
+        clipping: Clipping,
+        dtype: np.dtype[np.floating],
+        bounds: Floats | None = None,
+    ) -> tuple[list[ArraySum], Doubles]:
+        """Scale each update's arrays by ``factors`` (m, arrays), clip each coordinate, and return the weighted sum by array.
+
+        ``spared`` marks updates that are not clipped. ``bounds``, zeros of shape (2, d), receives each coordinate's range. The
+        second result has shape (2, m, arrays): the fraction of the l1 norm that is left, then the relative l2 error.
         """
         folding = self.folding
-        if not folding.arrays:
-            return self._write_folded(out.numpy(), factors, weights, spared, clipping, bounds)
-        total = np.zeros(folding.dimension, out.numpy().dtype)
-        folded_bounds = None if bounds is None else np.zeros((2, total.size), total.dtype)
-        losses = self._write_folded(total, factors, weights, spared, clipping, folded_bounds)
-        folding.add_unfolded(out.numpy(), total)
-        if bounds is not None and folded_bounds is not None:  # a negative sign swaps the ends of a range
+        folded_bounds = bounds
+        if bounds is not None and folding.arrays:
+            folded_bounds = np.zeros((2, folding.dimension), dtype)
+        windows = self.windows(factors, dtype, strict=clipping.strict)
+        edges = blocks_of(folding.folded_shapes).edges.tolist()
+
+        def sum_of(array: int, ranges: Floats | None = None) -> tuple[Floats, Doubles]:
+            total = np.zeros(edges[array + 1] - edges[array], dtype)
+            return total, _write_array(total, edges[array], ranges, windows, weights.astype(dtype), spared, clipping, array)
+
+        def again(array: int) -> Floats:
+            return sum_of(array)[0]
+
+        arrays = range(len(self.shapes))
+        totals, losses = zip(
+            *kernels.mapped(partial(sum_of, ranges=folded_bounds), arrays, len(self.payloads) * edges[-1]), strict=True
+        )
+        if bounds is not None and folded_bounds is not None and folding.arrays:  # a negative sign swaps the ends of a range
             low, high = map(folding.unfold, folded_bounds)
             np.minimum(low, high, out=bounds[0])
             np.maximum(low, high, out=bounds[1])
-        return losses
-
-    def _write_folded(
-        self, total: Floats, factors: Doubles, weights: Doubles, spared: Mask, clipping: Clipping, bounds: Floats | None
-    ) -> Doubles:
-        windows = self.windows(factors, total.dtype, strict=clipping.strict)
-        write = partial(_write_array, total, bounds, windows, weights.astype(total.dtype), spared, clipping)
-        return np.array(kernels.mapped(write, range(len(self.shapes)), steps=len(self.payloads) * total.size)).transpose(
-            1, 2, 0
-        )
+        sums = [ArraySum(folding, array, partial(again, array), totals[array]) for array in arrays]
+        return sums, np.array(losses).transpose(1, 2, 0)
 
     def decode(self, out: Floats, index: int, array: int, weight: float = 1.0, *, as_summed: bool = False) -> None:
         """Decode one array of the payload at ``index``, times ``weight``, into ``out``.
 
-        ``as_summed`` leaves its quantisation noise in the rows that any of the payloads changes, as `write_clipped` does.
+        ``as_summed`` leaves its quantisation noise in the rows that any of the payloads changes, as `clipped` does.
         """
         q, payload = self.compressor, self.payloads[index]
         if self._is_coded(payload) and isinstance(q, Arraywise):
@@ -198,9 +222,7 @@ class PackedArrays:
 
     @cached_property
     def _touched(self) -> Mask | None:
-        masks = [cast("Arraywise", self.compressor).coded(payload).rows for payload in self.payloads]
-        partial_masks = [mask for mask in masks if mask is not None]
-        return reduce(np.logical_or, partial_masks) if len(partial_masks) == len(masks) else None
+        return queries.touched_rows([cast("Arraywise", self.compressor).coded(payload) for payload in self.payloads])
 
     def windows(self, factors: Doubles, dtype: np.dtype[np.floating], *, strict: bool = False) -> Windows | DecodedWindows:
         """Return a decoder of all payloads side by side, scaled by ``factors`` (m, arrays). `Clipping` explains ``strict``."""
@@ -219,6 +241,7 @@ class PackedArrays:
 
 def _write_array(
     total: Floats,
+    start: int,
     bounds: Floats | None,
     windows: Windows | DecodedWindows,
     weights: Floats,
@@ -228,8 +251,8 @@ def _write_array(
 ) -> Doubles:
     """Write the coordinate-clipped weighted sum of m updates into ``total``, for the model array at index ``array``.
 
-    The clipping range is widened while it cuts off too much. ``windows`` decodes the updates, ``spared`` marks those exempt
-    from clipping, and ``bounds``, if given, receives each coordinate's range.
+    That array begins at the coordinate ``start``. The clipping range is widened while it cuts off too much. ``windows``
+    decodes the updates, ``spared`` marks those exempt from clipping, and ``bounds``, if given, gets each coordinate's range.
 
     Returns shape (2, m): the fraction of each update's l1 norm that is left, then its relative l2 clipping error.
     """
@@ -244,7 +267,8 @@ def _write_array(
             for read in (sample, windows.of) if clipping.margin >= _SAMPLED_FROM and margin < widest else (windows.of,):
                 summed = ClippedSum(weights, spared, clipping.trim, margin, floor)
                 for window in read(array):
-                    ranges = summed.write(total[window.coordinates], window.values, window.rare)
+                    out = total[window.coordinates.start - start : window.coordinates.stop - start]
+                    ranges = summed.write(out, window.values, window.rare)
                     if bounds is not None:
                         bounds[:, window.coordinates] = ranges
                 if not (enough := clipping.allows(summed.shares(), margin)):

@@ -18,10 +18,11 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_name
 from flwr_robustcomp.downlink.config import Form
-from flwr_robustcomp.downlink.replica import Added, Change, Part, Replaced, Replica, compact, each_array, plus
+from flwr_robustcomp.downlink.replica import Added, Change, Part, Replaced, Replica, compact, plus
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.flower.sent_as import SentAs
+from flwr_robustcomp.packing.threads import each_array
 from flwr_robustcomp.wire import npy
 from flwr_robustcomp.wire.dense import record_of
 from flwr_robustcomp.wire.packed import unpack_values

@@ -11,23 +11,22 @@ import functools
 import hashlib
 import math
 import zlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 import xxhash
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors import Arraywise, Compressor, Payload, vector_norm
 from flwr_robustcomp.compressors.coding.values import BAND, Values, as_tensor, as_view, is_finite, narrowed, widened
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.packing.buffers import is_mask, same_values, statistics_of
-from flwr_robustcomp.packing.layout import Shaped
 from flwr_robustcomp.packing.spared import is_fragile, spared_arrays
+from flwr_robustcomp.packing.threads import each_array
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -41,14 +40,11 @@ __all__ = [
     "change_of",
     "change_to",
     "compact",
-    "each_array",
     "is_fast",
     "lossy_arrays",
     "packed_sizes",
     "plus",
 ]
-
-T = TypeVar("T")
 
 _FAST = "x"
 """The first character of a `Replica.fast_digest`, which is no hexadecimal digit."""
@@ -57,13 +53,6 @@ _FAST = "x"
 def is_fast(digest: str) -> bool:
     """Whether a digest is a `Replica.fast_digest`."""
     return digest.startswith(_FAST)
-
-
-def each_array(work: Callable[[str], T], arrays: Mapping[str, Shaped]) -> dict[str, T]:
-    """Return ``work(name)`` for each of some arrays. If they are large, several threads share them."""
-    names = list(arrays)
-    entries = sum(math.prod(array.shape) for array in arrays.values())
-    return dict(zip(names, kernels.mapped(lambda i: work(names[i]), range(len(names)), entries), strict=True))
 
 
 def compact(values: Values, dtype: str) -> Values:

@@ -32,6 +32,7 @@ from flwr_robustcomp.rules import RULES, Mean, Rule
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.filtering import Weighting, check_served
 from flwr_robustcomp.strategies.core.memory import Memory, checked_memory, memory_in
+from flwr_robustcomp.strategies.core.next_model import SumByArray
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.chain import RunFacts, StageChain
 from flwr_robustcomp.strategies.defence.changes import StageChanges
@@ -363,6 +364,18 @@ class RobustCompressed(CompressedStrategy):
 
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         """Run the defence stages on the updates, aggregate the survivors, and compute the server step."""
+        outcome = self._run_stages(round_, state)
+        if isinstance(outcome.step, SumByArray):
+            return replace(outcome, step=outcome.step.dense())
+        return outcome
+
+    def _defend(self, round_: Round) -> Outcome:
+        """Leave the step as a `SumByArray`, which only the server reads, unless `aggregate` is overridden."""
+        if getattr(self.aggregate, "__func__", None) is not _OWN_AGGREGATE:
+            return super()._defend(round_)
+        return self._run_stages(round_, self.handed())
+
+    def _run_stages(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         before = self._states_before(round_.number)
         self._before_round = (round_.number, before)
         self._states = states = dict(before)
@@ -429,3 +442,6 @@ class RobustCompressed(CompressedStrategy):
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
         """Validate the server optimiser's state from a checkpoint, such as momentum or Adam's moments."""
         self.step.check_state(dict(state), d, dtype)
+
+
+_OWN_AGGREGATE = RobustCompressed.aggregate

@@ -22,7 +22,7 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import CompressedStrategy, Outcome, Round
-from flwr_robustcomp.strategies.core.next_model import PackedSum
+from flwr_robustcomp.strategies.core.next_model import as_dense
 from flwr_robustcomp.testing.promise import Promise, gaussian, hold, hold_all, promise, rng
 from flwr_robustcomp.wire import to_arrays
 
@@ -101,7 +101,7 @@ def _decide(strategy: CompressedStrategy, played: Played) -> tuple[Tensor, Outco
     round_, state = played
     with quiet():
         outcome = strategy.aggregate(round_, {name: vector.clone() for name, vector in state.items()})
-    step = outcome.step.dense() if isinstance(outcome.step, PackedSum) else outcome.step
+    step = as_dense(outcome.step)
     return outcome.step_size * step.double(), outcome
 
 

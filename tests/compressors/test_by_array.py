@@ -14,6 +14,7 @@ from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, array_n
 from flwr_robustcomp.compressors.ops import columns
 from flwr_robustcomp.packing import Packing
 from tests.compressors.samples import ALL, rng
+from tests.support.clipped_sums import write_clipped
 from tests.support.effort import in_turn
 from tests.support.parts.compressors import SAMPLES
 
@@ -94,7 +95,7 @@ def test_norms_sums_and_clipped_sums_are_those_of_the_dense_vectors(compressor, 
         packed.add(out[0], factors)
         np.testing.assert_allclose(out[0], rows.sum(axis=0), atol=tolerance)
 
-        packed.write_clipped(out[1], factors, weights, np.zeros(5, bool), Clipping(1, 1.0, tolerance=1.0))
+        write_clipped(packed, out[1], factors, weights, np.zeros(5, bool), Clipping(1, 1.0, tolerance=1.0))
         low, high = np.sort(rows, axis=0)[[1, -2]]
         common = np.count_nonzero(rows, axis=0) > 2
         if q.name == "qsgd":  # its zeros are values, in the rows that most vectors touch
@@ -119,7 +120,7 @@ def test_clipping_coordinates_keeps_no_dense_vector(reader, writer, monkeypatch)
     packed, out = PackedArrays(q, [payload] * m, (shape,)), torch.zeros(x.numel())
     tracemalloc.start()
     try:
-        packed.write_clipped(out, np.ones((m, 1)), np.ones(m), np.zeros(m, bool), Clipping(1, 1.0))
+        write_clipped(packed, out, np.ones((m, 1)), np.ones(m), np.zeros(m, bool), Clipping(1, 1.0))
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -138,7 +139,7 @@ def test_a_subclass_with_its_own_decoding_is_decoded_once_for_all_margins():
 
     payloads, outs = [L1Sign().compress(update(i)) for i in range(5)], torch.zeros(2, sum(SIZES))
     for q, out in zip((L1Sign(), Halved()), outs, strict=True):
-        PackedArrays(q, payloads, SHAPES).write_clipped(out, np.ones((5, 3)), np.ones(5), np.zeros(5, bool), Clipping(1, 1, 0))
+        write_clipped(PackedArrays(q, payloads, SHAPES), out, np.ones((5, 3)), np.ones(5), np.zeros(5, bool), Clipping(1, 1, 0))
     assert len(calls) == 5 and torch.equal(outs[0], 2 * outs[1])
 
 
@@ -151,7 +152,7 @@ def test_an_attacker_is_not_free_where_honest_entries_are_rounded_to_zero():
         PackedArrays(q, [q.compress(torch.tensor(x).float(), rng()) for x in rows], ((40, 512),)),
         torch.zeros(40, 512),
     )
-    packed.write_clipped(out.view(-1), np.ones((5, 1)), np.ones(5), np.zeros(5, bool), Clipping(1, 1.0))
+    write_clipped(packed, out.view(-1), np.ones((5, 1)), np.ones(5), np.zeros(5, bool), Clipping(1, 1.0))
     assert out[1:, :8].abs().max() < 1e-6 and out[0, :8].min() > 5 and not out[:, 9].any()
 
 
@@ -160,7 +161,7 @@ def test_exact_vectors_are_clipped_alike_in_both_forms():
     outs = torch.zeros(2, 600_009)
     for q, out in zip((Identity(), Arraywise().for_shapes(shapes).sparing([0])), outs, strict=True):
         packed = PackedArrays(q, [q.compress(x) for x in rows], shapes)
-        packed.write_clipped(out, np.ones((7, 2)), np.ones(7), np.zeros(7, bool), Clipping(2, 2.0))
+        write_clipped(packed, out, np.ones((7, 2)), np.ones(7), np.zeros(7, bool), Clipping(2, 2.0))
     assert torch.equal(*outs)
 
 
@@ -183,7 +184,7 @@ def test_blocks_that_stay_packed_are_clipped_to_the_same_bits(bits, m, dtype):
     def clipped(target):
         out, bounds = torch.zeros(size, dtype=dtype), np.zeros((2, size), rows.numpy().dtype)
         with kernels.using(target):
-            shares = packed.write_clipped(out, *given, bounds)
+            shares = write_clipped(packed, out, *given, bounds)
         return out.numpy().tobytes(), bounds.tobytes(), shares.tobytes()
 
     assert len({clipped(target) for target in kernels.available()}) == 1
@@ -200,7 +201,7 @@ def test_blocks_that_the_kernel_clips_in_one_call_give_the_bits_of_numpy(m):
 
     def clipped():
         out = torch.zeros(41 * 2100)
-        shares = packed.write_clipped(out, np.ones((m, 1)), np.ones(m), np.zeros(m, bool), Clipping(m // 5, 1.0))
+        shares = write_clipped(packed, out, np.ones((m, 1)), np.ones(m), np.zeros(m, bool), Clipping(m // 5, 1.0))
         return out.tolist(), np.array(shares).tolist()
 
     with kernels.using(kernels.NUMPY):

@@ -16,6 +16,7 @@ from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays
 from flwr_robustcomp.compressors.implicit_gram import ImplicitGram, rough_dots
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.randomness import integer_gaussians
+from tests.support.clipped_sums import write_clipped
 from tests.support.effort import effort
 
 SHAPES = ((150, 1001), (7,), (1100, 66), (70_001,), (64, 64, 3, 3))
@@ -167,7 +168,7 @@ def test_clipping_folded_coordinates_clips_those_of_the_model(seed):
     payloads = [Q.compress(gaussian([seed, node]) + 2 * gaussian(seed)) for node in range(5)]
     total, bounds = torch.zeros(D), np.zeros((2, D), np.float32)
     clipping = Clipping(1, 1.0, tolerance=1, strict=True)
-    PackedArrays(Q, payloads, SHAPES).write_clipped(total, np.ones((5, 5)), np.ones(5), np.zeros(5, bool), clipping, bounds)
+    write_clipped(PackedArrays(Q, payloads, SHAPES), total, np.ones((5, 5)), np.ones(5), np.zeros(5, bool), clipping, bounds)
     rows = Q.decompress_rows(payloads).sort(dim=0).values
     low, high = rows[1].clamp(max=0), rows[-2].clamp(min=0)
     common = rows.count_nonzero(dim=0) > 2

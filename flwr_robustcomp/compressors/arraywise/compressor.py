@@ -520,6 +520,11 @@ class Arraywise(ShapeAware):
     def _form(self, shape: Sequence[int], dtype: str, subspace: Subspace) -> Form:
         return _form_of(self._shapes(shape), subspace, dtype, self.planes, self.seed, self.round_)
 
+    def have_one_form(self, payloads: Sequence[Payload]) -> bool:
+        """Whether all payloads are in this format, and in one subspace."""
+        groups, drive = self._by_form(payloads)
+        return len(groups) == 1 and not drive
+
     def _by_form(self, payloads: Sequence[Payload]) -> tuple[list[list[int]], list[int]]:
         """Return the indices of the `Arraywise` payloads, grouped by subspace, and those of the fallback `Drive` payloads."""
         groups: dict[Subspace, list[int]] = {}

@@ -26,9 +26,11 @@ __all__ = [
     "decode_array",
     "dots",
     "exact_entries",
+    "folded_sum",
     "gram",
     "gram_of_pieces",
     "quantised_gram",
+    "touched_rows",
 ]
 
 _COLUMNS = 1 << 13
@@ -126,11 +128,7 @@ def accumulate(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubl
 
 def _accumulate_folded(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubles) -> None:
     blocks = form.blocks
-    masks = [vector.rows for vector in vectors if vector.rows is not None]
-    if len(masks) < len(vectors):
-        touched = None
-    else:
-        touched = functools.reduce(np.logical_or, masks)
+    touched = touched_rows(vectors)
     weights = np.broadcast_to(weights.reshape(len(vectors), -1), (len(vectors), blocks.edges.size - 1))
     tails = blocks.tails.gather(out).astype(np.float64)
     for vector, weight in zip(vectors, weights, strict=True):
@@ -139,6 +137,32 @@ def _accumulate_folded(form: Form, out: Floats, vectors: Sequence[Coded], weight
     stack = Stack(form, vectors)
     for piece in blocks.pieces:
         _add_piece(out[piece.coordinates], stack, weights[:, piece.array], piece, touched)
+
+
+def touched_rows(vectors: Sequence[Coded]) -> Mask | None:
+    """Return the mask of the rows that any vector updates; None for all."""
+    masks = [vector.rows for vector in vectors if vector.rows is not None]
+    if len(masks) < len(vectors):
+        return None
+    return functools.reduce(np.logical_or, masks)
+
+
+@np.errstate(over="ignore", invalid="ignore")  # a strategy refuses a step that is not finite
+def folded_sum(stack: Stack, weights: Doubles, touched: Mask | None, dtype: np.dtype[np.floating], array: int) -> Floats:
+    """Return what `accumulate` adds in the array at an index, but folded. ``weights`` has shape (m, arrays)."""
+    blocks = stack.form.blocks
+    out = np.zeros(blocks.edges[array + 1] - blocks.edges[array], dtype)
+    start = 0
+    for piece in blocks.pieces_of[array]:
+        _add_piece(out[start : start + piece.size], stack, weights[:, array], piece, touched)
+        start += piece.size
+    if start < out.size:
+        tail = slice(int(blocks.tails.lengths[:array].sum()), int(blocks.tails.lengths[: array + 1].sum()))
+        total = np.zeros(out.size - start)
+        for vector, weight in zip(stack.vectors, weights[:, array], strict=True):
+            total += weight * vector.tails[tail]
+        out[start:] = total
+    return out
 
 
 def _add_piece(out: Floats, stack: Stack, weights: Doubles, piece: Piece, touched: Mask | None) -> None:

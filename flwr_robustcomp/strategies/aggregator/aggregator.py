@@ -22,7 +22,7 @@ from flwr_robustcomp.strategies.aggregator.arguments import checked_nodes, check
 from flwr_robustcomp.strategies.aggregator.form import Form
 from flwr_robustcomp.strategies.aggregator.screening import Inputs, UpdateReader, common_form, read_inputs
 from flwr_robustcomp.strategies.aggregator.whole_models import WATCHED_ROUNDS, Sample, look_like_models, sample_of
-from flwr_robustcomp.strategies.core.next_model import new_buffers
+from flwr_robustcomp.strategies.core.next_model import as_dense, new_buffers
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence.catch_up import CatchUp
 from flwr_robustcomp.strategies.defence.chain import RunFacts, StageChain
@@ -216,7 +216,7 @@ class Aggregator:
         round_ = self._round(reader, inputs, [ids[node] for node in senders])
         states = dict(self._states)
         outcome = _aggregate(self._chain, round_, states, replace(self._facts, sampled=len(given) < len(ids)))
-        step = outcome.step if isinstance(outcome.step, Tensor) else outcome.step.dense()
+        step = as_dense(outcome.step)
         position = round_.layout.flatten(start) - step
         result = form.write(round_.layout.join(position if whole else step, outcome.buffers or {}), like)
 

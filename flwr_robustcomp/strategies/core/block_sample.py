@@ -12,6 +12,7 @@ from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.strategies.core.next_model import SumByArray
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Round
 
@@ -62,12 +63,15 @@ class BlockSample(NamedTuple):
             start += len(places)
         return columns
 
-    def of_vector(self, layout: Layout, vector: Floats) -> Matrix:
+    def of_vector(self, layout: Layout, vector: Floats | SumByArray) -> Matrix:
         """Return the sample of a vector of shape (d,), in float64."""
-        parts = [
-            vector[layout.compressed[array].start + places].astype(float) * self.scales[array]
-            for array, places in self.places.items()
-        ]
+        parts = []
+        for array, places in self.places.items():
+            if isinstance(vector, SumByArray):
+                entries = vector.arrays[array].at(places) * vector.scale
+            else:
+                entries = vector[layout.compressed[array].start + places]
+            parts.append(entries.astype(float) * self.scales[array])
         return np.concatenate(parts)
 
     def of_sums(self, round_: Round, norms: Matrix, coefficients: Matrix, summed: Collection[int]) -> Matrix:

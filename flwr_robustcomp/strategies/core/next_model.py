@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors import vector_norm
+from flwr_robustcomp.compressors.array_sum import ArraySum
 from flwr_robustcomp.compressors.coding.values import is_finite
 from flwr_robustcomp.packing.buffers import keeps_non_finite
 from flwr_robustcomp.packing.layout import Layout
@@ -21,13 +22,17 @@ from flwr_robustcomp.strategies.replies.common import Update, common_to_most
 
 __all__ = [
     "PackedSum",
+    "StepVector",
+    "SumByArray",
     "agreed_ties",
+    "as_dense",
     "finite_norm",
     "is_finite_model",
     "median_delta",
     "new_buffers",
     "project",
     "stepped",
+    "stepped_array",
     "weighted_mean",
 ]
 
@@ -59,6 +64,32 @@ class PackedSum:
         """Compute the whole sum as a dense vector, shape (d,)."""
         (whole,) = parts_of(self.spans, self.layout.compressed, whole=True)
         return self.part(whole)
+
+
+@dataclass(frozen=True)
+class SumByArray:
+    """``scale`` times a clipped sum of compressed updates, shape (d,), of which each array takes memory only while needed."""
+
+    arrays: Sequence[ArraySum]
+    scale: float = 1.0
+
+    def take(self, number: int) -> Tensor:
+        """Return the compressed array at an index as a new flat vector. Taking it again may cost as much as its sum."""
+        entries = torch.from_numpy(self.arrays[number].take())
+        return entries if self.scale == 1 else entries.mul_(self.scale)
+
+    def dense(self) -> Tensor:
+        """Return the whole sum as a new vector."""
+        return torch.cat([self.take(number) for number in range(len(self.arrays))])
+
+
+StepVector = Tensor | PackedSum | SumByArray
+"""A step of shape (d,). The last two compute it when it is read, and have the method ``dense``."""
+
+
+def as_dense(step: StepVector) -> Tensor:
+    """Return a step as a tensor."""
+    return step if isinstance(step, Tensor) else step.dense()
 
 
 def new_buffers(
@@ -170,10 +201,20 @@ def project(w: Tensor, radius: float | None) -> Tensor:
     return w if norm <= radius else w * (radius / norm)
 
 
+def stepped_array(before: Tensor, step: SumByArray, number: int, step_size: float) -> Tensor:
+    """Return the compressed array at an index of ``model - step_size * step``, as a new tensor."""
+    w = step.take(number).reshape(before.shape)
+    return torch.sub(before.to(w.dtype), w, alpha=step_size, out=w)
+
+
 def stepped(
-    model: Mapping[str, Tensor], layout: Layout, spans: Sequence[Span], step: Tensor | PackedSum, step_size: float
+    model: Mapping[str, Tensor], layout: Layout, spans: Sequence[Span], step: StepVector, step_size: float
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yield the name and value of each compressed array in ``model - step_size * step``. All values reuse one buffer."""
+    """Yield the name and value of each compressed array in ``model - step_size * step``. The values may share one buffer."""
+    if isinstance(step, SumByArray):
+        for number, slot in enumerate(layout.compressed):
+            yield slot.name, stepped_array(model[slot.name], step, number, step_size)
+        return
     parts = parts_of(spans, layout.compressed, whole=False)
     if not isinstance(step, PackedSum):  # no need for a second whole vector
         parts = [Part(0, slot.start, slot.stop, (), (slot,)) for slot in layout.compressed]

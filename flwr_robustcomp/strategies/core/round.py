@@ -25,7 +25,7 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spans import Span, decompress_spans
 from flwr_robustcomp.rules import Rule
 from flwr_robustcomp.strategies.core.budget import Budget
-from flwr_robustcomp.strategies.core.next_model import PackedSum
+from flwr_robustcomp.strategies.core.next_model import PackedSum, StepVector, SumByArray
 from flwr_robustcomp.strategies.core.packed_updates import folding_of
 from flwr_robustcomp.strategies.core.sketch import Runs
 from flwr_robustcomp.strategies.policy import Policy
@@ -331,7 +331,7 @@ class Outcome:
     1
     """
 
-    step: Tensor | PackedSum
+    step: StepVector
     weights: Sequence[float]
     step_size: float = 1.0
     norms: Mapping[int, float] = field(default_factory=dict)
@@ -398,7 +398,7 @@ def check_outcome(outcome: object, round_: Round, rule: str) -> str | None:
     shape = (round_.layout.dim,)
     count = len(outcome.weights)
     m = len(round_)
-    if not isinstance(outcome.step, PackedSum):
+    if not isinstance(outcome.step, PackedSum | SumByArray):
         _check_vector(f"the step of {rule}", outcome.step, shape)
     require(count == m, f"weights of {rule}", count, f"one for each of {m} updates")
     require(not any(weight < 0 for weight in outcome.weights), f"weights of {rule}", list(outcome.weights)[:8], "not negative")

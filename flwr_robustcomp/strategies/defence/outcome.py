@@ -14,7 +14,7 @@ from flwr_robustcomp.filters import Filter, Matrix, spread_seen
 from flwr_robustcomp.rules import Mean, Rule
 from flwr_robustcomp.rules.base import surviving_shares
 from flwr_robustcomp.strategies.core.filtering import distances, longest_left, verdicts
-from flwr_robustcomp.strategies.core.next_model import PackedSum
+from flwr_robustcomp.strategies.core.next_model import StepVector, SumByArray, as_dense
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence.filter_chain import reported_vectors
 from flwr_robustcomp.strategies.defence.notes import ExcusedDrops, LoneArrays
@@ -31,7 +31,7 @@ __all__ = ["Step", "compute_step", "outcome_of", "skipped_round", "with_buffers_
 class Step(NamedTuple):
     """The vector that the server subtracts from the model, and what else its computation gives."""
 
-    vector: Tensor | PackedSum
+    vector: StepVector
     state: StepState  # of the server optimiser
     rule_shares: Matrix  # (k,): the fraction of each of `Survivors.combinations` that the rule kept
     terms: Callable[[], Mapping[int, Tensor]] | None = None
@@ -43,7 +43,7 @@ def compute_step(
     trim: int | float,
     optimiser: ServerStep,
     state: StepState,
-    observe: Callable[[Survivors, Tensor | None], None],
+    observe: Callable[[Survivors, Tensor | SumByArray | None], None],
 ) -> Step:
     """Combine the survivors by ``rule``, and apply the server optimiser. This may scale their cached sum in place.
 
@@ -54,8 +54,9 @@ def compute_step(
     is_mean = type(rule) is Mean
     is_plain = type(optimiser) is Plain and reference is None
     rule_shares = np.ones(len(survivors.combinations))
+    total: Tensor | SumByArray
     if survivors.is_clipped:
-        total = clipped_sum(survivors).total
+        total = clipped_sum(survivors).step if is_plain else clipped_sum(survivors).total
     elif is_mean and is_plain:  # a weighted sum, which can be computed array by array
         observe(survivors, None)
         return Step(round_.packed_sum(survivors.weights.tolist(), optimiser.step_size), state, rule_shares)
@@ -63,16 +64,18 @@ def compute_step(
         total, rule_shares = round_.combine(rule, np.asarray(survivors.combinations), survivors.budget.left(trim))
 
     if reference is not None:
-        total = reference.joined(total)
+        total = reference.joined(as_dense(total))
     observe(survivors, total)
     if is_plain:
         terms = None
         if is_mean:
             terms = functools.partial(clipped_terms, survivors, optimiser.step_size)
-        if optimiser.step_size != 1:
+        if isinstance(total, SumByArray):
+            total = replace(total, scale=optimiser.step_size)
+        elif optimiser.step_size != 1:
             total.mul_(optimiser.step_size)
         return Step(total, state, rule_shares, terms)
-    vector, state = optimiser.apply(total, state, round_.number)
+    vector, state = optimiser.apply(as_dense(total), state, round_.number)
     return Step(vector, state, rule_shares)
 
 

@@ -11,8 +11,10 @@ import torch
 
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, unmasked_norms
 from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
+from flwr_robustcomp.strategies.core.next_model import SumByArray
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.terms import Ranges, Terms
 from flwr_robustcomp.strategies.defence.notes import LoneArrays
@@ -97,13 +99,13 @@ def _sum_scaled_arrays(survivors: Survivors) -> Clipped:
     kept = np.flatnonzero(survivors.weights)
     updates = [round_.updates[i] for i in kept.tolist()]
     coefficients = survivors.weights[kept, None] * survivors.factors[kept]  # (kept, arrays)
-    total = _zero_step(round_)
-    for packed, coordinates, arrays in _packed_spans(round_, updates):
-        packed.add(total[coordinates], coefficients[:, arrays])
+    sums = []
+    for packed, _, arrays in _packed_spans(round_, updates):
+        sums += packed.weighted(coefficients[:, arrays], _dtype(round_))
 
     shares, causes = _losses(survivors, survivors.factors, survivors.array_factors)
     terms = Terms(updates, round_.layout, round_.spans, coefficients)
-    return Clipped(total, shares, 1 - survivors.factors, causes, terms)
+    return Clipped(SumByArray(sums), shares, 1 - survivors.factors, causes, terms)
 
 
 def _sum_clipped_coordinates(survivors: Survivors, clipping: Clipping, *, with_bounds: bool) -> Clipped:
@@ -119,21 +121,20 @@ def _sum_clipped_coordinates(survivors: Survivors, clipping: Clipping, *, with_b
     array_factors = survivors.factors
     scales = length_factors[:, None] * array_factors[kept]  # (kept, arrays)
 
-    total = _zero_step(round_)
+    sums = []
     bounds = None
     if with_bounds:
-        bounds = np.zeros((2, len(total)), total.numpy().dtype)
+        bounds = np.zeros((2, round_.layout.dim), _dtype(round_))
     remaining = np.ones_like(array_factors)  # (m, arrays): the norm after this clipping, over the norm before
     cut_off = np.zeros_like(array_factors)  # the same for the part that it cuts off
     for packed, coordinates, arrays in _packed_spans(round_, updates):
         span_bounds = None if bounds is None else bounds[:, coordinates]
-        remaining[kept, arrays], cut_off[kept, arrays] = packed.write_clipped(
-            total[coordinates], np.ascontiguousarray(scales[:, arrays]), weights / length_factors, spared, clipping, span_bounds
-        )
+        span_scales = np.ascontiguousarray(scales[:, arrays])
+        of_span, losses = packed.clipped(span_scales, weights / length_factors, spared, clipping, _dtype(round_), span_bounds)
+        remaining[kept, arrays], cut_off[kept, arrays] = losses
+        sums += of_span
 
-    shrinkage = survivors.shrinkage(total, clipping.trim)
-    if shrinkage < 1:
-        total.mul_(shrinkage)
+    total, shrinkage = _shrunk(SumByArray(sums), survivors, clipping.trim)
     terms = None
     if bounds is not None:
         terms = Terms.weighted(updates, round_.layout, round_.spans, (shrinkage * weights / length_factors).tolist())
@@ -143,8 +144,19 @@ def _sum_clipped_coordinates(survivors: Survivors, clipping: Clipping, *, with_b
     return Clipped(total, shares, errors, causes, terms)
 
 
-def _zero_step(round_: Round) -> torch.Tensor:
-    return torch.from_numpy(np.zeros(round_.layout.dim, f"f{round_.layout.working_dtype.itemsize}"))
+def _shrunk(summed: SumByArray, survivors: Survivors, trim: int) -> tuple[torch.Tensor | SumByArray, float]:
+    """Apply and return the `Survivors.shrinkage`. Only an override reads the sum, and needs it whole."""
+    if type(survivors).shrinkage is Survivors.shrinkage:
+        return summed, 1.0
+    total = summed.dense()
+    shrinkage = survivors.shrinkage(total, trim)
+    if shrinkage < 1:
+        total.mul_(shrinkage)
+    return total, shrinkage
+
+
+def _dtype(round_: Round) -> np.dtype[np.floating]:
+    return np.dtype(working_name(round_.layout.dtype_name))
 
 
 def _packed_spans(round_: Round, updates: Sequence[Update]) -> Iterator[tuple[PackedArrays, slice, slice]]:
@@ -180,7 +192,7 @@ def _plus_momentum(summed: Clipped, survivors: Survivors) -> Clipped:
     if terms:
         sizes = survivors.updates.sizes[np.flatnonzero(survivors.weights)]
         terms = replace(terms, common=(momentum, sizes / sizes.sum()))
-    return replace(summed, total=summed.total + torch.from_numpy(momentum), terms=terms)
+    return replace(summed, vector=summed.total + torch.from_numpy(momentum), terms=terms)
 
 
 def with_momentum(survivors: Survivors, momentum: Floats) -> Survivors:

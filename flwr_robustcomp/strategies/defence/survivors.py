@@ -22,6 +22,7 @@ from flwr_robustcomp.filters.weights import capped
 from flwr_robustcomp.rules.base import surviving_shares
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.core.filtering import WeightedUpdates
+from flwr_robustcomp.strategies.core.next_model import SumByArray, as_dense
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.terms import Terms
 from flwr_robustcomp.strategies.defence.context import Reference, RunContext
@@ -47,11 +48,21 @@ class Cause:
 class Clipped:
     """The weighted sum of m updates after array and coordinate clipping, with the amount that each update lost."""
 
-    total: Tensor  # (d,)
+    vector: Tensor | SumByArray  # (d,)
     shares: Matrix  # (m,): the fraction of each update's norm that remains
     errors: Matrix  # (m, arrays): the norm of what was cut off, over the array's
     causes: dict[int, Cause]  # by node id, for the updates that were clipped enough to report
     terms: Terms | None = None  # the summands, if they were asked for
+
+    @functools.cached_property
+    def total(self) -> Tensor:
+        """The sum as a dense vector, which takes a model of memory."""
+        return as_dense(self.vector)
+
+    @property
+    def step(self) -> Tensor | SumByArray:
+        """The sum in whichever form is at hand."""
+        return self.total if "total" in vars(self) else self.vector
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.rules import Mean, Rule
 from flwr_robustcomp.strategies.core.block_sample import BlockSample
+from flwr_robustcomp.strategies.core.next_model import SumByArray
 from flwr_robustcomp.strategies.defence.filter_chain import FilterChain
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.nodes.deviation import Deviation, DeviationTally
@@ -56,7 +57,7 @@ class Trail:
         self._stages.append((stage, light))
 
     @np.errstate(all="ignore")  # a measurement that is not finite is discarded
-    def end(self, survivors: Survivors, aggregate: Tensor | None) -> None:
+    def end(self, survivors: Survivors, aggregate: Tensor | SumByArray | None) -> None:
         """Propose the round to the tally. The ``aggregate`` of the final survivors is None if it is just their weighted sum."""
         if self._tally is None:
             return
@@ -77,7 +78,9 @@ class Trail:
     def _norms(self) -> Matrix:
         return np.nan_to_num(self._start.updates.norms)
 
-    def _measure(self, final: Survivors, aggregate: Tensor | None, unit: float, rng: np.random.Generator) -> Deviation | None:
+    def _measure(
+        self, final: Survivors, aggregate: Tensor | SumByArray | None, unit: float, rng: np.random.Generator
+    ) -> Deviation | None:
         round_ = self._start.round_
         layout = round_.layout
         sizes = self._start.claimed_sizes / self._start.claimed_sizes.max()
@@ -104,7 +107,9 @@ class Trail:
             step = step + momentum
         nonlinear_stage = self._nonlinear_stage(final)
         if aggregate is not None and nonlinear_stage is not None:
-            real_step = sample.of_vector(layout, as_numpy(aggregate)) / longest
+            real_step = (
+                sample.of_vector(layout, aggregate if isinstance(aggregate, SumByArray) else as_numpy(aggregate)) / longest
+            )
             changes[nonlinear_stage] = changes.get(nonlinear_stage, 0) + real_step - step
             step = real_step
 

@@ -27,11 +27,12 @@ from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor, as_view, values_in_bytes
 from flwr_robustcomp.downlink import Form, cheapest
 from flwr_robustcomp.downlink.records import NOTHING, Header, Names, Version, array_bytes, change_record
-from flwr_robustcomp.downlink.replica import Change, Replaced, Replica, change_of, each_array, is_fast, lossy_arrays
+from flwr_robustcomp.downlink.replica import Change, Replaced, Replica, change_of, is_fast, lossy_arrays
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing.buffers import same_values
 from flwr_robustcomp.packing.spared import is_decaying, size_beyond
+from flwr_robustcomp.packing.threads import each_array
 from flwr_robustcomp.strategies.downlink.contents import Contents, Shot
 from flwr_robustcomp.strategies.downlink.nodes import Node, Nodes
 from flwr_robustcomp.strategies.downlink.ring import Ring, distance

@@ -28,9 +28,10 @@ from flwr_robustcomp.downlink.records import (
     read_snapshot,
     snapshot_record,
 )
-from flwr_robustcomp.downlink.replica import Change, Replica, change_to, each_array
+from flwr_robustcomp.downlink.replica import Change, Replica, change_to
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
+from flwr_robustcomp.packing.threads import each_array
 from flwr_robustcomp.strategies.flower.stateful import arrays_in
 from flwr_robustcomp.wire.dense import record_of
 

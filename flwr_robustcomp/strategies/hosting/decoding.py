@@ -15,7 +15,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.flower.clipping import skipped_arrays
 from flwr_robustcomp.packing.conversion import COMPLEX
 from flwr_robustcomp.strategies.core.finish import Finish, NextModel
-from flwr_robustcomp.strategies.core.next_model import PackedSum, agreed_ties, stepped
+from flwr_robustcomp.strategies.core.next_model import PackedSum, agreed_ties, as_dense, stepped
 from flwr_robustcomp.strategies.core.order import by_content
 from flwr_robustcomp.strategies.core.round import Outcome, SkippedRound
 from flwr_robustcomp.strategies.core.terms import Terms
@@ -135,8 +135,7 @@ class KeptUpdates(AcceptedUpdates):
         weights = zip(self.finish.round_.nodes, self.outcome.weights, strict=True)
         self._kept = {node for node, weight in weights if weight > 0 or self.unanimous}
         if self.unanimous:
-            step = self.outcome.step
-            self.outcome = replace(self.outcome, step=step.dense() if isinstance(step, PackedSum) else step, terms=None)
+            self.outcome = replace(self.outcome, step=as_dense(self.outcome.step), terms=None)
         self._total = sum(self.sizes[node] for node in self._kept)
 
     @property
@@ -161,7 +160,7 @@ class KeptUpdates(AcceptedUpdates):
 
     def mean(self) -> NextModel:
         """Return the next model: the current one minus the defence's aggregate. Raise `SkippedRound` if it overflows."""
-        if (model := self.finish(self.stepped(), self.buffers)) is None:
+        if (model := self.finish.after_step(self.outcome.step, self.step_size, self.buffers)) is None:
             raise SkippedRound("the step overflows the model's dtype")
         return model
 
@@ -197,7 +196,7 @@ class KeptUpdates(AcceptedUpdates):
     def _terms(self) -> Mapping[int, Tensor]:
         if isinstance(step := self.outcome.step, PackedSum):
             return Terms.weighted(step.updates, step.layout, step.spans, [step.scale * weight for weight in step.weights])
-        return dict.fromkeys(self._kept, step) if self.outcome.terms is None else self.outcome.terms()
+        return dict.fromkeys(self._kept, as_dense(step)) if self.outcome.terms is None else self.outcome.terms()
 
     @functools.cached_property
     def ties(self) -> dict[str, str]:

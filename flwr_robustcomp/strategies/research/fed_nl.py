@@ -16,7 +16,7 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spans import Span
-from flwr_robustcomp.strategies.core.next_model import PackedSum
+from flwr_robustcomp.strategies.core.next_model import as_dense
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.research.byz_ef21 import ByzEF21
 from flwr_robustcomp.strategies.research.node_vectors import as_sent
@@ -104,8 +104,8 @@ class FedNL(ByzEF21):
             vector_norm(vector[d:] - before[node][d:] if node in before else vector[d:], 2) for node, vector in now.items()
         ]
         # Thresholds on the changes themselves would always drop the nodes whose Hessians changed most.
-        learnt = _dense(RobustCompressed.aggregate(self, _part(round_, now, d, round_.layout.dim), {}).step)
-        direction = self._solved(learnt.reshape(d, d), _dense(outcome.step), changes)
+        learnt = as_dense(RobustCompressed.aggregate(self, _part(round_, now, d, round_.layout.dim), {}).step)
+        direction = self._solved(learnt.reshape(d, d), as_dense(outcome.step), changes)
         return replace(outcome, step=torch.cat([direction, torch.zeros_like(learnt)]))
 
     def _solved(self, hessian: Tensor, gradient: Tensor, changes: list[float]) -> Tensor:
@@ -134,7 +134,3 @@ def _part(round_: Round, vectors: Mapping[int, Tensor], start: int, stop: int) -
     layout = Layout.of({"part": torch.zeros((), dtype=dtype, device="cpu").expand(stop - start)}, uncompressed=())
     span = Span(None, (stop - start,), dtype, 0, stop - start, Identity())
     return as_sent(replace(round_, layout=layout, spans=[span]), {node: vector[start:stop] for node, vector in vectors.items()})
-
-
-def _dense(step: Tensor | PackedSum) -> Tensor:
-    return step.dense() if isinstance(step, PackedSum) else step

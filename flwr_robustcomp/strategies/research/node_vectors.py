@@ -19,7 +19,7 @@ from flwr_robustcomp.compressors.coding.values import is_finite, values_in_bytes
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.protocol.ef21_estimate import halved
-from flwr_robustcomp.strategies.core.next_model import PackedSum
+from flwr_robustcomp.strategies.core.next_model import as_dense
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.inbox import mapped
@@ -167,7 +167,7 @@ class NodeVectors(RobustCompressed):
         return replace(
             outcome,
             # A `PackedSum` is read by the round's own compressors, which know nothing of these payloads.
-            step=step.dense() if isinstance(step, PackedSum) else step,
+            step=as_dense(step),
             weights=list(present(dict(zip(seen.nodes, outcome.weights, strict=True))).values()),
             norms=present(outcome.norms),
             survived=present(outcome.survived),

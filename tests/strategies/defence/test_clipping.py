@@ -13,6 +13,7 @@ from flwr_robustcomp.compressors.ops.clipping import ClippedSum
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.defence.earlier.clipping import ArrayClipping, CoordinateClipping
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
+from tests.support.clipped_sums import write_clipped
 from tests.support.effort import effort
 from tests.support.rounds import SAMPLING, answer, ask, moved
 from tests.support.uneven_arrays import LAYOUT, MODEL, PLACES, SHAPES, honest
@@ -110,8 +111,8 @@ def test_an_update_with_most_of_its_squared_length_on_few_weights_is_dropped_and
 
 
 def test_the_sum_is_made_once_unless_an_update_is_dropped(monkeypatch):
-    rng, calls, write = np.random.default_rng(0), [], PackedArrays.write_clipped
-    monkeypatch.setattr(PackedArrays, "write_clipped", lambda *arguments: calls.append(1) or write(*arguments))
+    rng, calls, write = np.random.default_rng(0), [], PackedArrays.clipped
+    monkeypatch.setattr(PackedArrays, "clipped", lambda *arguments: calls.append(1) or write(*arguments))
     assert not play([honest(rng) for _ in range(5)])[0].reports[-1].trimmed and len(calls) == 1
 
 
@@ -186,7 +187,7 @@ def test_a_large_array_is_decoded_about_once_from_a_wide_margin_on_any_number_of
     outs = torch.zeros(2, 900_000)
     for threads, out in enumerate(outs, 1):
         monkeypatch.setattr(torch, "get_num_threads", lambda threads=threads: threads)
-        shares, _ = packed.write_clipped(out, np.ones((10, 2)), np.ones(10), np.zeros(10, bool), Clipping(2, 2.0))
+        shares, _ = write_clipped(packed, out, np.ones((10, 2)), np.ones(10), np.zeros(10, bool), Clipping(2, 2.0))
     assert sum(written) < 1.2 * outs.numel() and torch.equal(*outs)
     assert shares.min() > (0.96 if heavy_tails else 0.9)  # of heavy tails, only a wider margin leaves so much
 
@@ -198,7 +199,7 @@ def test_an_attacker_cannot_widen_the_range_of_iid_nodes_through_the_sampled_blo
     rows[0] = np.where(sampled, 1e-9, 1.5)  # where it is looked at, it narrows the range so that honest nodes lose much
     packed, outs = PackedArrays(q, [q.compress(torch.tensor(x).float()) for x in rows], q.shapes), torch.zeros(2, d)
     for out in outs:
-        packed.write_clipped(out, np.ones((5, 1)), np.ones(5), np.zeros(5, bool), Clipping(1, 1.0))
+        write_clipped(packed, out, np.ones((5, 1)), np.ones(5), np.zeros(5, bool), Clipping(1, 1.0))
         monkeypatch.setattr(Windows, "sample", lambda self, array, draw: iter(()))
     assert torch.equal(*outs)
 
@@ -222,7 +223,7 @@ def test_every_kernel_gives_the_clipped_sum_of_the_decoded_vectors(bits, dtype):
     for target in kernels.available():
         with kernels.using(target):
             out = torch.zeros(d, dtype=torch.promote_types(dtype, torch.float32))
-            shares = PackedArrays(q, payloads, shapes).write_clipped(out, factors, weights, spared, Clipping(2, 1.5, 1.0))
+            shares = write_clipped(PackedArrays(q, payloads, shapes), out, factors, weights, spared, Clipping(2, 1.5, 1.0))
         results.append((out.numpy().tobytes(), shares.tobytes()))
     assert len(set(results)) == 1
     cut = rows - np.clip(rows, np.minimum(low - room, 0), np.maximum(high + room, 0))
@@ -251,7 +252,7 @@ def test_clipping_coordinates_makes_no_reply_dense():
     packed, out = PackedArrays(q, [q.compress(torch.randn(d))] * 8, q.shapes), torch.zeros(d)
     tracemalloc.start()
     try:
-        packed.write_clipped(out, np.ones((8, 1)), np.ones(8), np.zeros(8, bool), Clipping(2, 2.0, 1.0))
+        write_clipped(packed, out, np.ones((8, 1)), np.ones(8), np.zeros(8, bool), Clipping(2, 2.0, 1.0))
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -310,5 +311,5 @@ def test_rare_rows_count_although_the_sample_sees_only_small_ones():
         x[node:4096:5] = 1e-3 * rng.lognormal(0, 2, x[node:4096:5].size)
         x[300_000 + 40_000 * node :][:40_000] = rng.standard_normal(40_000)
     packed, out = PackedArrays(q, [q.compress(torch.tensor(x).float()) for x in rows], ((600_000,),)), torch.zeros(600_000)
-    packed.write_clipped(out, np.ones((5, 1)), np.ones(5), np.zeros(5, bool), Clipping(1, 2.0))
+    write_clipped(packed, out, np.ones((5, 1)), np.ones(5), np.zeros(5, bool), Clipping(1, 2.0))
     assert out.norm() > 0.95 * np.linalg.norm(rows.sum(axis=0))
