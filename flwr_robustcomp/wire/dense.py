@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self, cast
 
 import numpy as np
+import numpy.typing as npt
 from flwr.app import Array, ArrayRecord
 
 from flwr_robustcomp._internal.lazy import torch
@@ -40,9 +41,14 @@ __all__ = [
 ]
 
 
-def to_array(tensor: Tensor) -> Array:
-    """Serialise a tensor as an uncompressed Array in npy format; bfloat16, which NumPy lacks, is written as raw bytes."""
-    return npy.write(_stored(tensor))
+def to_array(tensor: Tensor | npt.ArrayLike) -> Array:
+    """Serialise a tensor, or an array of NumPy or JAX, as an uncompressed Array: in npy format, or as raw bytes if bfloat16."""
+    if hasattr(tensor, "detach"):  # unlike isinstance, this does not import torch
+        return npy.write(_stored(cast("Tensor", tensor)))
+    values = np.asarray(tensor)
+    if values.dtype.name == "bfloat16":  # of ml_dtypes
+        return npy.write(npy.Stored(values.view(np.int16), "bfloat16"))
+    return npy.write(npy.Stored(values, values.dtype.name))
 
 
 def _stored(tensor: Tensor) -> npy.Stored:
@@ -120,9 +126,9 @@ class LazyArray(Array):
         values = self._read().numpy().copy()
         return values if self._app_dtype is None else from_floats(values, self._app_dtype)
 
-    def __copy__(self) -> LazyArray:
+    def __copy__(self) -> Self:
         """Return a copy that is still lazy."""
-        other = LazyArray.__new__(LazyArray)
+        other = object.__new__(type(self))
         vars(other).update(vars(self))
         return other
 
@@ -158,8 +164,8 @@ def dense_values(array: Array, shape: tuple[int, ...], dtype: torch.dtype) -> Va
     return npy.read(array, shape, dtype_name(dtype)).values
 
 
-def to_arrays(tensors: Mapping[str, Tensor]) -> ArrayRecord:
-    """Convert a ``state_dict`` to an ArrayRecord, like ``ArrayRecord(state_dict)``, but also accept bfloat16."""
+def to_arrays(tensors: Mapping[str, Tensor | npt.ArrayLike]) -> ArrayRecord:
+    """Convert a ``state_dict``, or arrays of NumPy or JAX by name, to an ArrayRecord. Unlike Flower, accept bfloat16."""
     return record_of((name, to_array(tensor)) for name, tensor in tensors.items())
 
 

@@ -6,6 +6,7 @@ import dataclasses
 from io import BytesIO
 from typing import Literal
 
+import ml_dtypes
 import numpy as np
 import pytest
 import torch
@@ -197,3 +198,22 @@ def test_an_empty_bfloat16_array_is_checked(shape: tuple[int, ...], data: bytes)
     array = Array("bfloat16", shape, "robustcomp/identity/1", data)
     with pytest.raises(WireError):
         wire.read_dense(array, (0,) if shape == (3, 0) else None)
+
+
+class Foreign:
+    """An array that NumPy can convert, as JAX's."""
+
+    def __init__(self, values: np.ndarray) -> None:
+        self._values = values
+
+    def __array__(self, dtype: None = None, copy: None = None) -> np.ndarray:
+        return self._values
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float32", "int64"])
+@pytest.mark.parametrize("shape", [(), (3, 4), (2, 0)], ids=str)
+def test_to_arrays_writes_other_arrays_as_it_writes_tensors(dtype: str, shape: tuple[int, ...]) -> None:
+    values = np.asarray(100 * np.random.default_rng(0).standard_normal(shape), np.float32).T
+    array = values.astype(ml_dtypes.bfloat16 if dtype == "bfloat16" else dtype)
+    expected = wire.to_array(torch.from_numpy(values).to(getattr(torch, dtype)))
+    assert [*wire.to_arrays({"numpy": array, "foreign": Foreign(array)}).values()] == [expected, expected]

@@ -26,18 +26,9 @@ __all__ = [
     "for_numpy",
     "mark_packed",
     "model_key",
-    "readable",
     "reply_content",
     "with_content",
 ]
-
-
-def readable(arrays: ArrayRecord) -> ArrayRecord:
-    """Return a model with bfloat16 arrays converted to float32, since Flower's strategies compute in NumPy."""
-    if not any(array.dtype == "bfloat16" for array in arrays.values()):
-        return arrays
-    widened = wire.to_arrays(for_numpy(wire.shared_tensors(arrays)))
-    return wire.for_app(widened, wire.npy.shared_model(arrays).app_dtypes)
 
 
 def model_key(updates: Sequence[Update], default: str) -> str:

@@ -24,7 +24,7 @@ from flwr_robustcomp.strategies.flower.builtin import (
     is_optimiser,
     is_overridden,
 )
-from flwr_robustcomp.strategies.flower.dense_replies import for_numpy, readable
+from flwr_robustcomp.strategies.flower.dense_replies import for_numpy
 from flwr_robustcomp.strategies.flower.handing_over import odd_ones
 from flwr_robustcomp.strategies.flower.hooks import Hooks
 from flwr_robustcomp.strategies.flower.optimisers import Pin, follow, hold
@@ -33,6 +33,7 @@ from flwr_robustcomp.strategies.hosting import NO_RESULT, Combined, Host, attrib
 from flwr_robustcomp.strategies.hosting.attachments import Outlier, outliers, rare_texts
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.hosting.handed import Handed
+from flwr_robustcomp.strategies.hosting.widening import widened
 from flwr_robustcomp.strategies.replies.common import RESERVED
 
 __all__ = ["DenseAggregation"]
@@ -150,9 +151,9 @@ class DenseAggregation:
         model = decoded.finish(((name, combined(name)) for name in tensors), counters, pruned=True)
         if model is not None and self.host.keeps_iterate:
             with contextlib.suppress(Exception):  # a subclass may keep its state in another form
-                follow(self.host.core, arrays, readable(model.arrays))
+                follow(self.host.core, arrays, widened(model.arrays))
         if model is not None and self.host.has_own_code and not is_update:
-            arrays.update(readable(model.arrays))  # as in Flower, the record that the strategy keeps is the model
+            arrays.update(widened(model.arrays))  # as in Flower, the record that the strategy keeps is the model
         return model
 
     def _odd_ones(self, decoded: AcceptedUpdates, trim: int) -> dict[int, str]:

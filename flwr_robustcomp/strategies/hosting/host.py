@@ -26,7 +26,7 @@ from flwr_robustcomp.strategies.flower.builtin import (
     layers_of,
     sampling_of,
 )
-from flwr_robustcomp.strategies.flower.dense_replies import readable, with_content
+from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.flower.handing_over import (
     CHECK,
     FLOWERS_MEAN,
@@ -41,6 +41,7 @@ from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further, with_na
 from flwr_robustcomp.strategies.flower.private import check_model, is_private, leave_out
 from flwr_robustcomp.strategies.flower.stopping import ends_run
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
+from flwr_robustcomp.strategies.hosting.widening import narrowed, widened
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
@@ -189,18 +190,18 @@ class Host:
     def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
         """Call ``configure_train`` with the model in NumPy-compatible dtypes; the messages get the original dtypes back."""
         check_model(self.strategy, wire.shared_tensors(arrays))
-        given = readable(arrays)
+        given = widened(arrays)
         if self._restarts_optimiser(server_round) and isinstance(self.core.current_arrays, ArrayRecord):
             self.core.current_arrays = given  # or FedAvgM would continue from its last result, before `Finish`
-        messages = list(self._run("configure_train", server_round, given, config, grid))
-        if given is not arrays:
-            for message in messages:
-                message.content.update({key: arrays for key, record in message.content.items() if record is given})
-        return messages
+        return narrowed(self._run("configure_train", server_round, given, config, grid), arrays, self._model_key)
+
+    @property
+    def _model_key(self) -> str:
+        return str(self.sampling().get("arrayrecord_key", "arrays"))
 
     def evaluate_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
         """Return the evaluation messages that the app's strategy builds."""
-        return list(self._run("configure_evaluate", server_round, arrays, config, grid))
+        return narrowed(self._run("configure_evaluate", server_round, widened(arrays), config, grid), arrays, self._model_key)
 
     def screen(self, screened: Screened, expected: RoundRequest, trim: int, *, warn: bool) -> None:
         """Reject replies whose metrics would break the app's strategy, and clip outlying non-model arrays, in place.

@@ -17,7 +17,6 @@ from flwr_robustcomp.flower.old_strategies import OldFedAvg
 from flwr_robustcomp.protocol.old_api_records import WEIGHT_KEY, numbers_of
 from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.flower.builtin import SAMPLING
-from flwr_robustcomp.strategies.flower.dense_replies import readable
 from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
 from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further
 from flwr_robustcomp.strategies.hosting import NO_RESULT, Aggregate, Combined, Host
@@ -92,7 +91,7 @@ class OldHost(Host):
         core = self.core
         parameters = parameters_in(arrays)
         if self._restarts_optimiser(server_round):  # else it would continue from its last result, before `Finish` corrected it
-            model = [array.numpy() for array in readable(arrays).values()]
+            model = [array.numpy() for array in arrays.values()]
             vars(core).update(
                 {"current_weights": model} if "current_weights" in vars(core) else {"initial_parameters": parameters}
             )

@@ -1,0 +1,79 @@
+"""Conversion of a bfloat16 model to float32 for the app's strategy, which computes in NumPy, and back for the nodes."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Mapping
+
+from flwr.app import Array, ArrayRecord, Message, RecordDict
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.strategies.flower.dense_replies import with_content
+from flwr_robustcomp.strategies.replies.receiver import model_in
+from flwr_robustcomp.wire.dense import record_of
+
+__all__ = ["narrowed", "widened"]
+
+
+class _Widened(wire.LazyArray):
+    """A bfloat16 Array, ``narrow``, that becomes float32 each time it is read."""
+
+    def __init__(self, narrow: Array) -> None:
+        tensor = wire.view_dense(narrow)
+        super().__init__(tensor, tensor.float)
+        self.narrow = narrow
+
+    def __deepcopy__(self, memo: dict[int, object]) -> _Widened:
+        """Stay lazy: the bytes are immutable."""
+        return copy.copy(self)
+
+
+def widened(model: ArrayRecord) -> ArrayRecord:
+    """Return a model whose bfloat16 arrays read as float32; the same record if it has none. No array is converted yet."""
+    wide = {name: _Widened(array) for name, array in _bfloat16_arrays(model).items()}
+    if not wide:
+        return model
+    return record_of({**model, **wide}.items())
+
+
+def narrowed(messages: Iterable[Message], model: ArrayRecord, key: str) -> list[Message]:
+    """Undo `widened` in the messages that a strategy has made of ``model``, and leave the strategy's own records as they are.
+
+    A node's model, which is the record under ``key`` or the only one, gets bfloat16 in the arrays that have it in ``model``.
+    In further records, only the copies of widened arrays do. Records and contents that were shared stay shared.
+    """
+    given = list(messages)
+    if not _bfloat16_arrays(model):
+        return given
+    records: dict[tuple[int, bool], ArrayRecord] = {}
+    contents: dict[int, RecordDict] = {}
+    for message in given:
+        if id(message.content) in contents:
+            continue
+        content = RecordDict(dict(message.content))
+        for name, record in message.content.array_records.items():
+            is_model = record is model_in(message, key)
+            if (id(record), is_model) not in records:
+                records[id(record), is_model] = _narrowed_record(record, model if is_model else {})
+            content[name] = records[id(record), is_model]
+        contents[id(message.content)] = content
+    return [with_content(message, contents[id(message.content)]) for message in given]
+
+
+def _bfloat16_arrays(model: ArrayRecord) -> dict[str, Array]:
+    return {name: array for name, array in model.items() if array.dtype == "bfloat16"}
+
+
+def _narrowed_record(record: ArrayRecord, originals: Mapping[str, Array]) -> ArrayRecord:
+    return record_of((name, _narrowed_array(array, originals.get(name))) for name, array in record.items())
+
+
+def _narrowed_array(array: Array, original: Array | None) -> Array:
+    """Round an array as its ``original`` is. If they are then equal, return that: the downlink knows it by its identity."""
+    if isinstance(array, _Widened):
+        return array.narrow
+    if original is None:
+        return array
+    if original.dtype == "bfloat16" and array.dtype in ("float32", "float64"):
+        array = wire.to_array(wire.view_dense(array).bfloat16())
+    return original if array == original else array
