@@ -33,6 +33,7 @@ def test_the_public_face() -> None:
         "L1Sign",
         "LowRank",
         "Momentum",
+        "Nesterov",
         "NonZeros",
         "NormThreshold",
         "OldStrategy",

@@ -29,7 +29,7 @@ from flwr_robustcomp import (
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
 from flwr_robustcomp.settings import STRATEGIES
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies import Adam, Momentum, default_defence
+from flwr_robustcomp.strategies import Adam, Momentum, Nesterov, default_defence
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES, NEED_CLIENTS
 from flwr_robustcomp.wire import MODEL_ARRAY, stype_of
 from tests.support.apps import app, gaussian_model, node, replied, request
@@ -86,6 +86,7 @@ def test_the_server_can_take_a_step_of_its_own() -> None:
     settings = read(strategy__name="robust-compressed", step__name="momentum", step__beta=0.5)
     strategy = settings.make_strategy()
     assert isinstance(strategy, RobustCompressed) and strategy.step == Momentum(beta=0.5)
+    assert read(strategy__name="robust-compressed", step="nesterov").make_strategy().step == Nesterov(0.7, 0.9)
     strategy = read(strategy__name="robust-compressed", step="adam").make_strategy()
     assert isinstance(strategy, RobustCompressed) and strategy.step == Adam()
     with pytest.raises(

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from flwr_robustcomp.strategies.research.node_momentum import NodeMomentum
     from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
     from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
-    from flwr_robustcomp.strategies.server_step import Adam, DampedNewton, Momentum, Plain, ServerStep
+    from flwr_robustcomp.strategies.server_step import Adam, DampedNewton, Momentum, Nesterov, Plain, ServerStep
     from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 else:
     __getattr__, __dir__ = lazy_exports(__name__)
@@ -51,6 +51,7 @@ __all__ = [
     "Finding",
     "Ledger",
     "Momentum",
+    "Nesterov",
     "NodeMomentum",
     "NormThreshold",
     "OldStrategy",

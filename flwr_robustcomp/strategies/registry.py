@@ -21,7 +21,7 @@ from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.decompressed import Decompressed
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES, TREE_NAMES, TREES_REFUSED, check_named
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.server_step import Adam, DampedNewton, Momentum, Plain, ServerStep
+from flwr_robustcomp.strategies.server_step import Adam, DampedNewton, Momentum, Nesterov, Plain, ServerStep
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
 __all__ = [
@@ -61,7 +61,13 @@ _OURS_ALONE |= {"weight_required"}
 _RESERVED = {*_OURS_ALONE, *signature_of(FedAvg.__init__).parameters}
 
 
-STEPS: dict[str, type[ServerStep]] = {"adam": Adam, "damped-newton": DampedNewton, "momentum": Momentum, "plain": Plain}
+STEPS: dict[str, type[ServerStep]] = {
+    "adam": Adam,
+    "damped-newton": DampedNewton,
+    "momentum": Momentum,
+    "nesterov": Nesterov,
+    "plain": Plain,
+}
 """The server optimisers, by their names in run configs."""
 
 

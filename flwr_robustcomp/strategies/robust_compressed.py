@@ -100,7 +100,7 @@ class RobustCompressed(CompressedStrategy):
         ``root(server_round, arrays)`` trains on a small clean server dataset and returns the new model, as clients do. The
         server then weights the nodes by it, even if most attack. The filters "fl-trust" and "zeno" use it too.
     step : ServerStep, optional
-        The server optimiser: `Plain` by default; `Momentum` and `Adam` have the semantics of FedAvgM and FedAdam.
+        The server optimiser: `Plain` by default; `Momentum` is FedAvgM's, `Adam` FedAdam's, and `Nesterov` DiLoCo's.
     step_size : float
         The server learning rate, positive; 1 if clients reply with weights. Excludes ``step``.
     length_screen : float or None or "auto"

@@ -1,4 +1,4 @@
-"""Server optimisers: plain, momentum, Adam and damped Newton steps."""
+"""Server optimisers: plain, momentum, Nesterov, Adam and damped Newton steps."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ __all__ = [
     "Adam",
     "DampedNewton",
     "Momentum",
+    "Nesterov",
     "Plain",
     "ServerStep",
     "StepState",
@@ -155,6 +156,31 @@ class Momentum(ServerStep):
         """Add the update to the decayed momentum; return that times the step size, and the new state."""
         momentum = update if "momentum" not in state else update.add_(state["momentum"], alpha=self.beta)
         return momentum * self.step_size, {"momentum": momentum}
+
+
+@dataclass(frozen=True)
+class Nesterov(Momentum):
+    """Nesterov momentum, the outer optimiser of DiLoCo (Douillard et al. 2023), with that paper's values as defaults.
+
+    u <- beta u + x, and w_{t+1} = w_t - gamma (x + beta u), as in ``torch.optim.SGD(nesterov=True)``; x is the aggregate.
+
+    Examples
+    --------
+    >>> import torch
+    >>> from flwr_robustcomp import Nesterov
+    >>> Nesterov().apply(torch.tensor([1.0]), {}, 1)
+    (tensor([1.3300]), {'momentum': tensor([1.])})
+    """
+
+    step_size: float = 0.7
+
+    def apply(self, update: Tensor, state: StepState, round_: int) -> tuple[Tensor, StepState]:
+        """Add the update to the decayed momentum; return the step, which looks one round ahead, and the new state."""
+        if "momentum" in state:
+            momentum = update.add(state["momentum"], alpha=self.beta)
+        else:
+            momentum = update.clone()
+        return update.add_(momentum, alpha=self.beta).mul_(self.step_size), {"momentum": momentum}
 
 
 @dataclass(frozen=True)

@@ -31,7 +31,7 @@ from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies import Adam, ByzEF21, ByzFL
+from flwr_robustcomp.strategies import Adam, ByzEF21, ByzFL, Nesterov
 from tests.checkpoints.kit import APP, NODES, SAMPLING, START, Q, Stopped, client_app, norm_threshold, play, told, with_momentum
 from tests.support.effort import in_turn
 from tests.support.optional import HAS_BYZFL
@@ -44,6 +44,7 @@ def _remembering() -> RobustCompressed:
 
 STRATEGIES: dict[str, Callable[[], Strategy]] = {
     "momentum": with_momentum,
+    "nesterov": lambda: RobustCompressed(compressor=Q, trim=1, filters="norm", step=Nesterov(), **SAMPLING),
     "memory": _remembering,
     "adam": lambda: RobustCompressed(compressor=Q, trim=1, filters="norm", step=Adam(0.1), **SAMPLING),
     "norm-threshold": norm_threshold,

@@ -11,7 +11,7 @@ from flwr.app import Array, ArrayRecord
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.server_step import Adam, Momentum, Plain, ServerStep, StepState
+from flwr_robustcomp.strategies.server_step import Adam, Momentum, Nesterov, Plain, ServerStep, StepState
 
 D, ROUNDS = 30, 6
 
@@ -55,6 +55,16 @@ def test_plain() -> None:
 def test_momentum_is_fed_avg_m(beta: float, monkeypatch: pytest.MonkeyPatch) -> None:
     strategy = FedAvgM(server_learning_rate=0.3, server_momentum=beta)
     assert np.allclose(ours(Momentum(0.3, beta)), flowers(strategy, monkeypatch))
+
+
+@pytest.mark.parametrize(("step", "rate", "beta"), [(Nesterov(), 0.7, 0.9), (Nesterov(0.3, 0.5), 0.3, 0.5)])
+def test_nesterov_is_sgd_with_nesterov_momentum(step: Nesterov, rate: float, beta: float) -> None:
+    w = torch.ones(D, dtype=torch.float64)
+    optimiser = torch.optim.SGD([w], lr=rate, momentum=beta, nesterov=True)
+    for update in updates():
+        w.grad = update
+        optimiser.step()
+    assert np.allclose(ours(step), w.numpy())
 
 
 def test_adam_is_fed_adam(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,6 +112,6 @@ def test_a_state_that_the_step_cannot_have_returned_is_refused(step: ServerStep,
     step.check_state({}, 3, torch.float32)
 
 
-@pytest.mark.parametrize("step", [Plain(), Momentum(), Adam()])
+@pytest.mark.parametrize("step", [Plain(), Momentum(), Nesterov(), Adam()])
 def test_what_a_step_returns_is_accepted(step: ServerStep) -> None:
     step.check_state(step.apply(torch.ones(3), {}, 1)[1], 3, torch.float32)
