@@ -371,6 +371,9 @@ class RobustCompressed(CompressedStrategy):
         is_private = round_.private or self._server.plan.private  # the deviation would reveal the mean without its noise
         if not is_private and not self.sees_dense:
             facts = replace(facts, deviation=self.history.deviation)
+        host = self._server.host
+        if host is not None and not host.decodes_replies:  # if it does after all, the chain sums the updates again
+            round_ = replace(round_, needs_terms=False)
         outcome = chain.run(round_, state, states, facts, self.history.evidence)
         last_stage = next((stage.name for stage in chain.stages if stage.runs_last), None)
         if outcome.has_momentum and last_stage is not None:

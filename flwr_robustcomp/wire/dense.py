@@ -126,6 +126,11 @@ class LazyArray(Array):
         values = self._read().numpy().copy()
         return values if self._app_dtype is None else from_floats(values, self._app_dtype)
 
+    @property
+    def source(self) -> Callable[[], Tensor]:
+        """The function that reads the values. Lazy copies share it."""
+        return self._read
+
     def __copy__(self) -> Self:
         """Return a copy that is still lazy."""
         other = object.__new__(type(self))

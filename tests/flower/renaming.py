@@ -37,6 +37,7 @@ PRIVATE: dict[str, tuple[str, ...]] = {
     **dict.fromkeys(("exit", "FORCE_EXIT_TIMEOUT_SECONDS"), ("lose a large state",)),
     **dict.fromkeys(("constant", "NOOP_FLWR_AID", "owner_aid", "owner_name", "public_key"), ("match no node",)),
     "runtime-api-address": ("state_folder",),
+    "aggregate_arrayrecords": (),
     "last_activated_at": ("restarts",),
     **dict.fromkeys(("client_proxy", "criterion", r"supercore\.run", "create_empty"), ()),
     **dict.fromkeys(("comms_mods", "_get_array_record_size_stats", "strategy_utils"), ()),

@@ -23,9 +23,7 @@ class Consensus:
 
     def __init__(self, first: Tensor, among: Tensor | None = None) -> None:
         self._values: Tensor | None = first  # None once no entry is left
-        self._agreed = np.ones(first.shape, np.bool_)
-        if among is not None:
-            self._agreed &= among.numpy()
+        self._agreed = np.ones(first.shape, np.bool_) if among is None else among.numpy()
 
     def add(self, array: Tensor) -> None:
         """Take another reply's array into account."""
@@ -37,10 +35,16 @@ class Consensus:
         """Return ``combined`` with the agreed value in each entry that is within a relative ``tolerance`` of it."""
         if self._values is None or combined.shape != self._values.shape:
             return combined
-        values, result = self._values.numpy(), (combined.float() if combined.dtype == torch.bfloat16 else combined).numpy()
+        places = np.flatnonzero(self._agreed)
+        result = (combined.float() if combined.dtype == torch.bfloat16 else combined).numpy()
+        values = self._values.numpy().take(places)
         with np.errstate(all="ignore"):
-            finite = np.nan_to_num(result, nan=np.nan)  # a mean of the largest values can overflow
-            close = self._agreed & np.isclose(finite, values, rtol=tolerance, atol=0)
+            finite = np.nan_to_num(result.take(places), nan=np.nan)  # a mean of the largest values can overflow
+            close = np.isclose(finite, values, rtol=tolerance, atol=0)
             if result.dtype.kind == "f" and values.dtype.kind in "biu":  # float64 would round a large integer
                 result = np.rint(result).astype(values.dtype)
-        return torch.from_numpy(np.where(close, values, result))
+        if not close.any():
+            return torch.from_numpy(np.asarray(result))
+        restored = np.array(result, np.result_type(result, values), order="C")
+        restored.put(places[close], values[close])
+        return torch.from_numpy(restored)

@@ -165,6 +165,20 @@ class KeptUpdates(AcceptedUpdates):
             raise SkippedRound("the step overflows the model's dtype")
         return model
 
+    @property
+    def is_mean_of_replies(self) -> bool:
+        """Whether the step is all that the decoded replies add to one model: none is a placeholder, or was rejected later."""
+        is_complete = self._kept <= {update.node_id for update in self.screened.accepted}
+        return is_complete and not (self.expected.personal or self.finish.round_.private)
+
+    def mean_of_replies(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield the compressed arrays of that mean, as `stepped` does. With ``differences``, they are those of the step."""
+        if not self.differences:
+            return self.stepped()
+        round_ = self.finish.round_
+        zeros = {name: array.new_zeros((), device="cpu").expand_as(array) for name, array in self.finish.start.items()}
+        return stepped(zeros, round_.layout, round_.spans, self.outcome.step, -self.step_size)
+
     def repairs(self, arrays: Iterable[tuple[str, Tensor]]) -> dict[str, Pin]:
         """Return the entries of a next model that `Finish` would keep from turning negative, by array name."""
         pins = {}

@@ -89,6 +89,7 @@ class DenseAggregation:
         self.host.warn_once("metrics", {outlier.name for outlier in clipped})
         with self._before_the_noise(handed):
             arrays, metrics = self.host.aggregate(decoded.finish.round_.number, handed)
+        self.host.decodes_replies = handed.was_decoded
         if not arrays:  # an override may choose to keep the model, or have one for each group of nodes
             chosen = self.host.has_own_code or bool(decoded.expected.personal)
             return Combined(None, metrics or {}, NO_RESULT, quorum=chosen, counted=self.host.wrapper is not None)
@@ -103,7 +104,7 @@ class DenseAggregation:
         if not isinstance(decoded, KeptUpdates) or not self.host.averages or decoded.differences:
             return Handed(decoded)
         if not is_optimiser(core := self.host.core):
-            return Handed(decoded, decoded.repairs(decoded.stepped()))
+            return Handed(decoded, decoded.repairs)
         stock, pins = object.__new__(flower_class(core)), {}
         vars(stock).update({name: value for name, value in attributes_of(core).items() if not hasattr(stock, name)})
         with contextlib.suppress(Exception):  # a subclass may keep its state in another form
@@ -112,7 +113,7 @@ class DenseAggregation:
                 name: Pin(torch.tensor(True, device="cpu"), array) for name, array in for_numpy(dict(decoded.buffers)).items()
             }
             hold(core, list(decoded.finish.start), pins | buffers)
-        return Handed(decoded, pins, wide=True)
+        return Handed(decoded, lambda _: pins, wide=True)
 
     def _before_the_noise(self, handed: Handed) -> Hooks:
         """Return a context that notes whether a privacy wrapper adds its noise to an update, which the noise would hide."""

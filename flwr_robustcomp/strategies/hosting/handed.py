@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import statistics
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
-from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, Error, Message, MetricRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.flower import UNKNOWN_ERROR, Parameters, error_reply, reply_to
 from flwr_robustcomp.flower.aggregates import pending_aggregates
-from flwr_robustcomp.packing.conversion import COMPLEX
+from flwr_robustcomp.packing.conversion import COMPLEX, INTEGERS
 from flwr_robustcomp.strategies.flower.consensus import Consensus
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent, model_key, reply_content, with_content
 from flwr_robustcomp.strategies.flower.optimisers import Pin
@@ -27,11 +28,14 @@ from flwr_robustcomp.wire.dense import each_stored, record_of
 
 __all__ = ["Handed"]
 
+FindPins = Callable[[Iterable[tuple[str, Tensor]]], Mapping[str, Pin]]
+"""Gets some arrays of the model after the defence's step, and returns at least their pins, by array name."""
+
 
 class Handed:
     """Presents a round's compressed updates as dense Flower replies, for one call of the app's ``aggregate_train``.
 
-    An array is decoded each time that it is read, and is not stored.
+    An array is decoded each time that it is read, and is not stored. The replies' `mean` needs no decoding.
 
     Under differential privacy every sampled node gets a reply, because the noise is calibrated to a fixed number of them. A
     trimmed, rejected or missing update becomes the unchanged model, and missing metrics are filled with medians.
@@ -40,16 +44,18 @@ class Handed:
     ----------
     decoded : AcceptedUpdates
         The round's updates.
-    pins : mapping of str to Pin
-        Entries that have the same values in all replies, by array name.
+    find_pins : callable, optional
+        Finds the entries that have the same values in all replies. It needs `KeptUpdates`.
     wide : bool
         Whether floating arrays have double precision. An optimiser would magnify a narrower mean's rounding error into a step.
     """
 
-    def __init__(self, decoded: AcceptedUpdates, pins: Mapping[str, Pin] | None = None, *, wide: bool = False) -> None:
+    def __init__(self, decoded: AcceptedUpdates, find_pins: FindPins | None = None, *, wide: bool = False) -> None:
         self.decoded = decoded
         self.noised_update = False  # whether a privacy wrapper has added noise to what `is_update`
-        self._pins = pins or {}
+        self._find_pins = find_pins
+        self._pins = functools.cache(functools.partial(_all_pins, decoded, find_pins))
+        self._sizes: dict[tuple[object, ...], Any] = {}  # of the replies, by `_sources_in` their arrays
         self._wide = wide
         self._consensus: dict[str, Consensus] = {}
         self._metrics: dict[int, dict[str, Any]] = {}
@@ -69,6 +75,11 @@ class Handed:
     def key(self) -> str:
         """The name of the model's record in every reply."""
         return model_key(self.decoded.updates, self.decoded.expected.arrays_key)
+
+    @property
+    def was_decoded(self) -> bool:
+        """Whether any array of the replies has been read, which begins with a search for the pins."""
+        return self._pins.cache_info().currsize > 0
 
     @property
     def _is_private(self) -> bool:
@@ -107,14 +118,13 @@ class Handed:
         model = functools.cache(functools.partial(self.decoded.model_of, node, update))
         # `read` must not refer to self: a cycle would keep the updates until a full collection.
         decoded = self.decoded
-        pins = self._pins
+        all_pins = self._pins
         consensus = self._consensus
-        app_dtypes = decoded.expected.of(node).layout.app_dtypes
-        if self._wide:
-            app_dtypes = {name: "complex128" for name, dtype in app_dtypes.items() if dtype in COMPLEX}
+        app_dtypes = self._app_dtypes(decoded.expected.of(node).layout.app_dtypes)
 
         def read(name: str, dtype: torch.dtype) -> Tensor:
             array = model()(name)
+            pins = all_pins()
             if name in pins:
                 array = torch.where(*pins[name], array)
             array = array.to(dtype)
@@ -128,7 +138,14 @@ class Handed:
             dtype = self._dtype(like)
             return wire.LazyArray(like, functools.partial(read, name, dtype), dtype, app_dtypes.get(name))
 
-        return record_of((name, lazy(name, array)) for name, array in decoded.expected.of(node).model.items())
+        arrays = record_of((name, lazy(name, array)) for name, array in decoded.expected.of(node).model.items())
+        self._sizes[_sources_in([arrays])] = self._size_of(node)
+        return arrays
+
+    def _app_dtypes(self, of_model: Mapping[str, str]) -> Mapping[str, str]:
+        if self._wide:
+            return {name: "complex128" for name, dtype in of_model.items() if dtype in COMPLEX}
+        return of_model
 
     def _dtype(self, array: Tensor) -> torch.dtype:
         if self._wide and array.is_floating_point():
@@ -136,6 +153,36 @@ class Handed:
         if array.dtype == torch.bfloat16:  # NumPy lacks it
             return torch.float32
         return array.dtype
+
+    def mean(self, contents: Sequence[RecordDict], weight_key: str) -> ArrayRecord | None:
+        """Return Flower's weighted mean, from the packed updates; None unless ``contents`` are all the replies, unchanged."""
+        decoded = self.decoded
+        if not (isinstance(decoded, KeptUpdates) and decoded.is_mean_of_replies and self._are_unchanged(contents, weight_key)):
+            return None
+        arrays = {name: self._mean_array(name, array, array) for name, array in decoded.buffers.items()}
+        for name, array in decoded.mean_of_replies():
+            if name not in arrays:
+                arrays[name] = self._mean_array(name, array, decoded.finish.start[name])
+        return record_of((name, copy.copy(arrays[decoded.ties.get(name, name)])) for name in decoded.expected.model)
+
+    def _are_unchanged(self, contents: Sequence[RecordDict], weight_key: str) -> bool:
+        """Whether ``contents`` have each reply's arrays once, with its weight, in any order."""
+        sizes = {_sources_in(content.array_records.values()): _metrics(content).get(weight_key) for content in contents}
+        return len(contents) == len(sizes) and sizes == self._sizes
+
+    def _mean_array(self, name: str, mean: Tensor, settled: Tensor) -> Array:
+        """Pin and serialise an array of the mean. The replies count as agreeing wherever it has the ``settled`` values."""
+        pins = {} if self._find_pins is None else self._find_pins([(name, mean)])
+        if name in pins:
+            mean = torch.where(*pins[name], mean)
+            settled = torch.where(*pins[name], settled)
+        like = self.decoded.finish.start[name]
+        dtype = self._dtype(like) if like.is_floating_point() else torch.float64  # as NumPy's product with a float
+        mean = mean.to(dtype)
+        if settled.dtype != torch.bfloat16:  # rounding to that removes any error of float32
+            self._consensus[name] = Consensus(settled, mean == settled.to(dtype))
+        app_dtype = self._app_dtypes(self.decoded.expected.layout.app_dtypes).get(name)
+        return wire.npy.restored(wire.to_array(mean), None if app_dtype in INTEGERS else app_dtype)
 
     def without_rounding(self, name: str, combined: Tensor, *, zeroed: bool) -> Tensor:
         """Restore the entries of an aggregated array on which all replies agree, if they are off by a mean's rounding error.
@@ -235,6 +282,18 @@ class Handed:
         is_copy = any(all(noted[i] == returned[i] for i in places) for noted in same_size)
         began_at_zero = not any(expected.model[name].any() for name in compressed)
         return is_copy and not began_at_zero
+
+
+def _all_pins(decoded: AcceptedUpdates, find_pins: FindPins | None) -> Mapping[str, Pin]:
+    if find_pins is None or not isinstance(decoded, KeptUpdates):
+        return {}
+    return find_pins(decoded.stepped())
+
+
+def _sources_in(records: Iterable[ArrayRecord]) -> tuple[object, ...]:
+    """Return a key that the arrays of a reply share only with their lazy copies. An array that was written to is not lazy."""
+    arrays = [item for record in records for item in record.items()]
+    return tuple((name, array.source if isinstance(array, wire.LazyArray) else None) for name, array in arrays)
 
 
 def _settled(decoded: AcceptedUpdates, pins: Mapping[str, Pin], name: str, array: Tensor) -> Tensor | None:

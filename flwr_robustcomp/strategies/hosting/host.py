@@ -15,7 +15,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp import wire
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import in_words, printable, where
-from flwr_robustcomp.flower import LOG, private_copy
+from flwr_robustcomp.flower import LOG, means, private_copy
 from flwr_robustcomp.strategies.core.finish import NextModel
 from flwr_robustcomp.strategies.core.round import SkippedRound
 from flwr_robustcomp.strategies.flower.builtin import (
@@ -82,7 +82,8 @@ class Host:
 
     The strategy's class decides how a round is aggregated. Flower's own means and optimisers get the defence's mean, computed
     on the compressed updates. Any other ``aggregate_train`` is called with dense replies (`DenseAggregation`). It
-    runs on the app's object, once a round, and again only after it has failed.
+    runs on the app's object, once a round, and again only after it has failed. If it passes all replies on to Flower's mean,
+    that is computed on the compressed updates too.
 
     Attributes
     ----------
@@ -92,6 +93,8 @@ class Host:
         Whether the nodes reply with updates instead of weights.
     replaced : bool
         Whether the defence's rule or server step replaces Flower's aggregation.
+    decodes_replies : bool
+        Whether the strategy has read single replies in the last round, and so is likely to do it again.
     call : dict
         The further "args" and "options" that the strategy's ``start`` has passed to the call in progress.
     """
@@ -99,6 +102,7 @@ class Host:
     method: ClassVar[str] = "aggregate_train"
     base: ClassVar[type] = FedAvg
     zeroes_integers: ClassVar[bool] = False  # whether the mean of an integer array is 0
+    decodes_replies = False
 
     def __init__(self, strategy: Any, ledger: Ledger, *, wrapper: str | None = None, differences: bool = False) -> None:
         self.wrapper = wrapper
@@ -284,7 +288,7 @@ class Host:
         replies = list(handed.replies.values())
         if self.wrapper is None:
             replies.extend(handed.errors())
-        with self._hooks({"train_metrics_aggr_fn": sum_up}, replies):
+        with self._hooks({"train_metrics_aggr_fn": sum_up}, replies), means.shortcut(handed.mean):
             result: Aggregate = self._run(self.method, server_round, replies)
         return result
 

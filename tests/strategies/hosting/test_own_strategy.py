@@ -23,6 +23,7 @@ from flwr_robustcomp import (
 )
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.strategies.hosting.handed import Handed
 from flwr_robustcomp.strategies.old_api.protected_fit import _LazyTensors
 from flwr_robustcomp.wire import LazyArray, view_dense
 from tests.support.both_apis import NODES, initial, run_new, run_old
@@ -68,6 +69,11 @@ def passing_on(base):
             return parameters, metrics
 
     return Saving
+
+
+@pytest.fixture
+def without_packed_mean(monkeypatch):
+    monkeypatch.setattr(Handed, "mean", lambda *_: None)
 
 
 def one_round(cls, table, wrap=lambda strategy: strategy, start=START, root=None, **options):
@@ -261,6 +267,7 @@ def test_an_override_works_with_a_rule_a_step_and_a_root(api, table):
 @pytest.mark.parametrize("compressor", ["arraywise", "drive", "l1-sign", "qsgd", "identity", {"name": "top-k", "ratio": 0.1}])
 @pytest.mark.parametrize("granularity", ["model", "array"])
 @pytest.mark.parametrize(("roster", "strict"), [(None, True), ({"partition-0": {"trusted": True}}, True), (None, False)])
+@pytest.mark.usefixtures("without_packed_mean")
 def test_replies_of_a_deep_model_average_to_the_clipped_sum(compressor, granularity, roster, strict):
     """Unless coordinates are clipped, a reply has zeros in its untouched rows, where the packed sum has quantisation noise."""
 
@@ -281,6 +288,7 @@ def test_replies_of_a_deep_model_average_to_the_clipped_sum(compressor, granular
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("wrapper", "base"), [("configured", new.FedAvg), ("decompressed", new.FedMedian)])
+@pytest.mark.usefixtures("without_packed_mean")
 def test_a_subclass_holds_no_dense_model_for_each_reply(wrapper, base):
     model, nodes = record({str(i): noise(i, shape=(128, 128)) for i in range(20)}), 30
     strategy, grid = WRAPPERS[wrapper](passing_on(base)()), federation(nodes, moves=lambda w, node: np.roll(w, node) / 9)
