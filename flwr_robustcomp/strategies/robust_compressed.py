@@ -101,7 +101,7 @@ class RobustCompressed(CompressedStrategy):
         ``root(server_round, arrays)`` trains on a small clean server dataset and returns the new model, as clients do. The
         server then weights the nodes by it, even if most attack. The filters "fl-trust" and "zeno" use it too.
     step : ServerStep, optional
-        The server optimiser: `Plain` by default; `Momentum` and `Adam` have the semantics of FedAvgM and FedAdam.
+        The server optimiser: `Plain` by default; `Momentum` is FedAvgM's, `Adam` FedAdam's, and `Nesterov` DiLoCo's.
     step_size : float
         The server learning rate, positive; 1 if clients reply with weights. Excludes ``step``.
     length_screen : float or None or "auto"
@@ -383,6 +383,9 @@ class RobustCompressed(CompressedStrategy):
         facts = self._facts()
         if not self._server.plan.private and not self.sees_dense:  # the deviation would reveal the mean without its noise
             facts = replace(facts, deviation=self.history.deviation)
+        host = self._server.host
+        if host is not None and not host.decodes_replies:  # if it does after all, the chain sums the updates again
+            round_ = replace(round_, needs_terms=False)
         outcome = chain.run(round_, state, states, facts, self.history.evidence)
         last_stage = next((stage.name for stage in chain.stages if stage.runs_last), None)
         if outcome.has_momentum and last_stage is not None:

@@ -24,7 +24,7 @@ from flwr_robustcomp.strategies.flower.builtin import (
     is_optimiser,
     is_overridden,
 )
-from flwr_robustcomp.strategies.flower.dense_replies import for_numpy, readable
+from flwr_robustcomp.strategies.flower.dense_replies import for_numpy
 from flwr_robustcomp.strategies.flower.handing_over import odd_ones
 from flwr_robustcomp.strategies.flower.hooks import Hooks
 from flwr_robustcomp.strategies.flower.optimisers import Pin, follow, hold
@@ -33,6 +33,7 @@ from flwr_robustcomp.strategies.hosting import NO_RESULT, Combined, Host, attrib
 from flwr_robustcomp.strategies.hosting.attachments import Outlier, outliers, rare_texts
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.hosting.handed import Handed
+from flwr_robustcomp.strategies.hosting.widening import widened
 from flwr_robustcomp.strategies.replies.common import RESERVED
 
 __all__ = ["DenseAggregation"]
@@ -88,6 +89,7 @@ class DenseAggregation:
         self.host.warn_once("metrics", {outlier.name for outlier in clipped})
         with self._before_the_noise(handed):
             arrays, metrics = self.host.aggregate(decoded.finish.round_.number, handed)
+        self.host.decodes_replies = handed.was_decoded
         if not arrays:  # an override may choose to keep the model, or have one for each group of nodes
             chosen = self.host.has_own_code or bool(decoded.expected.personal)
             return Combined(None, metrics or {}, NO_RESULT, quorum=chosen, counted=self.host.wrapper is not None)
@@ -102,7 +104,7 @@ class DenseAggregation:
         if not isinstance(decoded, KeptUpdates) or not self.host.averages or decoded.differences:
             return Handed(decoded)
         if not is_optimiser(core := self.host.core):
-            return Handed(decoded, decoded.repairs(decoded.stepped()))
+            return Handed(decoded, decoded.repairs)
         stock, pins = object.__new__(flower_class(core)), {}
         vars(stock).update({name: value for name, value in attributes_of(core).items() if not hasattr(stock, name)})
         with contextlib.suppress(Exception):  # a subclass may keep its state in another form
@@ -111,7 +113,7 @@ class DenseAggregation:
                 name: Pin(torch.tensor(True, device="cpu"), array) for name, array in for_numpy(dict(decoded.buffers)).items()
             }
             hold(core, list(decoded.finish.start), pins | buffers)
-        return Handed(decoded, pins, wide=True)
+        return Handed(decoded, lambda _: pins, wide=True)
 
     def _before_the_noise(self, handed: Handed) -> Hooks:
         """Return a context that notes whether a privacy wrapper adds its noise to an update, which the noise would hide."""
@@ -150,9 +152,9 @@ class DenseAggregation:
         model = decoded.finish(((name, combined(name)) for name in tensors), counters, pruned=True)
         if model is not None and self.host.keeps_iterate:
             with contextlib.suppress(Exception):  # a subclass may keep its state in another form
-                follow(self.host.core, arrays, readable(model.arrays))
+                follow(self.host.core, arrays, widened(model.arrays))
         if model is not None and self.host.has_own_code and not is_update:
-            arrays.update(readable(model.arrays))  # as in Flower, the record that the strategy keeps is the model
+            arrays.update(widened(model.arrays))  # as in Flower, the record that the strategy keeps is the model
         return model
 
     def _odd_ones(self, decoded: AcceptedUpdates, trim: int) -> dict[int, str]:

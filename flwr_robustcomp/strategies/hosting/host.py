@@ -15,7 +15,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp import wire
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import in_words, printable, where
-from flwr_robustcomp.flower import LOG, private_copy
+from flwr_robustcomp.flower import LOG, means, private_copy
 from flwr_robustcomp.strategies.core.finish import NextModel
 from flwr_robustcomp.strategies.core.round import SkippedRound
 from flwr_robustcomp.strategies.flower.builtin import (
@@ -26,7 +26,7 @@ from flwr_robustcomp.strategies.flower.builtin import (
     layers_of,
     sampling_of,
 )
-from flwr_robustcomp.strategies.flower.dense_replies import readable, with_content
+from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.flower.handing_over import (
     CHECK,
     FLOWERS_MEAN,
@@ -41,6 +41,7 @@ from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further, with_na
 from flwr_robustcomp.strategies.flower.private import check_model, is_private, leave_out
 from flwr_robustcomp.strategies.flower.stopping import ends_run
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
+from flwr_robustcomp.strategies.hosting.widening import narrowed, widened
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
@@ -81,7 +82,8 @@ class Host:
 
     The strategy's class decides how a round is aggregated. Flower's own means and optimisers get the defence's mean, computed
     on the compressed updates. Any other ``aggregate_train`` is called with dense replies (`DenseAggregation`). It
-    runs on the app's object, once a round, and again only after it has failed.
+    runs on the app's object, once a round, and again only after it has failed. If it passes all replies on to Flower's mean,
+    that is computed on the compressed updates too.
 
     Attributes
     ----------
@@ -91,6 +93,8 @@ class Host:
         Whether the nodes reply with updates instead of weights.
     replaced : bool
         Whether the defence's rule or server step replaces Flower's aggregation.
+    decodes_replies : bool
+        Whether the strategy has read single replies in the last round, and so is likely to do it again.
     call : dict
         The further "args" and "options" that the strategy's ``start`` has passed to the call in progress.
     """
@@ -98,6 +102,7 @@ class Host:
     method: ClassVar[str] = "aggregate_train"
     base: ClassVar[type] = FedAvg
     zeroes_integers: ClassVar[bool] = False  # whether the mean of an integer array is 0
+    decodes_replies = False
 
     def __init__(self, strategy: Any, ledger: Ledger, *, wrapper: str | None = None, differences: bool = False) -> None:
         self.wrapper = wrapper
@@ -189,18 +194,18 @@ class Host:
     def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
         """Call ``configure_train`` with the model in NumPy-compatible dtypes; the messages get the original dtypes back."""
         check_model(self.strategy, wire.shared_tensors(arrays))
-        given = readable(arrays)
+        given = widened(arrays)
         if self._restarts_optimiser(server_round) and isinstance(self.core.current_arrays, ArrayRecord):
             self.core.current_arrays = given  # or FedAvgM would continue from its last result, before `Finish`
-        messages = list(self._run("configure_train", server_round, given, config, grid))
-        if given is not arrays:
-            for message in messages:
-                message.content.update({key: arrays for key, record in message.content.items() if record is given})
-        return messages
+        return narrowed(self._run("configure_train", server_round, given, config, grid), arrays, self._model_key)
+
+    @property
+    def _model_key(self) -> str:
+        return str(self.sampling().get("arrayrecord_key", "arrays"))
 
     def evaluate_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
         """Return the evaluation messages that the app's strategy builds."""
-        return list(self._run("configure_evaluate", server_round, arrays, config, grid))
+        return narrowed(self._run("configure_evaluate", server_round, widened(arrays), config, grid), arrays, self._model_key)
 
     def screen(self, screened: Screened, expected: RoundRequest, trim: int, *, warn: bool) -> None:
         """Reject replies whose metrics would break the app's strategy, and clip outlying non-model arrays, in place.
@@ -283,7 +288,7 @@ class Host:
         replies = list(handed.replies.values())
         if self.wrapper is None:
             replies.extend(handed.errors())
-        with self._hooks({"train_metrics_aggr_fn": sum_up}, replies):
+        with self._hooks({"train_metrics_aggr_fn": sum_up}, replies), means.shortcut(handed.mean):
             result: Aggregate = self._run(self.method, server_round, replies)
         return result
 
