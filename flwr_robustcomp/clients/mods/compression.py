@@ -14,6 +14,7 @@ from flwr.clientapp.typing import ClientAppCallable
 from flwr_robustcomp import wire
 from flwr_robustcomp._compat.compressors import mod_aliases
 from flwr_robustcomp._compat.overrides import grown_method
+from flwr_robustcomp._internal.heap import trim_heap
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
 from flwr_robustcomp.clients.mods.flower_privacy import check_mod_order, within_clip
@@ -27,7 +28,7 @@ from flwr_robustcomp.clients.update import (
 )
 from flwr_robustcomp.compressors import NORM_ORDERS, Arraywise, Choice, Compressor, Payload, vector_norm
 from flwr_robustcomp.compressors.coding.masks import Floats
-from flwr_robustcomp.compressors.coding.values import narrowed
+from flwr_robustcomp.compressors.coding.values import BAND, narrowed
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.errors import ConfigurationError, require
@@ -373,9 +374,11 @@ def _encode_without_torch(trained: Trained, compressor: Arraywise) -> Array:
     def read(arrays: range) -> Floats:
         slots = layout.compressed[arrays.start : arrays.stop]
         x = np.zeros(slots[-1].stop - slots[0].start, working_name(layout.dtype_name))
+        trim_heap(x.nbytes)
         trained.take_update(slots, x, keep_range=True)
         if x.dtype.name != layout.dtype_name:
-            x[:] = narrowed(x, layout.dtype_name)
+            for band in np.split(x, range(BAND, x.size, BAND)):
+                band[:] = narrowed(band, layout.dtype_name)
         if not math.isfinite(array_norm(x, math.inf)):
             check_finite_update(slots, x)
         return x
