@@ -143,11 +143,17 @@ class PackedArrays:
             for total, values, weight in zip(_arrays(out.numpy(), self.shapes), decoded, row, strict=True):
                 total += weight * values
 
+    @property
+    def sums_by_array(self) -> bool:
+        """Whether `weighted` needs no whole vector: all payloads have one `Arraywise` form, and no subclass sums otherwise."""
+        q = self.compressor
+        return isinstance(q, Arraywise) and type(q).accumulate is Arraywise.accumulate and q.have_one_form(self.payloads)
+
     def weighted(self, weights: Doubles, dtype: np.dtype[np.floating]) -> list[ArraySum]:
         """Return the weighted sum of the payloads, array by array. ``weights`` has shape (m, arrays)."""
-        q = self.compressor
         counted = np.flatnonzero(weights.any(axis=1)).tolist()
-        if isinstance(q, Arraywise) and counted and q.have_one_form(self.payloads):
+        if counted and self.sums_by_array:
+            q = cast("Arraywise", self.compressor)
             stack = Stack(q.form(self.payloads[0]), [q.coded(self.payloads[i]) for i in counted])
             sum_of = partial(queries.folded_sum, stack, weights[counted], queries.touched_rows(stack.vectors), dtype)
             return [ArraySum(self.folding, array, partial(sum_of, array)) for array in range(len(self.shapes))]

@@ -17,7 +17,7 @@ from flwr_robustcomp import Checkpointed, ConfigurationError, Settings, configur
 from flwr_robustcomp.downlink.records import RESEND, Resend, array_bytes, references_in
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.trial.diff import _edit_manifest
-from flwr_robustcomp.wire import reference
+from flwr_robustcomp.wire import reference, rounded
 from tests.support.federation import Federation, noise, record
 
 SHAPE = (256, 256)
@@ -263,3 +263,17 @@ def test_the_run_config_names_no_path(value):
 def test_the_old_api_refuses_it():
     with pytest.raises(ConfigurationError, match="initial_arrays"):
         configured_strategy(OldFedAvg(), {"robustcomp.downlink.initial_arrays": True})
+
+
+@pytest.mark.parametrize("lacking", [0, 1, 2])
+def test_the_first_model_is_coded_only_if_a_node_needs_it_and_then_once(lacking, file, monkeypatch):
+    def write(values, dtype, kind):
+        coded.extend([values.shape] * (kind is rounded.Kind.VALUES))
+        return original(values, dtype, kind)
+
+    coded, original = [], rounded.write
+    monkeypatch.setattr(rounded, "write", write)
+    federation = federation_with([None] * lacking + [file] * 3)
+    federation.run(START, 3)
+    assert coded == [SHAPE] * (2 if lacking else 0)
+    assert not any(report.rejected for report in federation.strategy.reports)

@@ -35,7 +35,7 @@ app = ClientApp(mods=[configured_mod])
 
 @app.train()
 def train(message, context):
-    model = {name: array.numpy() for name, array in message.content["arrays"].items()}
+    model = {name: x.float().numpy() for name, x in flwr_robustcomp.from_arrays(message.content["arrays"]).items()}
     rng = np.random.RandomState([context.node_id, message.content["config"]["server-round"]])
     moved = {name: x + (TARGET[name] - x) * rng.uniform(0.4, 0.6, x.shape) for name, x in model.items()}
     moved["a"][:4] = model["a"][:4]  # untouched rows travel as a mask

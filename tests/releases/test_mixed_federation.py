@@ -4,9 +4,11 @@ import itertools
 
 import numpy as np
 import pytest
+import torch
 from flwr.app import Message
+from flwr.serverapp.strategy import FedAvg
 
-from flwr_robustcomp import __version__, configured_mod
+from flwr_robustcomp import __version__, configured_mod, configured_strategy, to_arrays
 from tests.releases import peer, stored
 from tests.releases.conftest import BESIDE, V2_TRIAL, V4, V8, V9, sample_since, since
 from tests.support.federation import Federation
@@ -110,3 +112,20 @@ def test_a_node_of_0_9_0_names_the_complex_array_and_the_others_train(running):
         (rejection,) = report.rejected
         assert "'a'" in rejection.detail and "complex64" in rejection.detail
         assert len(report.kept) == peer.NODES - 1
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+def test_a_node_of_0_9_0_keeps_the_replica_of_a_half_precision_model(running, dtype):
+    def older_on_node_0(message, context, call_next):
+        if context.node_config["partition-id"] > 0:
+            return configured_mod(message, context, peer.train)
+        reply = running(V9).call("answer", "", 1, "train", stored.to_text(message.content))
+        return Message(stored.from_text(reply["content"]), reply_to=message)
+
+    running(V9).call("reset")
+    federation = Federation(mod=older_on_node_0)
+    start = to_arrays({name: torch.from_numpy(-target).to(dtype) for name, target in peer.TARGET.items()})
+    strategy = configured_strategy(FedAvg(fraction_evaluate=0.0), {})
+    strategy.start(federation.grid, start, 4)
+    assert [report.forms for report in strategy.reports[1:]] == [{"replica": peer.NODES}] * 3
+    assert not any(report.rejected or report.resent for report in strategy.reports)

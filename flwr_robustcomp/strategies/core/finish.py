@@ -23,8 +23,8 @@ from flwr_robustcomp.packing.threads import each_array
 from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.strategies.core.next_model import (
     StepVector,
-    SumByArray,
     agreed_ties,
+    by_array,
     finite_norm,
     is_finite_model,
     project,
@@ -92,12 +92,13 @@ class Finish:
     def after_step(self, step: StepVector, step_size: float, buffers: Mapping[str, Tensor]) -> NextModel | None:
         """Finish ``start - step_size * step``. A `SumByArray` takes all threads, unless the model must be projected."""
         layout = self.round_.layout
-        if not isinstance(step, SumByArray) or self.radius is not None:
+        summed = by_array(step)
+        if summed is None or self.radius is not None:
             return self(stepped(self.start, layout, self.round_.spans, step, step_size), buffers)
         numbers = {slot.name: number for number, slot in enumerate(layout.compressed) if slot.name not in buffers}
 
         def finished(name: str) -> _Finished | None:
-            return self._array(name, stepped_array(self.start[name], step, numbers[name], step_size), pruned=False)
+            return self._array(name, stepped_array(self.start[name], summed, numbers[name], step_size), pruned=False)
 
         return self._model(each_array(finished, {name: self.start[name] for name in numbers}), buffers)
 

@@ -14,7 +14,9 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.compressors.array_sum import ArraySum
+from flwr_robustcomp.compressors.by_array import PackedArrays
 from flwr_robustcomp.compressors.coding.values import is_finite
+from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.packing.buffers import keeps_non_finite
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spans import Part, Span, parts_of
@@ -26,6 +28,7 @@ __all__ = [
     "SumByArray",
     "agreed_ties",
     "as_dense",
+    "by_array",
     "finite_norm",
     "is_finite_model",
     "median_delta",
@@ -64,6 +67,15 @@ class PackedSum:
         """Compute the whole sum as a dense vector, shape (d,)."""
         (whole,) = parts_of(self.spans, self.layout.compressed, whole=True)
         return self.part(whole)
+
+    def by_array(self) -> SumByArray | None:
+        """Return the sum in the form that needs no whole vector, if the model is compressed as one and has that form."""
+        payloads = [update.payloads[0] for update in self.updates]
+        packed = PackedArrays(self.spans[0].compressor, payloads, self.layout.shapes)
+        if self.spans[0].name is not None or not packed.sums_by_array:
+            return None
+        weights = np.outer(np.array(self.weights, float), np.ones(len(self.layout.compressed)))
+        return SumByArray(packed.weighted(weights, np.dtype(working_name(self.layout.dtype_name))), self.scale)
 
 
 @dataclass(frozen=True)
@@ -201,6 +213,13 @@ def project(w: Tensor, radius: float | None) -> Tensor:
     return w if norm <= radius else w * (radius / norm)
 
 
+def by_array(step: StepVector) -> SumByArray | None:
+    """Return a step as a `SumByArray`, if it can be one."""
+    if isinstance(step, PackedSum):
+        return step.by_array()
+    return step if isinstance(step, SumByArray) else None
+
+
 def stepped_array(before: Tensor, step: SumByArray, number: int, step_size: float) -> Tensor:
     """Return the compressed array at an index of ``model - step_size * step``, as a new tensor."""
     w = step.take(number).reshape(before.shape)
@@ -211,9 +230,10 @@ def stepped(
     model: Mapping[str, Tensor], layout: Layout, spans: Sequence[Span], step: StepVector, step_size: float
 ) -> Iterator[tuple[str, Tensor]]:
     """Yield the name and value of each compressed array in ``model - step_size * step``. The values may share one buffer."""
-    if isinstance(step, SumByArray):
+    summed = by_array(step)
+    if summed is not None:
         for number, slot in enumerate(layout.compressed):
-            yield slot.name, stepped_array(model[slot.name], step, number, step_size)
+            yield slot.name, stepped_array(model[slot.name], summed, number, step_size)
         return
     parts = parts_of(spans, layout.compressed, whole=False)
     if not isinstance(step, PackedSum):  # no need for a second whole vector
@@ -223,7 +243,7 @@ def stepped(
     room = torch.from_numpy(np.empty(size, f"f{layout.working_dtype.itemsize}"))
     for part in parts:
         w = room[: part.stop - part.start]
-        moves = step.part(part, out=w) if isinstance(step, PackedSum) else step[part.start : part.stop]
+        moves = step.part(part, out=w) if isinstance(step, PackedSum) else as_dense(step)[part.start : part.stop]
         for slot in part.slots:
             place = slice(slot.start - part.start, slot.stop - part.start)
             torch.sub(model[slot.name].reshape(-1).to(w.dtype), moves[place], alpha=step_size, out=w[place])
