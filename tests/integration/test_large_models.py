@@ -1,6 +1,7 @@
 """Neither side makes a whole copy of the model that it does not need, in either precision."""
 
 import functools
+import math
 
 import numpy as np
 import pytest
@@ -33,7 +34,7 @@ def train(message, context):
     arrays = ArrayRecord()
     for name, array in message.content["arrays"].items():
         (w,) = from_arrays({name: array}).values()
-        arrays.update(to_arrays({name: (w + 0.02 * (drawn(1) + 0.3 * own)).to(w.dtype)}))
+        arrays.update(to_arrays({name: (w + 0.002 * (drawn(1) + 0.3 * own)).to(w.dtype)}))
     return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
 
 
@@ -47,6 +48,7 @@ class Rounds:
         self.contexts = {node: Context(1, node, dict(node_config), RecordDict(), config) for node in self.grid.get_node_ids()}
         self.model = to_arrays({f"layer {layer}": drawn(0, layer).to(dtype) for layer in range(layers)})
         self.size = array_bytes(self.model)
+        self.bits = bits
         self.round_ = 0
 
     def ask(self):
@@ -87,7 +89,9 @@ def allocations(rounds):
     while rounds.messages:
         rounds.answer()
     aggregating = allocated(rounds.aggregate)
-    assert len(rounds.strategy.reports[-1].kept) == NODES
+    report = rounds.strategy.reports[-1]
+    assert len(report.kept) == NODES
+    assert 8 * report.bytes_received / (NODES * len(rounds.model) * math.prod(SHAPE)) == pytest.approx(rounds.bits, rel=0.1)
     return np.array([rounds.size, asking, answering, aggregating])
 
 
