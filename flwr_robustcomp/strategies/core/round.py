@@ -321,6 +321,8 @@ class Outcome:
         Gets the next model once the strategy has taken its step, and returns it with any corrections.
     has_momentum : bool
         Whether ``step`` repeats a part of earlier steps. Below one bit, the subspace then changes slowly, as with a ``state``.
+    aggregate_norm : float, optional
+        If a server optimiser has made ``step``, the l2 norm of its input. A much longer step gets more bits on the downlink.
 
     Examples
     --------
@@ -347,6 +349,7 @@ class Outcome:
     credited_sizes: Mapping[int, float] = field(default_factory=dict)
     after_step: Callable[[NextModel], NextModel] | None = None
     has_momentum: bool = False
+    aggregate_norm: float | None = None
 
 
 class SkippedRound(Exception):

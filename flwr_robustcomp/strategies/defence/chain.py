@@ -11,7 +11,7 @@ from typing import Any, Literal
 from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor
 
-from flwr_robustcomp.compressors import Compressor
+from flwr_robustcomp.compressors import Compressor, vector_norm
 from flwr_robustcomp.compressors.by_array import has_ranges
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Bounds, Filter, Matrix, bounds_of, fitted
@@ -36,7 +36,7 @@ from flwr_robustcomp.strategies.defence.default import DEFENCE, Chain, in_runnin
 from flwr_robustcomp.strategies.defence.faults import run_stage
 from flwr_robustcomp.strategies.defence.filter_chain import FilterChain, HonestMajority, Sketch, agreement_class
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
-from flwr_robustcomp.strategies.defence.outcome import compute_step, outcome_of, skipped_round, with_buffers_and_reports
+from flwr_robustcomp.strategies.defence.outcome import Step, compute_step, outcome_of, skipped_round, with_buffers_and_reports
 from flwr_robustcomp.strategies.defence.sizes import Sizes
 from flwr_robustcomp.strategies.defence.stage import Notice, Stage
 from flwr_robustcomp.strategies.defence.survivors import Survivors
@@ -248,13 +248,29 @@ class StageChain:
             raise skipped_round(str(error), survivors, norms) from error
 
         after_step = _after_step(stages, survivors, states)  # it reads the sum before the step scales it
-        step = compute_step(survivors, self.rule, self.trim, facts.optimiser, dict(moments), trail.end)
-        outcome = replace(outcome_of(survivors, step, norms, self.filters), after_step=after_step)
+        step, aggregate_norm = self._step(survivors, facts.optimiser, moments, trail)
+        outcome = outcome_of(survivors, step, norms, self.filters)
+        outcome = replace(outcome, after_step=after_step, aggregate_norm=aggregate_norm)
         outcome = with_buffers_and_reports(outcome, stages, round_, survivors, evidence)
         if self.trims and survivors.asked < FEWEST_DEFENDED and facts.root is None:
             outcome = replace(outcome, weakened=_UNDEFENDED)
         self._log_notices(stages, survivors, facts)
         return outcome
+
+    def _step(
+        self, survivors: Survivors, optimiser: ServerStep, moments: Mapping[str, Tensor], trail: Trail
+    ) -> tuple[Step, float | None]:
+        """Return the server's step, and the norm of the aggregate unless the step is a plain one."""
+        aggregate_norm = None
+
+        def observe(final: Survivors, aggregate: Tensor | None) -> None:
+            nonlocal aggregate_norm
+            trail.end(final, aggregate)
+            if aggregate is not None and type(optimiser) is not Plain:
+                aggregate_norm = vector_norm(aggregate, 2)
+
+        step = compute_step(survivors, self.rule, self.trim, optimiser, dict(moments), observe)
+        return step, aggregate_norm
 
     def _context(self, facts: RunFacts, attackers: int = 0) -> RunContext:
         return RunContext(

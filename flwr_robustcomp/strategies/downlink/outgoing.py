@@ -7,6 +7,7 @@ compressed, because all nodes run the same app. A node that cannot decode it get
 from __future__ import annotations
 
 import copy
+import math
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -125,6 +126,12 @@ _LOSES_STATE = (
     "robustcomp.state_folder that lasts"
 )
 
+_LONG_STEP = math.sqrt(2)
+"""From this `RunHistory.stretch` on, a step is nearer to twice the aggregate than to the aggregate itself."""
+
+_MOST_BITS = 4
+"""The most bits per coordinate that `Arraywise` has."""
+
 _REPORTED_LOSSES = 2
 """The log warns once a node has lost its stored copy of the model this many times in a row; a restart causes just one loss."""
 
@@ -202,7 +209,7 @@ class Outgoing:
         self._sent = {sent.node: sent for sent in reversed(every)}  # of several messages to a node, only the first is packed
         if plain and self._packs(arrays):
             step = None if hides_step and self.negotiates else self.history.longest_step
-            forms = self._pack_model(arrays, step, folded or {})
+            forms = self._pack_model(arrays, step, self._first_choice(arrays, folded or {}))
             self.traffic.forms.update([*forms, *[Form.DENSE] * (len(every) - len(forms))])
         packed = [sent.message for sent in every]
         self.traffic.count(packed, plain)
@@ -320,6 +327,21 @@ class Outgoing:
             require(isinstance(self._grid, Grid), "downlink.initial_arrays", True, "false with Flower's old API")
         small = is_small_model(stored.shape for stored in wire.npy.shared_model(arrays).stored.values())
         return not small and (isinstance(self._grid, Grid) or not self.downlink.exact)
+
+    def _first_choice(self, arrays: ArrayRecord, folded: Mapping[str, Arraywise]) -> Mapping[str, Arraywise]:
+        """Return the compressors that a change tries first, by array name. Arrays without one get the downlink's coarsest.
+
+        A change's error is a share of the step, and one more bit halves it. So a step that an optimiser has lengthened gets
+        that bit, which keeps the lag small beside an update. Momentum also leads out of the last subspace, so nothing folds.
+        The arrays that are ``folded`` on the uplink bear noise well, and do without the further bit.
+        """
+        downlink = cast("Downlink", self.downlink)
+        if not downlink.negotiates or downlink.least_error or self.history.stretch < _LONG_STEP:
+            return folded
+        coarsest = cast("Arraywise", downlink.rungs[0])
+        if coarsest.planes == _MOST_BITS:
+            return {}
+        return {name: coarsest.with_bits(coarsest.planes + 1) for name in arrays if name not in folded}
 
     def _pack_model(self, arrays: ArrayRecord, step: float | None, folded: Mapping[str, Arraywise]) -> list[Form]:
         """Encode the model for each recipient as differences, quantised or dense, and return the `Form` that each got.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import statistics
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -15,7 +16,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.flower.clipping import skipped_arrays
 from flwr_robustcomp.packing.conversion import COMPLEX
 from flwr_robustcomp.strategies.core.finish import Finish, NextModel
-from flwr_robustcomp.strategies.core.next_model import PackedSum, agreed_ties, stepped
+from flwr_robustcomp.strategies.core.next_model import PackedSum, agreed_ties, finite_norm, stepped
 from flwr_robustcomp.strategies.core.order import by_content
 from flwr_robustcomp.strategies.core.round import Outcome, SkippedRound
 from flwr_robustcomp.strategies.core.terms import Terms
@@ -173,8 +174,13 @@ class KeptUpdates(AcceptedUpdates):
 
     def mean_of_replies(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the compressed arrays of that mean, as `stepped` does. With ``differences``, they are those of the step."""
-        if not self.differences:
-            return self.stepped()
+        return self._step_arrays() if self.differences else self.stepped()
+
+    def step_norm(self) -> float:
+        """Return the l2 norm of the defence's step."""
+        return math.hypot(*(finite_norm(array) for _, array in self._step_arrays()))
+
+    def _step_arrays(self) -> Iterator[tuple[str, Tensor]]:
         round_ = self.finish.round_
         zeros = {name: array.new_zeros((), device="cpu").expand_as(array) for name, array in self.finish.start.items()}
         return stepped(zeros, round_.layout, round_.spans, self.outcome.step, -self.step_size)

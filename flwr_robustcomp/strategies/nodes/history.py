@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
@@ -68,6 +69,7 @@ class RunHistory:
     way_back: WayBack | None = None
     last_sample: Sample | None = None  # of the latest round that trained, since the last start from a checkpoint
     savings: Savings | None = None  # of the latest step, in a run below one bit
+    stretch = 1.0  # the factor by which an optimiser has lengthened the latest step
     _plan = RoundPlan()  # of the round whose report comes next
     _left_out = 0  # how many of the connected nodes the exclusion holds back
     _summarised = 0  # the number of reports at the last table of findings
@@ -202,6 +204,12 @@ class RunHistory:
         self._plan = plan
         self.own_suspects.removable = plan.removable_stages
         self.own_suspects.lossy = lossy
+
+    def note_step(self, norm: float, aggregate_norm: float | None) -> None:
+        """Keep the `stretch` of the latest step. The norm of the aggregate is None if no optimiser has acted on it."""
+        self.stretch = 1.0
+        if aggregate_norm and math.isfinite(norm / aggregate_norm):
+            self.stretch = norm / aggregate_norm
 
     def note_savings(self, savings: Savings) -> None:
         """Keep the latest account of an update's bytes, for the log."""
@@ -422,6 +430,7 @@ class RunHistory:
         """
         state = self.ledger.state()
         state["steps"] = list(self._watch.norms)
+        state["stretch"] = self.stretch
         state["peak"] = self.evidence.peak
         state["changes"] = self.changes.model_dump_json()
         if self._has_node_watch:
@@ -451,6 +460,7 @@ class RunHistory:
         node_watch = NodeWatch.restored(state.get("held-back"))
         changes = ChangeWatch.restored(state.get("changes", "{}"))  # since format 8
         peak = _level(state, "peak")
+        stretch = _level(state, "stretch", RunHistory.stretch)  # since format 11
         accuracy = _level(state, "accuracy")  # up to format 6, which has no curves
         self.ledger.restore(state)
         self.node_watch = node_watch
@@ -463,10 +473,11 @@ class RunHistory:
         if "held-back" not in state:
             del self.node_watch
         self._watch = StepWatch(float(str(norm)) for norm in steps)
+        self.stretch = stretch
         self._proven = bool(state.get("judged", True))  # a run that has had rounds was judged in its first one
 
 
-def _level(state: ConfigRecord, name: str) -> float:
-    value = state.get(name, 0.0)
+def _level(state: ConfigRecord, name: str, default: float = 0.0) -> float:
+    value = state.get(name, default)
     require(isinstance(value, float) and value >= 0, f"{LEDGER_RECORD}.{name}", value, "a number from 0")
     return cast("float", value)

@@ -28,6 +28,7 @@ class Traits:
     takes_plain_steps: bool = True  # whether the model follows the mean, without an optimiser or a step of the app's
     has_optimiser: bool = False
     has_adaptive_optimiser: bool = False
+    may_lengthen_steps: bool = False  # whether an optimiser or the app's code can take the model beyond the mean
     has_rule: bool = False  # whether it is a robust rule of Flower's
     trims: Sequence[int | float] = ()  # the count or fraction of Byzantine nodes that this rule expects
     adds_noise: bool = False  # for differential privacy
@@ -83,6 +84,7 @@ class AppStrategy:
             takes_plain_steps=host.averages and not (has_optimiser or applies_updates_itself),
             has_optimiser=has_optimiser,
             has_adaptive_optimiser="FedOpt" in flower_ancestors(host.core),
+            may_lengthen_steps=has_optimiser or (host.has_own_code and not has_rule(host.core)),
             has_rule=has_rule(host.core),
             trims=_trims_of(host.core),
             adds_noise=host.private,

@@ -19,6 +19,7 @@ from flwr_robustcomp.strategies.core.moves import measure_moves
 from flwr_robustcomp.strategies.core.round import NextModel
 from flwr_robustcomp.strategies.flower.private import check_dtypes, check_integers, is_called_by_privacy
 from flwr_robustcomp.strategies.hosting import Host
+from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from flwr_robustcomp.strategies.nodes.sampling import Sampler
 from flwr_robustcomp.strategies.nodes.trainings import training_on
@@ -136,6 +137,7 @@ class Server:
             updates = select(received, defended, defence)
             combined = self.combiner.combine(updates, received.trim)
             self._observe_step(received, defended, combined.model, defence.learning_rate * updates.step_size)
+            self._observe_stretch(received, updates, combined.model)
             result = finish(received, defended, combined)
         except Skip as skip:
             result = RoundResult(skip.report, received.screened, metrics=skip.metrics)
@@ -189,6 +191,18 @@ class Server:
             step = Step(model.arrays, model.step, learning_rate, carries_over)
         self.bits.observe_step(statistics, step)
         self.transport.history.note_savings(Savings.of(statistics))
+
+    def _observe_stretch(self, received: Received, updates: AcceptedUpdates, model: NextModel | None) -> None:
+        """Tell the downlink how far an optimiser has lengthened the defence's aggregate, unless that lacks privacy's noise.
+
+        Among several models, the app's step also undoes their differences, and says nothing of the nodes' lag.
+        """
+        if model is None or model.step is None or self.plan.private or not isinstance(updates, KeptUpdates):
+            return
+        aggregate_norm = updates.outcome.aggregate_norm
+        if aggregate_norm is None and received.combiner.may_lengthen_steps and self._one_model:
+            aggregate_norm = updates.step_norm()
+        self.transport.history.note_step(model.step, aggregate_norm)
 
     def _observe_result(self, received: Received, arrays: ArrayRecord | None) -> None:
         """Let the history compare the running variances, unless noise for privacy would hide them."""
