@@ -105,6 +105,7 @@ class Downlink:
         node asks for those that it lacks (docs/reference/codec.md#weights-that-the-nodes-already-have).
     least_error : bool
         With `Arraywise`, whether a change is shortened to the length with the least error even if it continues the last one.
+        A step that an optimiser has lengthened then gets no further bit either.
 
     Raises
     ------
@@ -221,6 +222,7 @@ def negotiated_replica(
         Bits per coordinate of a change: 1, 2, 3 or 4. A whole number in ``robustcomp.bits`` sets this too.
     least_error : bool
         Whether every change is shortened to the length with the least error, as up to 0.9.0. The nodes then trail the model.
+        A step that an optimiser has lengthened gets no further bit either.
     """
     if isinstance(initial_arrays, str):
         allowed = "true, false or package.module:function (a path belongs in a SuperNode's --node-config)"

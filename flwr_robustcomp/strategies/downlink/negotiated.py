@@ -104,7 +104,7 @@ class NegotiatedRing(Ring):
     compressed diff. Otherwise it has trained before and is *paused*: it gets further diffs until its copy is close, then none.
     """
 
-    folded: Mapping[str, Arraywise] = {}  # see `Outgoing.pack`
+    first_choice: Mapping[str, Arraywise] = {}  # the compressors that a change tries before the rungs, by array name
     _checksums = _NO_CHECKSUMS
     _references: Mapping[str, Array] = {}  # by the label of the Array that each can stand for, ``<version>:<name>``
     _uncoded: Mapping[str, Replaced] = {}  # the initial arrays, by label, that no node has needed so far
@@ -327,16 +327,17 @@ class NegotiatedRing(Ring):
         return continues(change, last_signs)
 
     def _rungs(self, *, moves_on: bool) -> Iterator[dict[str, Arraywise]]:
-        """Yield the compressors of the lossy arrays, by name, from the coarsest choice to the finest.
+        """Yield the compressors of the lossy arrays, by name: the `first_choice`, and then from the coarsest to the finest.
 
-        The coarsest projects the difference onto the subspace of the last step. What lies outside waits for a later subspace.
+        A folded choice projects the difference onto the subspace of the last step. What lies outside waits for a later one.
         While the model ``moves_on``, a difference keeps its length, except at one bit, whose error would then hardly shrink.
         """
         lossy = self._checksums.lossy
         rungs = cast("Sequence[Arraywise]", self.downlink.rungs)
         rungs = [rung if moves_on and rung.planes > 1 else rung.for_feedback() for rung in rungs]
-        if self.folded:
-            yield {name: self.folded.get(name, rungs[0]) for name in lossy}
+        if self.first_choice:
+            yield {name: self.first_choice.get(name, rungs[0]) for name in lossy}
+        if any(compressor.folds > 1 for compressor in self.first_choice.values()):
             if not self._has_unfolded:
                 LOG.info(_UNFOLDED, rungs[0].bits)
             self._has_unfolded = True
