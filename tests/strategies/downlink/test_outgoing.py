@@ -13,11 +13,13 @@ from hypothesis import strategies as st
 from flwr_robustcomp import to_arrays
 from flwr_robustcomp.compressors import Drive, Eden
 from flwr_robustcomp.downlink import Downlink
+from flwr_robustcomp.downlink.config import negotiated_replica
 from flwr_robustcomp.downlink.records import HEADER, HELD, array_bytes
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from tests.strategies.downlink.party import Model, Party, new_outgoing, random_model, run_round
 from tests.support.effort import effort
+from tests.support.federation import noise
 
 TRICKS = (
     "honest",
@@ -209,3 +211,18 @@ def test_a_grid_is_not_kept_after_a_round() -> None:
     outgoing, party = new_outgoing(), Party(1)
     run_round(outgoing, party, random_model(1), [1])
     assert party not in vars(outgoing).values()
+
+
+@pytest.mark.parametrize("hides_step", [False, True])
+def test_the_size_of_a_change_tells_of_the_step_unless_that_is_hidden(
+    hides_step: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sizes = set()
+    for longest_step in (1e-3, 1e3):
+        monkeypatch.setattr(RunHistory, "longest_step", longest_step)
+        outgoing, party = new_outgoing(negotiated_replica(exact=True)), Party(1)
+        run_round(outgoing, party, {"w": torch.from_numpy(noise(0))}, [1])
+        arrays = to_arrays({"w": torch.from_numpy(noise(1))})
+        (message,) = outgoing.pack(arrays, [Message(RecordDict({"arrays": arrays}), 1, "train")], party, hides_step=hides_step)
+        sizes.add(array_bytes(message.content))
+    assert len(sizes) == (1 if hides_step else 2)

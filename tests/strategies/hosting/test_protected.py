@@ -457,3 +457,8 @@ def test_the_log_names_each_setting_that_voids_privacy(table, voids, caplog):
     warnings = [line for line in caplog.messages if "privacy" in line]
     assert [voids in line for line in warnings] == ([True] if voids else [])
     assert voids or [stage.name for stage in getattr(strategy, "filters", [])] in (["norm"], [])
+
+
+def test_a_stock_optimiser_takes_its_own_step_from_the_packed_mean():
+    expected, model = (run(new.FedAvgM(server_learning_rate=0.5, server_momentum=0.9), table)[0] for table in (None, LOSSLESS))
+    assert_close(model, {"w": expected["w"]})

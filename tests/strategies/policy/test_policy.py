@@ -219,3 +219,8 @@ def test_a_policy_that_cannot_work_is_refused(options: dict[str, Any], words: li
     with pytest.raises(ConfigurationError) as raised:
         Policy(**options)
     assert all(word in str(raised.value) for word in words)
+
+
+@pytest.mark.parametrize(("quorum", "needed"), [(0.7, 6), (0.75, 6), (0.76, 7), (3, 3)])
+def test_a_share_of_the_nodes_is_rounded_up(quorum: float, needed: int) -> None:
+    assert Policy(quorum=quorum).needed(8) == needed
