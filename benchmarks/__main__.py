@@ -7,11 +7,11 @@ import argparse
 from rich.console import Console
 
 from benchmarks.harness.machine import describe
-from benchmarks.speed import imports, nodes, recipe, search, superlink
+from benchmarks.speed import imports, large, nodes, recipe, search, superlink
 
 _RECIPE = {
     "server": recipe.server,
-    "both-ways": recipe.both_ways,
+    "large": large.measure,
     "client": recipe.client,
     "costly": recipe.costly,
     "scaling": recipe.scaling,

@@ -35,7 +35,6 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.runs.run import quiet_flower
 
 __all__ = [
-    "both_ways",
     "client",
     "compared_runs",
     "costly",
@@ -123,15 +122,6 @@ def scaling(quick: bool) -> Section:
 
 def client(quick: bool) -> Section:
     """Measure a ClientApp that loads the model and replies with trained weights, without and with the mod."""
-    return _section("The client's exchange, one thread; memory includes the state that it has kept", _rounds(quick, "client"))
-
-
-def both_ways(quick: bool) -> Section:
-    """Measure a server that aggregates five replies and packs the next model."""
-    return _section("The server's round with the downlink, one thread", _rounds(quick, "server"))
-
-
-def _rounds(quick: bool, timed: str) -> list[Table]:
     drive = {"robustcomp.compressor": "drive", "robustcomp.downlink": "replica"}
     cases = {
         "default": {"table": {}},
@@ -139,7 +129,8 @@ def _rounds(quick: bool, timed: str) -> list[Table]:
         "drive with replica": {"table": drive},
         "FedAvg": {"table": None},
     }
-    return [_compared(model, cases, model=model, timed=timed) for model in (_QUICK if quick else _FEDERATIONS)]
+    tables = [_compared(model, cases, model=model) for model in (_QUICK if quick else _FEDERATIONS)]
+    return _section("The client's exchange, one thread; memory includes the state that it has kept", tables)
 
 
 def _section(title: str, tables: Sequence[Table], method: str = "") -> Section:
@@ -301,11 +292,8 @@ def _counted(cls: type, name: str) -> list[None]:
     return calls
 
 
-def prepare_round(model: str, table: dict[str, str] | None, timed: str) -> Step:
-    """Prepare rounds of five nodes, of which one side is timed; without a table they are FedAvg's.
-
-    The server's step is to aggregate and to pack the next model. A client's is an exchange without the training.
-    """
+def prepare_round(model: str, table: dict[str, str] | None) -> Step:
+    """Prepare rounds of five nodes, in which one exchange is timed without the training. Without a table they are FedAvg's."""
     torch.set_num_threads(1)
     settings, start, contexts = Settings.from_run_config(table or {}), trained.weights(model), [_context() for _ in range(5)]
     updates = [{name: w - start[name] for name, w in trained.weights(model, node).items()} for node in range(5)]
@@ -318,27 +306,23 @@ def prepare_round(model: str, table: dict[str, str] | None, timed: str) -> Step:
         state, update = message.content["arrays"].to_torch_state_dict(), next(turns)
         return _reply(message, {name: w.add_(update[name]) for name, w in state.items()})
 
-    def ask(arrays: ArrayRecord) -> tuple[int, int, int]:
+    def ask(arrays: ArrayRecord) -> None:
         sent = server_.configure_train(next(rounds), arrays, ConfigRecord(), grid)
         requests[:] = sorted(sent, key=lambda message: message.metadata.dst_node_id)
-        return d, _bytes(requests[0].content), 0
 
     def answer(node: int, context: Context) -> Message:
         return app(addressed(requests[node].content.copy(), requests[node].metadata), context)
 
-    def arm_server() -> Callable[[], tuple[int, int, int]]:
+    def arm() -> Callable[[], tuple[int, int, int]]:
         replies = list(itertools.starmap(answer, enumerate(contexts)))
-        return lambda: ask(server_.aggregate_train(round_of(requests[0]), replies)[0])
-
-    def arm_client() -> Callable[[], tuple[int, int, int]]:
-        arm_server()()
+        ask(server_.aggregate_train(round_of(requests[0]), replies)[0])
         context = _context()
         context.state.update(contexts[0].state)
         return lambda: (d, _bytes(answer(0, context).content), _bytes(contexts[0].state))
 
     logging.getLogger("flwr").setLevel(logging.ERROR)
     ask(ArrayRecord(start))
-    return arm_server if timed == "server" else arm_client
+    return arm
 
 
 def _context() -> Context:
