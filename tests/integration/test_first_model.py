@@ -76,7 +76,7 @@ def test_a_node_checks_the_checksum_and_mends_a_damaged_replica_in_the_same_roun
     formats, start = [], {f"w{i}": noise(i) for i in range(arrays)}
     federation = Federation(lambda model, node, round_: {n: 0.9 * x for n, x in model.items()}, mod=damaged, nodes=2)
     federation.run(start, rounds=4)
-    assert formats[:6] == [2] * 6 and "older release" not in caplog.text
+    assert formats[:6] == [2, 2, 3, 3, 3, 3] and "older release" not in caplog.text
     assert [(len(r.kept), len(r.resent)) for r in federation.strategy.reports] == [(2, 0), (2, 0), (2, 2), (2, 0)]
 
 

@@ -183,10 +183,10 @@ class Form:
             first_block = int(self.blocks.arrays.searchsorted(arrays.start))
             form = replace(self, folding=self.folding.of_arrays(arrays), first_block=first_block)
             folded = form.fold(read(arrays), _within(arrays, unbiased))
-            part = form.encode(folded, _within(arrays, exact), least_error=least_error)
-            own_entries = {arrays.start + array: entries.copy() for array, entries in part.exact.items()}
-            parts.append(replace(part, exact=own_entries))
-            del folded, part
+            coded = form.encode(folded, _within(arrays, exact), least_error=least_error)
+            own_entries = {arrays.start + array: entries.copy() for array, entries in coded.exact.items()}
+            parts.append(replace(coded, exact=own_entries))
+            del folded, coded
         return _joined(self.blocks, parts[::-1])
 
     def _quantise_blocks(self, x: Floats, sent: Mask, *, least_error: bool) -> tuple[Floats, Planes]:

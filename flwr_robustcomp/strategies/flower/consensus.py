@@ -35,16 +35,18 @@ class Consensus:
         """Return ``combined`` with the agreed value in each entry that is within a relative ``tolerance`` of it."""
         if self._values is None or combined.shape != self._values.shape:
             return combined
-        places = np.flatnonzero(self._agreed)
+        values = self._values.numpy()
         result = (combined.float() if combined.dtype == torch.bfloat16 else combined).numpy()
-        values = self._values.numpy().take(places)
+        close = self._agreed.copy()
         with np.errstate(all="ignore"):
-            finite = np.nan_to_num(result.take(places), nan=np.nan)  # a mean of the largest values can overflow
-            close = np.isclose(finite, values, rtol=tolerance, atol=0)
+            close[self._agreed] = _is_close(result[self._agreed], values[self._agreed], tolerance)
             if result.dtype.kind == "f" and values.dtype.kind in "biu":  # float64 would round a large integer
                 result = np.rint(result).astype(values.dtype)
-        if not close.any():
-            return torch.from_numpy(np.asarray(result))
-        restored = np.array(result, np.result_type(result, values), order="C")
-        restored.put(places[close], values[close])
-        return torch.from_numpy(restored)
+        if close.any():
+            result = np.where(close, values, result)
+        return torch.from_numpy(np.asarray(result))
+
+
+def _is_close(means: np.ndarray, values: np.ndarray, tolerance: float) -> np.ndarray:
+    """Compare within a relative tolerance. This overwrites ``means``, which can have overflowed among the largest values."""
+    return np.isclose(np.nan_to_num(means, copy=False, nan=np.nan), values, rtol=tolerance, atol=0)

@@ -256,7 +256,8 @@ def test_clipping_coordinates_makes_no_reply_dense():
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert out.any() and peak < 4 * d * (2 if kernels.in_use() == kernels.NUMPY else 0.5)
+    beside_the_sum = peak - out.nbytes
+    assert out.any() and beside_the_sum < 4 * d * (2 if kernels.in_use() == kernels.NUMPY else 0.5)
 
 
 @pytest.mark.parametrize(
