@@ -184,7 +184,7 @@ class Replica:
             if known is not None and (tuple(known.shape), self.dtypes[name]) != (part.shape, part.dtype):
                 has = f"{tuple(known.shape)[:8]} of {self.dtypes[name]}"
                 raise WireError(f"array {name[:64]!r} must be {has}, got {part.shape[:8]} of {part.dtype}")
-        values = {**self.values, **each_array(lambda name: change[name].onto(self.values.get(name)), change)}
+        values = {**self.values, **{name: part.onto(self.values.get(name)) for name, part in change.items()}}
         return Replica(self.version + 1, values, {**self.dtypes, **{name: part.dtype for name, part in change.items()}})
 
     def model(self) -> dict[str, Tensor]:

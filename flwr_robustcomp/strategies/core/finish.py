@@ -19,17 +19,12 @@ from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.values import as_numpy, as_view
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing.spared import is_non_negative
-from flwr_robustcomp.packing.threads import each_array
 from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.strategies.core.next_model import (
-    StepVector,
     agreed_ties,
-    by_array,
     finite_norm,
     is_finite_model,
     project,
-    stepped,
-    stepped_array,
 )
 from flwr_robustcomp.strategies.core.round import NextModel, Round
 
@@ -88,19 +83,6 @@ class Finish:
         if self.radius is not None:
             arrays = self._projected(arrays)
         return self._model({name: self._array(name, array, pruned) for name, array in arrays if name not in buffers}, buffers)
-
-    def after_step(self, step: StepVector, step_size: float, buffers: Mapping[str, Tensor]) -> NextModel | None:
-        """Finish ``start - step_size * step``. A `SumByArray` takes all threads, unless the model must be projected."""
-        layout = self.round_.layout
-        summed = by_array(step)
-        if summed is None or self.radius is not None:
-            return self(stepped(self.start, layout, self.round_.spans, step, step_size), buffers)
-        numbers = {slot.name: number for number, slot in enumerate(layout.compressed) if slot.name not in buffers}
-
-        def finished(name: str) -> _Finished | None:
-            return self._array(name, stepped_array(self.start[name], summed, numbers[name], step_size), pruned=False)
-
-        return self._model(each_array(finished, {name: self.start[name] for name in numbers}), buffers)
 
     def _array(self, name: str, combined: Tensor, pruned: bool) -> _Finished | None:
         """Return one array of the next model, or None if it is not finite. This overwrites ``combined``."""

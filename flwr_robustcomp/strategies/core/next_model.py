@@ -28,14 +28,12 @@ __all__ = [
     "SumByArray",
     "agreed_ties",
     "as_dense",
-    "by_array",
     "finite_norm",
     "is_finite_model",
     "median_delta",
     "new_buffers",
     "project",
     "stepped",
-    "stepped_array",
     "weighted_mean",
 ]
 
@@ -213,27 +211,22 @@ def project(w: Tensor, radius: float | None) -> Tensor:
     return w if norm <= radius else w * (radius / norm)
 
 
-def by_array(step: StepVector) -> SumByArray | None:
+def _by_array(step: StepVector) -> SumByArray | None:
     """Return a step as a `SumByArray`, if it can be one."""
     if isinstance(step, PackedSum):
         return step.by_array()
     return step if isinstance(step, SumByArray) else None
 
 
-def stepped_array(before: Tensor, step: SumByArray, number: int, step_size: float) -> Tensor:
-    """Return the compressed array at an index of ``model - step_size * step``, as a new tensor."""
-    w = step.take(number).reshape(before.shape)
-    return torch.sub(before.to(w.dtype), w, alpha=step_size, out=w)
-
-
 def stepped(
     model: Mapping[str, Tensor], layout: Layout, spans: Sequence[Span], step: StepVector, step_size: float
 ) -> Iterator[tuple[str, Tensor]]:
     """Yield the name and value of each compressed array in ``model - step_size * step``. The values may share one buffer."""
-    summed = by_array(step)
+    summed = _by_array(step)
     if summed is not None:
         for number, slot in enumerate(layout.compressed):
-            yield slot.name, stepped_array(model[slot.name], summed, number, step_size)
+            w = summed.take(number).reshape(slot.shape)
+            yield slot.name, torch.sub(model[slot.name].to(w.dtype), w, alpha=step_size, out=w)
         return
     parts = parts_of(spans, layout.compressed, whole=False)
     if not isinstance(step, PackedSum):  # no need for a second whole vector

@@ -375,8 +375,7 @@ class NegotiatedRing(Ring):
 
     def round(self, names: Collection[str], model: Mapping[str, Tensor]) -> None:
         """Round the named arrays of the nodes' model copy, as a new version, and store that copy's distance to ``model``."""
-        values = {name: self.replica.values[name] for name in names}
-        change = each_array(lambda name: Replaced(nearest(values[name]), self.replica.dtypes[name], Kind.ROUND), values)
+        change = {name: Replaced(nearest(self.replica.values[name]), self.replica.dtypes[name], Kind.ROUND) for name in names}
         replica = self.replica.after(change)
         self._append(change, replica)
         gap = distance({name: model[name] for name in model if name not in self._checksums.frozen}, replica.arrays)

@@ -161,7 +161,7 @@ class KeptUpdates(AcceptedUpdates):
 
     def mean(self) -> NextModel:
         """Return the next model: the current one minus the defence's aggregate. Raise `SkippedRound` if it overflows."""
-        if (model := self.finish.after_step(self.outcome.step, self.step_size, self.buffers)) is None:
+        if (model := self.finish(self.stepped(), self.buffers)) is None:
             raise SkippedRound("the step overflows the model's dtype")
         return model
 
