@@ -49,4 +49,4 @@ class Consensus:
 
 def _is_close(means: np.ndarray, values: np.ndarray, tolerance: float) -> np.ndarray:
     """Compare within a relative tolerance. This overwrites ``means``, which can have overflowed among the largest values."""
-    return np.isclose(np.nan_to_num(means, copy=False, nan=np.nan), values, rtol=tolerance, atol=0)
+    return np.asarray(np.isclose(np.nan_to_num(means, copy=False, nan=np.nan), values, rtol=tolerance, atol=0))
