@@ -84,6 +84,17 @@ def digits_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def small_groups(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
+    """Let `Arraywise` encode a small model in several groups of arrays; return the most entries of a group."""
+    from flwr_robustcomp.compressors.arraywise import blocks
+
+    monkeypatch.setattr(blocks, "_GROUP", 10_000)
+    blocks.blocks_of.cache_clear()
+    yield blocks._GROUP
+    blocks.blocks_of.cache_clear()
+
+
+@pytest.fixture
 def sleepless_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give `Strategy.start` the loop of Flower 1.43, and fail the test if that loop pauses."""
     imitate_loop(functools.partial(monkeypatch.setattr, raising=False))

@@ -1,4 +1,4 @@
-"""`ArraySum`, one array of a sum of compressed updates. A model's sum is a list of these, so it is never whole."""
+"""`ArraySum`, one array of a sum of compressed updates. A model's sum is a list of these."""
 
 from __future__ import annotations
 

@@ -4,19 +4,10 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp import Arraywise
-from flwr_robustcomp.compressors.arraywise import blocks
 from flwr_robustcomp.compressors.coding.values import rounded
 from tests.support.effort import effort
 
 SHAPES = [(7,), (30, 30), (2000,), (64, 100), (130, 67), (9000, 2), (20, 5, 9, 9), (3, 9000)]
-
-
-@pytest.fixture
-def small_groups(monkeypatch):
-    monkeypatch.setattr(blocks, "_GROUP", 10_000)
-    blocks.blocks_of.cache_clear()
-    yield
-    blocks.blocks_of.cache_clear()
 
 
 def drawn_array(rng, shape):
@@ -43,4 +34,4 @@ def test_the_bytes_are_equal(seed, small_groups):
     moved = {number for number, array in enumerate(arrays) if array.any()}
     assert compressor.encode_in_groups(read, moved, dtype) == compressor.encode_values(np.concatenate(arrays), dtype)
     assert sorted(number for group in groups for number in group) == list(range(len(shapes)))
-    assert all(len(group) == 1 or sum(arrays[number].size for number in group) <= 10_000 for group in groups)
+    assert all(len(group) == 1 or sum(arrays[number].size for number in group) <= small_groups for group in groups)

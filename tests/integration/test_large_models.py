@@ -12,7 +12,6 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import RobustCompressed, configured_mod, configured_strategy, from_arrays, to_arrays
 from flwr_robustcomp.clients.incoming import ARRAYS
-from flwr_robustcomp.compressors.arraywise import blocks
 from flwr_robustcomp.downlink import replica
 from flwr_robustcomp.downlink.records import HEADER, HELD, RESEND, array_bytes
 from flwr_robustcomp.flower import private_copy
@@ -72,14 +71,6 @@ class Rounds:
                 self.answer()
             self.aggregate()
         return self
-
-
-@pytest.fixture
-def small_groups(monkeypatch):
-    monkeypatch.setattr(blocks, "_GROUP", 1)
-    blocks.blocks_of.cache_clear()
-    yield
-    blocks.blocks_of.cache_clear()
 
 
 def allocations(rounds):

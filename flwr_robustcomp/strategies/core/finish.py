@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import copy
-import functools
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -20,12 +18,7 @@ from flwr_robustcomp.compressors.coding.values import as_numpy, as_view
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing.spared import is_non_negative
 from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
-from flwr_robustcomp.strategies.core.next_model import (
-    agreed_ties,
-    finite_norm,
-    is_finite_model,
-    project,
-)
+from flwr_robustcomp.strategies.core.next_model import agreed_ties, finite_norm, is_finite_model, project
 from flwr_robustcomp.strategies.core.round import NextModel, Round
 
 __all__ = ["Finish", "NextModel"]
@@ -37,11 +30,6 @@ _OUTSIDE = (
     "radius = %g shrinks the whole model, whose norm is %.3g. "
     "If your own strategy means something else by its attribute radius, rename it"
 )
-
-
-class _Finished(NamedTuple):
-    array: Array
-    distance: float  # from the array that the step started from
 
 
 @dataclass(frozen=True)
@@ -80,40 +68,32 @@ class Finish:
         pruned : bool
             Whether zeros may be intended, as in the result of the app's strategy. Only negative entries are then repaired.
         """
+        layout = self.round_.layout
+        distances = []
+        compressed = {slot.name for slot in layout.compressed}
+        finished: dict[str, Array] = {name: wire.to_array(tensor) for name, tensor in buffers.items()}
+        if not is_finite_model(buffers, self.start):
+            return None
         if self.radius is not None:
             arrays = self._projected(arrays)
-        return self._model({name: self._array(name, array, pruned) for name, array in arrays if name not in buffers}, buffers)
-
-    def _array(self, name: str, combined: Tensor, pruned: bool) -> _Finished | None:
-        """Return one array of the next model, or None if it is not finite. This overwrites ``combined``."""
-        before = self.start[name]
-        after = _in_dtype_of(before, combined)
-        if not is_finite_model({name: after}, self.start):
-            after = torch.where(before.isinf() & after.isnan(), before, after)  # an optimiser subtracts a mask from itself
+        for name, combined in arrays:
+            if name in buffers:
+                continue
+            before = self.start[name]
+            after = _in_dtype_of(before, combined)
             if not is_finite_model({name: after}, self.start):
-                return None
-        after = self.in_range(name, after, pruned=pruned)
-        array = wire.to_array(after)
-        if name not in self._compressed:
-            return _Finished(array, 0.0)
-        return _Finished(array, finite_norm(after.sub_(before)))  # in place: the Array has its own bytes
-
-    @functools.cached_property
-    def _compressed(self) -> set[str]:
-        return {slot.name for slot in self.round_.layout.compressed}
-
-    def _model(self, combined: Mapping[str, _Finished | None], buffers: Mapping[str, Tensor]) -> NextModel | None:
-        layout = self.round_.layout
-        finite = {name: finished for name, finished in combined.items() if finished is not None}
-        if len(finite) < len(combined) or not is_finite_model(buffers, self.start):
-            return None
-        arrays = {name: wire.to_array(tensor) for name, tensor in buffers.items()}
-        arrays |= {name: finished.array for name, finished in finite.items()}
+                after = torch.where(before.isinf() & after.isnan(), before, after)  # an optimiser subtracts a mask from itself
+                if not is_finite_model({name: after}, self.start):
+                    return None
+            after = self.in_range(name, after, pruned=pruned)
+            finished[name] = wire.to_array(after)
+            if name in compressed:
+                distances.append(finite_norm(after.sub_(before)))  # in place: the Array has its own bytes
         for name, source in agreed_ties(self.round_.updates).items():
-            if name in arrays and source in arrays and arrays[name].shape == arrays[source].shape:
-                arrays[name] = copy.copy(arrays[source])
-        model = ArrayRecord({name: arrays[name] for name in layout.order})
-        return NextModel(wire.for_app(model, layout.app_dtypes), math.hypot(*(each.distance for each in finite.values())))
+            if name in finished and source in finished and finished[name].shape == finished[source].shape:
+                finished[name] = copy.copy(finished[source])
+        model = ArrayRecord({name: finished[name] for name in layout.order})
+        return NextModel(wire.for_app(model, layout.app_dtypes), math.hypot(*distances))
 
     def _projected(self, arrays: Iterable[tuple[str, Tensor]]) -> Iterable[tuple[str, Tensor]]:
         layout = self.round_.layout

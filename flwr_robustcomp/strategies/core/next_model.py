@@ -78,7 +78,7 @@ class PackedSum:
 
 @dataclass(frozen=True)
 class SumByArray:
-    """``scale`` times a clipped sum of compressed updates, shape (d,), of which each array takes memory only while needed."""
+    """``scale`` times a sum of compressed updates, shape (d,), that is held and read array by array."""
 
     arrays: Sequence[ArraySum]
     scale: float = 1.0

@@ -107,9 +107,8 @@ class Trail:
             step = step + momentum
         nonlinear_stage = self._nonlinear_stage(final)
         if aggregate is not None and nonlinear_stage is not None:
-            real_step = (
-                sample.of_vector(layout, aggregate if isinstance(aggregate, SumByArray) else as_numpy(aggregate)) / longest
-            )
+            vector = aggregate if isinstance(aggregate, SumByArray) else as_numpy(aggregate)
+            real_step = sample.of_vector(layout, vector) / longest
             changes[nonlinear_stage] = changes.get(nonlinear_stage, 0) + real_step - step
             step = real_step
 

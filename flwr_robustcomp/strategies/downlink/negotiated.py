@@ -63,6 +63,7 @@ _CLOSE_TO_LAG = 1 / 4
 """It also gets them until the errors of all paused arrays take at most this share of the error that ``lag`` allows."""
 
 _BEYOND_CRC = 1 << 32
+"""This bit is set in every `_fingerprint`, and in no CRC-32."""
 
 _REFERENCES = "robustcomp.downlink.references"
 """Name of the checkpoint record with the references that can stand for Arrays of the kept changes."""
