@@ -108,6 +108,12 @@ def test_a_key_beside_the_table_is_refused(key: str) -> None:
         Settings.from_run_config({key: "sign"})
 
 
+@pytest.mark.parametrize("name", ["arrivals", "compressor", "downlink", "policy"])
+def test_a_part_that_the_table_builds_is_refused_by_its_key(name):
+    with pytest.raises(ConfigurationError, match=f"as robustcomp.{name}:"):
+        Settings.from_run_config({}).make_strategy(**{name: None})
+
+
 def test_what_the_table_sets_is_not_given_twice() -> None:
     settings = Settings.from_run_config({"robustcomp.strategy.trim": 2, "robustcomp.strategy.strict": False})
     for name, value in {"trim": 1, "strict": True, "rule": "median"}.items():

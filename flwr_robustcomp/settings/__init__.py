@@ -29,6 +29,7 @@ from flwr_robustcomp.roster import is_inline
 from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, Policy, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.defence.default import LEARNT, WITNESS
 from flwr_robustcomp.strategies.registry import (
+    OURS,
     STEPS,
     STRATEGIES,
     build_strategy,
@@ -118,11 +119,10 @@ class Settings(ClientSettings):
         ``on_round``, ``root`` (trusted data on the server), ``roster`` (the declared nodes, as a mapping or a path), and
         ``stages`` (changes to other stages than the table changes). So do ``trim`` and ``strict``, unless the table has them.
         """
-        table_keys = {"filters", "step_size", "radius", "length_screen", "sketch", "memory", "seed", "rule"}
-        table_keys |= {name for name in ("roster", "strict", "trim", "weighting") if name in self.strategy.params}
+        table_keys = self._table_keys()
         if twice := sorted(options.keys() & table_keys):
-            key = f"{TABLE}.strategy.{twice[0]}"
-            raise ConfigurationError(f"{twice[0]} is set by the table, as {key}: give it only in the run config")
+            name = twice[0]
+            raise ConfigurationError(f"{name} is set by the table, as {table_keys[name]}: give it only in the run config")
         if self.reply == "update" and callable(options.get("root")):
             LOG.warning(
                 'The nodes reply with updates, but root is read as a model: pass TrustedRoot(root, reply="update" or "weights")'
@@ -135,6 +135,15 @@ class Settings(ClientSettings):
             if suspects.lossless is not None:
                 suspects.lossless = self._lossless_settings()
         return strategy
+
+    def _table_keys(self) -> dict[str, str]:
+        """Return the run config's key for each argument of the strategy that only the table may set."""
+        parts = ["arrivals", "downlink", "policy"]
+        if self.strategy.name in OURS:  # a user's FedAvg may have an argument of this name
+            parts.append("compressor")
+        parameters = ["filters", "step_size", "radius", "length_screen", "sketch", "memory", "seed", "rule"]
+        parameters += [name for name in ("roster", "strict", "trim", "weighting") if name in self.strategy.params]
+        return {name: f"{TABLE}.{name}" for name in parts} | {name: f"{TABLE}.strategy.{name}" for name in parameters}
 
     def _lossless_settings(self) -> str:
         """Return the change to this run config under which updates and models travel exactly."""
