@@ -173,7 +173,7 @@ class Checkpointed(Strategy):
             streaming = grid
             for layer in layers_of(self.strategy):
                 if isinstance(server := server_of(layer), PackedStrategy):
-                    server.note_first_model(initial_arrays)
+                    server.note_first_model(self._result.arrays)
                     streaming = server.begin(grid, timeout, whole=layer is not self.strategy)
                     evaluate_fn = server.observed(evaluate_fn)
                     self._restore_metric_names(server.history.metric_names)

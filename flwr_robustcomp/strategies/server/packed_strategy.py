@@ -12,6 +12,8 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 from torch import Tensor
 
+from flwr_robustcomp import wire
+from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, OldApiStrategy
@@ -161,7 +163,7 @@ class PackedStrategy(Strategy):
     history: RunHistory = of_transport("history")
     outgoing: Outgoing = of_transport("outgoing")
     _train_config: Mapping[str, float] = {}  # joins the config of every training round
-    _spares_all = False  # whether the whole model of the latest start travels exactly
+    _spares_all: bool | None = None  # whether the whole first model travels exactly; unknown under a wrapper's start
 
     def __init_subclass__(cls, **options: Any) -> None:
         """Wrap a subclass's ``start``, so that deadlines and download limits apply even if it never calls ``super()``."""
@@ -175,15 +177,17 @@ class PackedStrategy(Strategy):
 
     def note_first_model(self, arrays: ArrayRecord) -> None:
         """Let `summary` know the model that a run starts from."""
-        self._spares_all = False
-        with contextlib.suppress(ConfigurationError):  # the first round converts such a model, or refuses it
-            self._spares_all = self.packing.spares_all(arrays)
+        self._spares_all = None
+        with contextlib.suppress(ConfigurationError):  # the first round refuses such a model
+            self._spares_all = self.packing.spares_all(wire.shared_tensors(arrays))
 
     @property
     def _compression(self) -> str:
         """The compressor, as `summary` names it."""
         if self._spares_all:
             return "none, because so small a model travels exactly (docs/guide/bits.md#what-saves-nothing)"
+        if self._spares_all is None and isinstance(self.packing.compressor, Arraywise):
+            return f"{self.packing}, unless the model is so small that it travels exactly"
         return str(self.packing)
 
     def begin(self, grid: Grid, timeout: float | None = 3600, *, whole: bool | None = None) -> Grid:

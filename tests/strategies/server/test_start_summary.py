@@ -4,10 +4,10 @@ import logging
 
 import numpy as np
 import pytest
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, FedAvg
 
 from flwr_robustcomp import Arraywise, Checkpointed, Decompressed, Drive, NormThreshold, configured_strategy
-from tests.support.federation import Federation, noise
+from tests.support.federation import Federation, noise, record
 
 SAMPLING = {"fraction_evaluate": 0.0}
 SMALL = {"w": noise(0, shape=(10, 10))}
@@ -44,6 +44,22 @@ def test_only_a_model_that_is_rounded_has_bits(summary, name, tmp_path):
 )
 def test_a_larger_model_can_travel_exactly_too(summary, model):
     assert "bits=2" not in summary(model)
+
+
+@pytest.mark.parametrize("dtype", [np.complex64, np.longdouble, np.int32])
+def test_a_converted_model_is_judged_as_it_travels(summary, dtype):
+    assert "bits=2" not in summary({"w": SMALL["w"].astype(dtype)})
+    assert "bits=2" in summary({"w": noise(0).astype(dtype)})
+
+
+@pytest.mark.parametrize("compressor", [Arraywise(), Drive()], ids=["arraywise", "drive"])
+def test_under_a_wrapper_the_model_is_unknown_so_the_summary_names_the_exception(compressor, caplog):
+    strategy = NormThreshold(compressor=compressor, trim=1, **SAMPLING)
+    wrapper = DifferentialPrivacyClientSideFixedClipping(strategy, 0.0, 1.0, 5)
+    with caplog.at_level(logging.INFO, "flwr"):
+        wrapper.start(strategy.begin(Federation().grid), record(SMALL), 1)
+    line = next(line for line in caplog.messages if "Compressor:" in line)
+    assert ("exactly" in line) == isinstance(compressor, Arraywise)
 
 
 def test_another_compressor_is_named_for_a_small_model(summary):
