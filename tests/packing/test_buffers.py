@@ -150,3 +150,4 @@ def test_clients_that_compress_statistics_train_with_one_warning(caplog):
     strategy = RobustCompressed(compressor=Drive())
     after = run(strategy, [CompressionMod(Drive(), uncompressed=())])
     assert (after["0"] - MODEL["0"]).mean() > 0.5 and caplog.text.count("robustcomp.uncompressed") == 1
+    assert "partition-0 [1000]" in next(line for line in caplog.messages if "robustcomp.uncompressed" in line)

@@ -28,6 +28,7 @@ from flwr_robustcomp.simulations.attacks.rehearsal import Rehearsal
 from flwr_robustcomp.simulations.attacks.sent import Form, Sent, read_sent
 from flwr_robustcomp.simulations.attacks.server_copy import Aggregator
 from flwr_robustcomp.strategies.flower.builtin import layers_of
+from flwr_robustcomp.strategies.report import labels_of, node_label
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 
 __all__ = ["Adversary", "ColludingGrid", "KnownRound"]
@@ -238,7 +239,8 @@ class ColludingGrid(PassingGrid):
                 known.read[node] = sent.on_estimate(self._estimate_of(node), named[node], self._norm_order), form
                 fresh.add(node)
             except ValueError as error:  # the server will reject it
-                LOG.warning("The adversary cannot read the reply of node %d: %s", node, error)
+                label = node_label(node, labels_of({}, self.partition_of))
+                LOG.warning("The adversary cannot read the reply of node %s: %s", label, error)
         if fresh & attackers.keys() and known.of(lying=False):
             self._write(known, fresh)
         if self._data is not None and not complete:  # the server uses these messages up before the others come

@@ -79,6 +79,8 @@ class Round:
         Whether the app's strategy will read the updates one by one (`Outcome.terms`).
     stand_ins : collection of int
         The ids of the slow nodes, whose updates are from an earlier round.
+    labels : mapping of int to str
+        How the log names the nodes that have a name or a partition, by node id.
 
     Examples
     --------
@@ -109,6 +111,7 @@ class Round:
     full_norms: Mapping[int, float] = field(default_factory=dict)
     needs_terms: bool = False
     stand_ins: Collection[int] = ()
+    labels: Mapping[int, str] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self.updates)

@@ -13,11 +13,12 @@ from typing import Any
 from flwr_robustcomp.construction import ANY_CLASS, constructing, copied
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.strategies.core.round import SkippedRound
+from flwr_robustcomp.strategies.core.round import Round, SkippedRound
 from flwr_robustcomp.strategies.defence.notes import ExcusedDrops
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.flower.builtin import is_user_code
+from flwr_robustcomp.strategies.report import listed, node_label
 
 __all__ = ["run_stage"]
 
@@ -57,7 +58,7 @@ def run_stage(stage: Stage, survivors: Survivors, state: Any) -> tuple[Survivors
                 raise RuntimeError(f"{failure}: {error}") from error
             error.add_note(f"{failure}.")
             raise
-        _log(error, stage, survivors.round_.number, culprits)
+        _log(error, stage, survivors.round_, culprits)
     rest, state = run_on(set(nodes).difference(culprits))
     excused = rest.note(ExcusedDrops) or ExcusedDrops()
     return rest.with_note(excused.including(culprits)), state
@@ -98,13 +99,13 @@ def _trusted(survivors: Survivors) -> set[int]:
     return set() if weights is None else set(compress(survivors.round_.nodes, weights.trusted))
 
 
-def _log(error: Exception, stage: Stage, server_round: int, culprits: Sequence[int]) -> None:
+def _log(error: Exception, stage: Stage, round_: Round, culprits: Sequence[int]) -> None:
     frame = traceback.extract_tb(error.__traceback__, limit=3)[-1]  # below `run_stage` and `Stage.run`
     LOG.warning(
         "\t> round %d: the stage %r drops the nodes %s, on whose updates it raised %s at %s:%s",
-        server_round,
+        round_.number,
         stage.name,
-        printable(", ".join(map(str, sorted(culprits))), 200),
+        listed([node_label(node, round_.labels) for node in sorted(culprits)]),
         printable(f"{type(error).__name__}: {error}", 200),
         Path(frame.filename).name,
         frame.lineno,

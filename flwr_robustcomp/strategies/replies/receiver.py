@@ -25,6 +25,7 @@ from flwr_robustcomp.packing.spared import is_replaced
 from flwr_robustcomp.strategies.replies.common import MODELS
 from flwr_robustcomp.strategies.replies.padded import PaddedModel, apply_padding
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened, screen
+from flwr_robustcomp.strategies.report import listed, node_label
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
@@ -84,6 +85,7 @@ class UpdateReceiver:
     round_ = 0
     _subspace = Subspace()  # that the latest request offers
     _offers_padding = False  # likewise
+    names: Mapping[int, str] = {}  # for the log
 
     def __init__(
         self,
@@ -296,6 +298,6 @@ class UpdateReceiver:
                 LOG.warning(
                     "Nodes %s do not send the arrays %s exactly. If these are BatchNorm statistics that the nodes share, "
                     "variances can turn negative: upgrade flwr_robustcomp there, or list them in robustcomp.uncompressed",
-                    nodes[:8],
+                    listed([node_label(node, self.names) for node in nodes]),
                     names[:8],
                 )

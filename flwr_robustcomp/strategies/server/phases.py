@@ -142,6 +142,7 @@ def admit(received: Reception, transport: Transport) -> Round:
         full_norms=screened.full_norms,
         stand_ins=frozenset(screened.staleness),
         needs_terms=received.traits.reads_updates,
+        labels=transport.history.ledger.names,
     )
 
 

@@ -192,6 +192,7 @@ class Transport:
 
     def receive(self, replies: Iterable[Message]) -> Screened:
         """Validate the training replies as they come, and add any stand-ins. Nodes listed with zero examples are set aside."""
+        self.receiver.names = self.history.ledger.names
         screened = self.receiver.screen(self._collect(replies), self.arrivals)
         collected = self.close_stream()
         screened.came = {node: collected.arrived.get(node, read_at) for node, read_at in screened.came.items()}

@@ -450,13 +450,17 @@ class GridStream(Stream):
             self._link.advised = True
             LOG.info("\t> the round took %.0f s, and half of the nodes %.0f s: %s", took, self.pace_took, _ASYNCHRONOUS)
         if busy := [message.metadata for message in self.held if self._limit_of(message.metadata) == math.inf]:
-            LOG.info("\t> sent nothing, still busy with an earlier round: %s", _nodes(busy))
+            LOG.info("\t> sent nothing, still busy with an earlier round: %s", self._listed(busy))
         if slow := list(filter(self._is_lost, self._waiting.values())):
-            LOG.info("\t> not waited for, late three times in a row: %s", _nodes(slow))
+            LOG.info("\t> not waited for, late three times in a row: %s", self._listed(slow))
         for request in busy if self._wait_for_busy else ():
             self._overdue.missed(request)
         self._overdue.add(self._waiting, self._sent_at, min(self._timeout, self._patience_ends - self._begun), self.on_late)
         self._waiting, self.pace_took = {}, min(self.pace_took, took)
+
+    def _listed(self, requests: Iterable[Metadata]) -> str:
+        nodes = sorted({request.dst_node_id for request in requests})
+        return listed([self._overdue.label(node) for node in nodes])
 
     def _look(self) -> Iterator[list[Message]]:
         for batch in self._downloads.pull({**self._waiting, **self._overdue.requests()}):
@@ -514,10 +518,6 @@ class GridStream(Stream):
         if not self._polled:
             time.sleep(min(left, _LONGEST, max(pause, min(in_vain / _SHARE, _IDLE))))
         return True
-
-
-def _nodes(requests: Iterable[Metadata]) -> str:
-    return listed([str(node) for node in sorted({request.dst_node_id for request in requests})])
 
 
 def _has_its_own_way(grid: Grid) -> bool:

@@ -7,8 +7,10 @@ import tomllib
 import pytest
 from typer.testing import CliRunner
 
-from flwr_robustcomp import cli, configured_mod
+from flwr_robustcomp import Arraywise, RobustCompressed, cli, configured_mod
 from flwr_robustcomp.observers import Recorder
+from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
+from flwr_robustcomp.stages import Stage
 from flwr_robustcomp.watch.answers import view_of
 from flwr_robustcomp.watch.watched import Watched
 from tests.support.federation import Federation, descend
@@ -36,6 +38,40 @@ def test_the_log_gives_no_id_without_its_partition(strategy, caplog):
     for node, partition in federation.grid.partition_of.items():
         labels = set(re.findall(rf"(\S+) \[?{node}(?![\d.])", lines))
         assert labels == {f"partition-{partition}"} or (not labels and partition not in (FAILING, HUGE))
+
+
+def lines_with_id(caplog, federation, partition):
+    """Return the log's lines that give a node's id, all of which must name its partition too. Metrics hold only ids."""
+    (node,) = (node for node, its in federation.grid.partition_of.items() if its == partition)
+    prose = [line for line in caplog.messages if "'robustcomp." not in line]
+    lines = [line for line in prose if re.search(rf"(?<![\d.]){node}(?![\d.])", line)]
+    assert [line for line in lines if f"partition-{partition} [{node}]" not in line] == []
+    return lines
+
+
+@pytest.mark.parametrize("asynchronous", [False, True])
+@pytest.mark.parametrize("seconds", [100, 1e9], ids=["slow", "hanging"])
+def test_the_lines_on_a_late_node_name_its_partition(asynchronous, seconds, caplog):
+    federation = Federation(arrivals={"asynchronous": asynchronous})
+    federation.grid = ClockedGrid(federation.grid, lambda partition, size: seconds if partition == 2 else 1)
+    with caplog.at_level(logging.INFO, "flwr"):
+        federation.run(rounds=8)
+    assert lines_with_id(caplog, federation, 2)
+
+
+def test_the_line_on_a_reply_that_makes_a_stage_raise_names_its_partition(caplog):
+    class Fragile(Stage):
+        name = "fragile"
+
+        def __call__(self, survivors, state):
+            if max(survivors.norms) > 10 * min(survivors.norms):
+                raise OverflowError
+            return survivors, state
+
+    federation = Federation(train)
+    strategy = RobustCompressed(compressor=Arraywise(), filters=[Fragile()], length_screen=None, trim=1, fraction_evaluate=0.0)
+    federation.run(rounds=1, strategy=strategy)
+    assert any("OverflowError" in line for line in lines_with_id(caplog, federation, HUGE))
 
 
 @pytest.fixture(scope="module")
