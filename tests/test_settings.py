@@ -114,6 +114,20 @@ def test_a_part_that_the_table_builds_is_refused_by_its_key(name):
         Settings.from_run_config({}).make_strategy(**{name: None})
 
 
+@pytest.mark.parametrize("step", ["momentum", {"name": "momentum"}, Momentum], ids=["name", "table", "class"])
+def test_a_step_that_is_no_optimiser_is_refused_before_the_run(step):
+    with pytest.raises(ConfigurationError, match="step must be"):
+        Settings.from_run_config({}).make_strategy(step=step)
+
+
+def test_a_step_that_the_table_replaces_is_named(caplog):
+    settings = Settings.from_run_config({"robustcomp.step": "adam"})
+    settings.make_strategy()
+    assert "robustcomp.step" not in caplog.text
+    assert type(settings.make_strategy(step=Momentum()).step).__name__ == "Adam"
+    assert "robustcomp.step" in caplog.text
+
+
 def test_what_the_table_sets_is_not_given_twice() -> None:
     settings = Settings.from_run_config({"robustcomp.strategy.trim": 2, "robustcomp.strategy.strict": False})
     for name, value in {"trim": 1, "strict": True, "rule": "median"}.items():

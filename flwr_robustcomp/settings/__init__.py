@@ -159,6 +159,8 @@ class Settings(ClientSettings):
             factory = find_strategy(f"{TABLE}.strategy", self.strategy.name)
             fits = isinstance(factory, type) and issubclass(factory, RobustCompressed)
             require(fits, f"{TABLE}.step", self.step.name, f"left out with the strategy {self.strategy.name!r}")
+            if options.get("step") is not None:
+                LOG.warning("%s.step takes the place of the argument step=%s", TABLE, options["step"])
             options["step"] = build(f"{TABLE}.step", STEPS, self.step)
         strategy = self._without_idle_trim()
         if "stages" in options and "stages" in strategy.params:

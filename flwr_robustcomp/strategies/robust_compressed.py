@@ -190,6 +190,8 @@ class RobustCompressed(CompressedStrategy):
     ) -> None:
         check_trim(trim)
         require(isinstance(strict, bool), "strict", strict, "true or false")
+        is_optimiser = hasattr(step, "apply") and not isinstance(step, type)
+        require(step is None or is_optimiser, "step", step, "an instance of ServerStep, such as Momentum()")
         require(step is None or step_size == 1.0, "step_size", step_size, "set in the step where one is given")
         if sketch is not None:
             require(isinstance(sketch, int) and sketch >= RUN, "sketch", sketch, f"an integer from {RUN}, or None")
