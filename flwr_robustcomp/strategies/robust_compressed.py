@@ -336,6 +336,7 @@ class RobustCompressed(CompressedStrategy):
         chain = self._chain
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.roster = self.history.roster = resolved_on(self.roster, grid)
+        self.history.label_nodes()
         self._connected = []
         if self.roster.sites or self._server.plan.uncapped_sizes:
             self._connected = list(grid.get_node_ids())

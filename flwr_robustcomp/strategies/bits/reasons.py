@@ -57,7 +57,7 @@ def reasons_for_two_bits(packing: Packing, plan: RoundPlan, signals: Signals) ->
     if signals.mostly_older:
         yield Rise("most nodes run an older release", rounds=1)
     if signals.small_arrays:
-        yield Rise("the model has no array that is large enough for fewer")
+        yield Rise("the model has no array that is large enough for fewer; small ones still travel exactly")
 
     if signals.overshoots:  # a local solver that converges in all directions overshoots k times, and further in each round
         worst = max(signals.overshoots.values())

@@ -354,6 +354,7 @@ class Outgoing:
         asked = [id_ for id_, sent in self._sent.items() if self._carries(sent, arrays) and not self._handler(sent).blind]
         if isinstance(self.contents, NegotiatedContents):
             self.contents.ring.first_choice = first_choice
+        last_sent = self._version
         forms = self.contents.take(arrays, self._nodes, asked, step)
         shared: dict[object, tuple[RecordDict, frozenset[str]]] = {}
         for id_, form in forms.items():
@@ -368,7 +369,7 @@ class Outgoing:
             content, sent.references = shared[encoding]
             if form is Form.QUANTISED or isinstance(self._grid, Grid):
                 sent.message = addressed(content, sent.message.metadata)
-        self._log_missed(forms)
+        self._log_missed(forms, last_sent)
         return [*forms.values()]
 
     def _carries(self, sent: Sent, arrays: ArrayRecord) -> bool:
@@ -378,11 +379,18 @@ class Outgoing:
     def _handler(self, sent: Sent) -> Handler:
         return self._nodes.by_id[sent.node].handlers[sent.kind]
 
-    def _log_missed(self, forms: Mapping[int, Form]) -> None:
-        """Log the nodes whose model copy is two or more versions behind. Each node is logged once per version that it holds."""
-        version, missed = 0 if self.contents.ring is None else self.contents.ring.replica.version, []
+    @property
+    def _version(self) -> int:
+        return 0 if self.contents.ring is None else self.contents.ring.replica.version
+
+    def _log_missed(self, forms: Mapping[int, Form], last_sent: int) -> None:
+        """Log the nodes whose model copy is two or more versions behind, once per version that they hold.
+
+        A node that holds the version ``last_sent`` has missed nothing, even if a rounding has just added another.
+        """
+        version, missed = self._version, []
         for id_ in sorted(forms, key=lambda id_: (self._nodes.by_id[id_].version, id_)):
-            if 0 < (node := self._nodes.by_id[id_]).version < version - 1 and node.logged != node.version:
+            if 0 < (node := self._nodes.by_id[id_]).version < min(version - 1, last_sent) and node.logged != node.version:
                 node.logged = node.version
                 missed.append(f"node {self.history.label(id_)} missed {version - node.version} ({forms[id_]})")
         if missed:

@@ -175,9 +175,10 @@ class RunHistory:
     def note_partitions(self, grid: Grid) -> None:
         """Look up a simulation's partitions, by which the log names its nodes."""
         self._partitions = dict(partitions_on(grid) or {})
-        self._label_nodes()
+        self.label_nodes()
 
-    def _label_nodes(self) -> None:
+    def label_nodes(self) -> None:
+        """Let the log name the nodes by the roster and the partitions as they are now."""
         self.ledger.names = labels_of(self._names, self._partitions)
 
     @property
@@ -320,7 +321,6 @@ class RunHistory:
         if timing is not None:
             seconds = {"replies": timing.read_at - timing.asked_at, "aggregation": time.monotonic() - timing.read_at}
             report = replace(report, seconds=seconds, arrived={node: at - timing.asked_at for node, at in timing.came.items()})
-        self._label_nodes()  # the roster is matched to the nodes after they were asked
         nodes = sorted({*screened.asked, *report.late, *report.overdue})
         names = {node: self._names[node] for node in nodes if node in self._names}
         partitions = {node: self._partitions[node] for node in nodes if node in self._partitions}

@@ -185,9 +185,9 @@ class PackedStrategy(Strategy):
     def _compression(self) -> str:
         """The compressor, as `summary` names it."""
         if self._spares_all:
-            return "none, because so small a model travels exactly (docs/guide/bits.md#what-saves-nothing)"
+            return "none, because the updates of so small a model travel exactly (docs/guide/bits.md#what-saves-nothing)"
         if self._spares_all is None and isinstance(self.packing.compressor, Arraywise):
-            return f"{self.packing}, unless the model is so small that it travels exactly"
+            return f"{self.packing}, unless the model is so small that its updates travel exactly"
         return str(self.packing)
 
     def begin(self, grid: Grid, timeout: float | None = 3600, *, whole: bool | None = None) -> Grid:

@@ -7,13 +7,14 @@ from collections.abc import Iterable
 import pytest
 from flwr.app import Error, Message, RecordDict
 
-from flwr_robustcomp import to_arrays
+from flwr_robustcomp import configured_mod, to_arrays
 from flwr_robustcomp.compressors import Drive, Eden
 from flwr_robustcomp.downlink import Downlink, Form
 from flwr_robustcomp.downlink.records import HELD, Held
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from tests.strategies.downlink.party import Party, random_model
+from tests.support.federation import Federation
 
 
 def _round(outgoing: Outgoing, party: Party, seed: int, nodes: Iterable[int], error: int | None = None) -> list[Message]:
@@ -49,6 +50,17 @@ def test_who_missed_changes_is_said_in_one_line(caplog: pytest.LogCaptureFixture
     _round(outgoing, party, 4, [1, 2, 3])
     (line,) = [record.getMessage() for record in caplog.records if "catch up" in record.getMessage()]
     assert line.endswith("node 3 missed 3 (replica), node 2 missed 2 (replica)")
+
+
+def test_a_rounding_for_a_failing_node_is_no_change_that_the_others_missed(caplog):
+    def failing(message, context, call_next):
+        if context.node_config["partition-id"] == 3:
+            raise RuntimeError("this node fails")
+        return configured_mod(message, context, call_next)
+
+    caplog.set_level("INFO", logger="flwr")
+    Federation(nodes=8, mod=failing).run()
+    assert "catch up" not in caplog.text
 
 
 def test_a_line_names_a_few_nodes(caplog: pytest.LogCaptureFixture) -> None:

@@ -59,19 +59,20 @@ def test_the_lines_on_a_late_node_name_its_partition(asynchronous, seconds, capl
     assert lines_with_id(caplog, federation, 2)
 
 
-def test_the_line_on_a_reply_that_makes_a_stage_raise_names_its_partition(caplog):
-    class Fragile(Stage):
-        name = "fragile"
+class Fragile(Stage):
+    name = "fragile"
 
-        def __call__(self, survivors, state):
-            if max(survivors.norms) > 10 * min(survivors.norms):
-                raise OverflowError
-            return survivors, state
+    def __call__(self, survivors, state):
+        if max(survivors.norms) > 10 * min(survivors.norms):
+            raise OverflowError
+        return survivors, state
 
-    federation = Federation(train)
-    strategy = RobustCompressed(compressor=Arraywise(), filters=[Fragile()], length_screen=None, trim=1, fraction_evaluate=0.0)
-    federation.run(rounds=1, strategy=strategy)
-    assert any("OverflowError" in line for line in lines_with_id(caplog, federation, HUGE))
+
+@pytest.mark.parametrize(("roster", "label"), [(None, "partition-3 [1003]"), ({"partition-3": {"name": "Oslo"}}, "Oslo")])
+def test_the_line_on_a_reply_that_makes_a_stage_raise_names_its_node_from_round_1(roster, label, caplog):
+    defence = {"filters": [Fragile()], "length_screen": None, "trim": 1, "roster": roster}
+    Federation(train).run(rounds=1, strategy=RobustCompressed(compressor=Arraywise(), fraction_evaluate=0.0, **defence))
+    assert label in next(line for line in caplog.messages if "OverflowError" in line)
 
 
 @pytest.fixture(scope="module")
