@@ -114,6 +114,27 @@ def test_a_part_that_the_table_builds_is_refused_by_its_key(name):
         Settings.from_run_config({}).make_strategy(**{name: None})
 
 
+class OurSubclass(RobustCompressed):
+    pass
+
+
+class WithOwnCompressor(FedAvg):
+    def __init__(self, compressor=None, **options):
+        super().__init__(**options)
+        self.own = compressor
+
+
+def test_the_table_builds_the_compressor_of_a_subclass_too():
+    settings = Settings.from_run_config({"robustcomp.strategy": f"{__name__}:OurSubclass"})
+    with pytest.raises(ConfigurationError, match=r"as robustcomp\.compressor:"):
+        settings.make_strategy(compressor=Sign())
+
+
+def test_a_users_fedavg_keeps_its_own_argument_called_compressor():
+    settings = Settings.from_run_config({"robustcomp.strategy": f"{__name__}:WithOwnCompressor"})
+    assert settings.make_strategy(compressor="zip").strategy.own == "zip"
+
+
 @pytest.mark.parametrize("step", ["momentum", {"name": "momentum"}, Momentum], ids=["name", "table", "class"])
 def test_a_step_that_is_no_optimiser_is_refused_before_the_run(step):
     with pytest.raises(ConfigurationError, match="step must be"):

@@ -12,7 +12,7 @@ the client lists a mod that reads the same table, ``ClientApp(mods=[configured_m
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Self
 
 from pydantic import model_validator
@@ -29,7 +29,6 @@ from flwr_robustcomp.roster import is_inline
 from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, Policy, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.defence.default import LEARNT, WITNESS
 from flwr_robustcomp.strategies.registry import (
-    OURS,
     STEPS,
     STRATEGIES,
     build_strategy,
@@ -119,10 +118,6 @@ class Settings(ClientSettings):
         ``on_round``, ``root`` (trusted data on the server), ``roster`` (the declared nodes, as a mapping or a path), and
         ``stages`` (changes to other stages than the table changes). So do ``trim`` and ``strict``, unless the table has them.
         """
-        table_keys = self._table_keys()
-        if twice := sorted(options.keys() & table_keys):
-            name = twice[0]
-            raise ConfigurationError(f"{name} is set by the table, as {table_keys[name]}: give it only in the run config")
         if self.reply == "update" and callable(options.get("root")):
             LOG.warning(
                 'The nodes reply with updates, but root is read as a model: pass TrustedRoot(root, reply="update" or "weights")'
@@ -136,14 +131,16 @@ class Settings(ClientSettings):
                 suspects.lossless = self._lossless_settings()
         return strategy
 
-    def _table_keys(self) -> dict[str, str]:
-        """Return the run config's key for each argument of the strategy that only the table may set."""
+    def _check_not_set_by_table(self, arguments: Collection[str], factory: Callable[..., Any]) -> None:
+        """Refuse an argument of the strategy that only the table may set, and name its key in the run config."""
         parts = ["arrivals", "downlink", "policy"]
-        if self.strategy.name in OURS:  # a user's FedAvg may have an argument of this name
+        if isinstance(factory, type) and issubclass(factory, CompressedStrategy):  # a user's FedAvg may have its own
             parts.append("compressor")
         parameters = ["filters", "step_size", "radius", "length_screen", "sketch", "memory", "seed", "rule"]
         parameters += [name for name in ("roster", "strict", "trim", "weighting") if name in self.strategy.params]
-        return {name: f"{TABLE}.{name}" for name in parts} | {name: f"{TABLE}.strategy.{name}" for name in parameters}
+        keys = {name: f"{TABLE}.{name}" for name in parts} | {name: f"{TABLE}.strategy.{name}" for name in parameters}
+        if twice := sorted(keys.keys() & arguments):
+            raise ConfigurationError(f"{twice[0]} is set by the table, as {keys[twice[0]]}: give it only in the run config")
 
     def _lossless_settings(self) -> str:
         """Return the change to this run config under which updates and models travel exactly."""
@@ -155,8 +152,9 @@ class Settings(ClientSettings):
         return settings
 
     def _build_strategy(self, options: dict[str, Any]) -> CompressedStrategy | Decompressed:
+        factory = find_strategy(f"{TABLE}.strategy", self.strategy.name)
+        self._check_not_set_by_table(options, factory)
         if self.step is not None:
-            factory = find_strategy(f"{TABLE}.strategy", self.strategy.name)
             fits = isinstance(factory, type) and issubclass(factory, RobustCompressed)
             require(fits, f"{TABLE}.step", self.step.name, f"left out with the strategy {self.strategy.name!r}")
             if options.get("step") is not None:
