@@ -153,12 +153,13 @@ def _tell(
         wait_for(lambda: again.connected, "the restarted SuperNode")
     with pause(KILL):
         relays["doomed"].stop_within("pull-object", LEAST)
-        nodes["sleeper"].sleep()
+        asleep = relays["sleeper"].before_answer("pull-messages", nodes["sleeper"].sleep)
+        wait_for(asleep.is_set, "the sleeper to ask for a message")
     wait_for(relays["doomed"].stopped.is_set, "a download to be cut")
     nodes["doomed"].kill()
     with pause(KILL + ASLEEP):
         nodes["sleeper"].wake()
-        wait_for(lambda: deployment.is_online(ids["sleeper"]), "the sleeper")
+        wait_for(lambda: deployment.is_online(ids["sleeper"]), "the sleeper to be back")
     return again
 
 

@@ -11,7 +11,7 @@ import contextlib
 import ssl
 import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from benchmarks.harness.deployment.credentials import Certificates
@@ -100,6 +100,7 @@ class Relay:
         self._upstream = upstream
         self._cuts: tuple[str, int] | None = None
         self.stopped = threading.Event()
+        self._actions: dict[str, tuple[Callable[[], None], threading.Event]] = {}
         self._server_side = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         self._server_side.load_cert_chain(certificates.certificate, certificates.key)
         self._client_side = ssl.create_default_context(cafile=str(certificates.authority))
@@ -107,6 +108,12 @@ class Relay:
     def stop_within(self, path: str, least: int) -> None:
         """Stop in the middle of the next answer to such a request whose body has so many bytes; `stopped` says when."""
         self._cuts = (path, least)
+
+    def before_answer(self, path: str, action: Callable[[], None]) -> threading.Event:
+        """Act once, while the SuperNode waits for the next answer to such a request; return an event that is set afterwards."""
+        done = threading.Event()
+        self._actions[path] = (action, done)
+        return done
 
     async def serve(self, ready: threading.Event, stop: asyncio.Event) -> None:
         """Relay until ``stop``."""
@@ -191,6 +198,7 @@ class Relay:
         while plain := await upstream.read(65536):
             exchange.responses.feed(plain)
             path, body = exchange.answer
+            self._act(path)
             behind = body // 2 - exchange.responses.left  # bytes of this chunk that are of the body's second half
             cuts = self._cuts is not None and path == self._cuts[0] and body >= self._cuts[1] and behind >= 0
             passed = plain[: len(plain) - behind] if cuts else plain
@@ -203,6 +211,12 @@ class Relay:
                 self.traffic.cut += body // 2
                 self.stopped.set()
                 await asyncio.Event().wait()  # until the connection is closed
+
+    def _act(self, path: str) -> None:
+        if path in self._actions:
+            action, done = self._actions.pop(path)
+            action()
+            done.set()
 
     def _send(self, outgoing: ssl.MemoryBIO, writer: asyncio.StreamWriter) -> None:
         data = outgoing.read()

@@ -50,6 +50,10 @@ def wait_for(condition: Callable[[], object], what: str, patience: float = 480.0
         time.sleep(0.1)
 
 
+def _read(log: Path) -> str:
+    return _ANSI.sub("", log.read_text(encoding="utf-8", errors="replace"))
+
+
 class _Logged:
     """A process whose output goes to a file."""
 
@@ -60,7 +64,7 @@ class _Logged:
     @property
     def log(self) -> str:
         """What it has written so far, without colours."""
-        return _ANSI.sub("", self._log.read_text(encoding="utf-8", errors="replace"))
+        return _read(self._log)
 
 
 class Node(_Logged):
@@ -89,7 +93,10 @@ class Node(_Logged):
         self.process.wait(timeout=60)
 
     def sleep(self) -> None:
-        """Let it stand still, as a machine that sleeps. Within a message, Flower can wait forever afterwards."""
+        """Let it stand still, as a machine that sleeps. Choose the moment with `Relay.before_answer`.
+
+        Flower can give up its connection after a sleep within a TLS handshake, and wait forever after one within a message.
+        """
         os.kill(self.process.pid, signal.SIGSTOP)
 
     def wake(self) -> None:
@@ -190,7 +197,10 @@ class Deployment:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        """End everything that was started."""
+        """End everything that was started. An error gets the end of every log, since CI keeps no files."""
+        if isinstance(error, Exception):
+            for log in sorted(self.folder.glob("*.log")):
+                error.add_note(f"--- the end of {log.name}\n{_read(log)[-600:]}")
         with self._stack:
             self._family.end(grace=5.0)
 
