@@ -1,7 +1,7 @@
 """Add a release to the compatibility tests: ``python tests/releases/add_release.py COMMIT``.
 
 Checks the commit out into a temporary folder, where its own code writes ``COMMIT/surface.txt`` and the archives
-``stored``, ``objects``, ``entries``, ``folded`` and ``package``. A file that is there already stays as it is.
+``stored``, ``objects``, ``entries``, ``folded``, ``aggregators`` and ``package``. A file that is there already stays as it is.
 """
 
 import contextlib
@@ -30,6 +30,7 @@ def add(release):
 
 
 def record(release, checkout):
+    import aggregators
     import entries
     import folded
     import objects
@@ -49,6 +50,8 @@ def record(release, checkout):
         pack(target / "entries.tar.xz", entries.write)
     if "bits" in flwr_robustcomp.Settings.model_fields:
         pack(target / "folded.tar.xz", folded.write)
+    if hasattr(flwr_robustcomp, "Aggregator"):
+        pack(target / "aggregators.tar.xz", aggregators.write)
 
 
 def pack(path, *writers):
