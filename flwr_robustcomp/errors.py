@@ -8,6 +8,7 @@ import traceback
 import unicodedata
 from collections.abc import Collection, Iterable
 from pathlib import Path
+from typing import Any
 
 __all__ = [
     "ConfigurationError",
@@ -100,17 +101,24 @@ class WireError(ValueError):
 
 
 class QuorumError(RuntimeError):
-    """Too many consecutive rounds had fewer valid replies than the quorum. The results of earlier rounds remain valid.
+    """Too many consecutive rounds, or all, had fewer valid replies than the quorum.
+
+    Attributes
+    ----------
+    result : Result
+        The run's result so far, with its latest model.
 
     Examples
     --------
     >>> from flwr_robustcomp import QuorumError
     >>> def train(strategy, grid, model):
     ...     try:
-    ...         strategy.start(grid, model)
-    ...     except QuorumError:
-    ...         print(strategy.ledger.total())
+    ...         return strategy.start(grid, model)
+    ...     except QuorumError as error:
+    ...         return error.result
     """
+
+    result: Any
 
 
 class NodeError(RuntimeError):

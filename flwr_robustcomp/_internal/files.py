@@ -15,12 +15,28 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, cast
 
-__all__ = ["files_below", "foreign_link", "open_own", "open_regular", "replace_file", "replacing", "sync_folder"]
+__all__ = [
+    "PRIVATE_FILE",
+    "PRIVATE_FOLDER",
+    "files_below",
+    "foreign_link",
+    "open_own",
+    "open_regular",
+    "replace_file",
+    "replacing",
+    "sync_folder",
+]
 
 # Flags that a platform lacks become 0: Windows has neither of the first two, and only Windows has the third.
 _NO_FOLLOW: int = getattr(os, "O_NOFOLLOW", 0)
 _NO_WAIT: int = getattr(os, "O_NONBLOCK", 0)
 _AS_IT_IS: int = getattr(os, "O_BINARY", 0)
+
+_CANNOT_SYNC = (errno.EINVAL, errno.EBADF, errno.ENOTSUP, errno.ENOSYS)
+"""How the shared folders of virtual machines and some network file systems answer ``fsync`` on a directory."""
+
+PRIVATE_FILE = 0o600
+PRIVATE_FOLDER = 0o700
 
 
 @contextmanager
@@ -62,11 +78,14 @@ def files_below(top: Path, *, skip_beside: str = "") -> Iterator[Path]:
 
 
 def sync_folder(path: Path) -> None:
-    """Make the names in a folder survive a power cut."""
+    """Make the names in a folder survive a power cut, where its file system can."""
     with contextlib.suppress(PermissionError):  # Windows cannot open a folder
         folder = os.open(path, os.O_RDONLY)
         try:
             os.fsync(folder)
+        except OSError as error:
+            if error.errno not in _CANNOT_SYNC:
+                raise
         finally:
             os.close(folder)
 

@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
-from flwr_robustcomp._internal.files import sync_folder
+from flwr_robustcomp._internal.files import PRIVATE_FOLDER, sync_folder
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE
 from flwr_robustcomp.checkpoints.kept import copy_file, link_file
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
@@ -19,8 +19,10 @@ __all__ = ["copy_aside", "root_of"]
 _UNFINISHED = "abandoned.part"
 
 
-def copy_aside(folder: Path, further: Iterable[Path]) -> Path:
-    """Copy a folder's checkpoint and ``further`` files to a new subfolder, and return that. It gets its name once it is whole.
+def copy_aside(folder: Path, latest: Path, further: Iterable[Path]) -> Path:
+    """Copy a folder's history, ``latest`` checkpoint and ``further`` files to a new subfolder, and return that.
+
+    Files that are gone are passed over. The subfolder gets its name once it is whole.
 
     Raises `ConfigurationError` if it cannot be written; the folder is then as it was.
     """
@@ -29,10 +31,12 @@ def copy_aside(folder: Path, further: Iterable[Path]) -> Path:
     copy = folder / _UNFINISHED
     shutil.rmtree(copy, ignore_errors=True)  # a crash has left it
     try:
-        copy.mkdir()
-        copy_file(folder / HISTORY_FILE, copy / HISTORY_FILE)  # the only file that changes in place
-        for path in (folder / CHECKPOINT_FILE, *further):
-            link_file(path, copy / path.name)
+        copy.mkdir(PRIVATE_FOLDER)
+        if (folder / HISTORY_FILE).exists():
+            copy_file(folder / HISTORY_FILE, copy / HISTORY_FILE)  # the only file that changes in place
+        for name, path in ({CHECKPOINT_FILE: latest} | {path.name: path for path in further}).items():
+            if path.exists():
+                link_file(path, copy / name)
         sync_folder(copy)
         copy = copy.replace(aside)
         sync_folder(folder)
@@ -45,6 +49,6 @@ def copy_aside(folder: Path, further: Iterable[Path]) -> Path:
 def root_of(folder: Path) -> Path:
     """Return the resolved folder in which a run began: ``folder`` itself, unless that holds abandoned rounds."""
     root = folder.resolve()
-    while re.fullmatch("abandoned-[0-9]+", root.name) and (root.parent / CHECKPOINT_FILE).is_file():
+    while re.fullmatch("abandoned-[0-9]+", root.name) and any(root.parent.glob("checkpoint.*")):
         root = root.parent
     return root

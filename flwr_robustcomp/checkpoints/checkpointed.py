@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import json
@@ -14,20 +15,25 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
+from flwr_robustcomp._internal.files import PRIVATE_FILE
 from flwr_robustcomp._internal.user_files import user_path
+from flwr_robustcomp.checkpoints.abandoned import copy_aside
+from flwr_robustcomp.checkpoints.app_variables import AppVariables
+from flwr_robustcomp.checkpoints.experiment import STRUCTURE, Experiment, differing, experiment_of, refusal
 from flwr_robustcomp.checkpoints.history import HISTORIES, HISTORY_FILE, Entry, Mark, append_history
 from flwr_robustcomp.checkpoints.kept import KeptRounds, latest_by, link_file, most_promised
 from flwr_robustcomp.checkpoints.lock import locked
+from flwr_robustcomp.checkpoints.recovery import command_line
 from flwr_robustcomp.checkpoints.resumption import KeepsNodeStates, Resumption, find_resumption, name_of
-from flwr_robustcomp.checkpoints.rollback import Rollback, amend, command_line
-from flwr_robustcomp.checkpoints.settings import settings_of, warn_of_changes
+from flwr_robustcomp.checkpoints.rollback import Rollback, amend
+from flwr_robustcomp.checkpoints.settings import changes_since, settings_of, warn_of_defaults
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, write_snapshot
-from flwr_robustcomp.checkpoints.spending import PrivacyLedger, open_ledger
+from flwr_robustcomp.checkpoints.spending import PrivacyLedger, ledger_path, open_ledger
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.flower import LOG, start_options
 from flwr_robustcomp.flower.grids import grids_in
 from flwr_robustcomp.flower.identities import resolved_on
-from flwr_robustcomp.randomness import Sampler, detach_sampler, restored_sampler, sampler_state, sampling_from
+from flwr_robustcomp.randomness import Sampler, detach_sampler, restored_sampler, sampler_state, sampling_from, secret_seed
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.flower.builtin import check_nodes, is_user_code, layers_of
 from flwr_robustcomp.strategies.flower.private import PRIVATE
@@ -38,7 +44,7 @@ from flwr_robustcomp.strategies.nodes.sampling import Need, ask_remaining
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.observer import MetricNames
 from flwr_robustcomp.strategies.protected import server_of
-from flwr_robustcomp.strategies.report import RolledBack
+from flwr_robustcomp.strategies.report import RolledBack, RunId
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 
 __all__ = ["Checkpointed", "KeepsNodeStates"]
@@ -60,11 +66,13 @@ class Checkpointed(Strategy):
     app_state : RecordDict, optional
         The ServerApp's state, such as `Context.state`; saved too, and restored in place.
     settings : mapping, optional
-        The app's settings, such as its run config; saved with the strategy's. A resumed run warns of differences.
+        Further settings of the app, which a start must share to resume. `configured_strategy` adds its run config.
     keep : int
         How many earlier checkpoints to keep for `roll_back`: those that printed commands name, the last good round,
         those before findings, and others at growing distances. Each is as large as the latest, and one more exists while that
         is replaced.
+    accept : collection of str
+        The settings that may differ from the checkpoint's, named as in the error that refuses them.
 
     Raises
     ------
@@ -78,8 +86,12 @@ class Checkpointed(Strategy):
     is written after the server's evaluation, so a crash before then repeats the round.
 
     The global random generators are never saved, because privacy noise must not repeat. Python's is reseeded at every start,
-    and NumPy's and torch's on resuming. ``strategy.reports`` is not saved either. A custom strategy keeps its state through
-    ``Outcome(state=...)``, or ``state()`` and ``restore(state)``; its other attributes are lost.
+    and NumPy's and torch's on resuming. ``strategy.reports`` is not saved either.
+
+    The attributes of your strategy and the entries of its configs that change during the run are saved: numbers, texts, paths,
+    arrays, tensors, Flower's records, containers of these, and objects that have ``state_dict`` or are of your own classes.
+    Resuming is refused if any other has changed, such as a random generator. A strategy with ``state()`` and ``restore(state)``
+    saves its attributes itself. Globals and class attributes are not saved; use ``app_state``.
 
     ``checkpoint.npz`` has the latest arrays and a ``manifest.json``, and no pickles. ``checkpoint.jsonl`` has the history, and
     grows at each save. ``checkpoint.lock`` keeps a second run out, and is harmless after a crash. A file system without locks
@@ -102,6 +114,9 @@ class Checkpointed(Strategy):
     _ledger: PrivacyLedger | None = None  # while `start` runs
     _checked = False  # whether enough nodes were found to remain for one of Flower's strategies
     _counts_replies = True  # whether simulated nodes spend privacy again in a round that is repeated
+    _compares_settings = True  # whether ``run`` alone does not tell one run from another
+    _variables: AppVariables | None = None  # from the first `start` on
+    accept: Collection[str] = ()
 
     def __init__(
         self,
@@ -112,8 +127,11 @@ class Checkpointed(Strategy):
         every: int = 1,
         app_state: RecordDict | None = None,
         settings: Mapping[str, Any] | None = None,
-        keep: int = 0,
+        keep: int = 4,
+        accept: Collection[str] = (),
     ) -> None:
+        are_names = isinstance(accept, list | tuple | set | frozenset) and all(isinstance(name, str) for name in accept)
+        require(are_names, "accept", accept, "a list of the names of settings")
         require(type(keep) is int and keep >= 0, "keep", keep, "an integer from 0")
         require(isinstance(strategy, Strategy), "strategy", strategy, "a Strategy")
         require(isinstance(every, int) and not isinstance(every, bool) and every >= 1, "every", every, "an integer from 1")
@@ -123,6 +141,7 @@ class Checkpointed(Strategy):
         self.run = run
         self.every = every
         self.keep = keep
+        self.accept = tuple(accept)
         self.app_state = RecordDict() if app_state is None else app_state
         self._settings = settings_of(strategy) | {"app": json.loads(json.dumps(dict(settings or {}), default=str))}
         self._begin(ArrayRecord())
@@ -146,29 +165,28 @@ class Checkpointed(Strategy):
         Raises
         ------
         ConfigurationError
-            If the checkpoint is damaged, belongs to another run, strategy or model, or is past ``num_rounds``; nothing is
-            changed then. Also if the folder is locked or not writable, if too few nodes remain without those that are left out,
-            or if Flower lacks ``should_stop``.
+            If the checkpoint is damaged, belongs to another run, strategy, model or settings, or is past ``num_rounds``; no
+            file is changed then. Also if the folder is locked or not writable, if too few nodes remain without those that are
+            left out, or if Flower lacks ``should_stop``.
         """
         engine = next((layer for layer in grids_in(grid) if isinstance(layer, KeepsNodeStates)), grid)
         more = start_options(None if should_stop is None else self._stops(engine, should_stop))
+        configs = {
+            "train_config": ConfigRecord() if train_config is None else train_config,
+            "evaluate_config": ConfigRecord() if evaluate_config is None else evaluate_config,
+        }
         with locked(self.path.parent), self._opened_ledger(engine) as ledger:
-            resumption = find_resumption(
-                self.path, run=self.run, strategy=self.strategy, initial=initial_arrays, num_rounds=num_rounds
-            )
+            resumption = find_resumption(self.path, run=self.run, initial=initial_arrays, num_rounds=num_rounds)
             rollback = Rollback() if resumption is None else Rollback.of(resumption.snapshot, self.path)
+            self._describe(initial_arrays, num_rounds, configs)
             if resumption is not None:
-                round_ = resumption.snapshot.round_
-                LOG.info("Going on after round %d of %s; Flower counts the rounds that are left from 1", round_, self.path)
-                resumption.put_in_place(self.strategy, engine, self.app_state)
-                self._settings |= settings_of(self.strategy)  # a run keeps the forms and filters that it began with
-                warn_of_changes(resumption.snapshot.settings, self._settings)
+                resumption = self._resume(resumption, engine, initial_arrays, num_rounds)
             ledger.restore()
             self._begin(initial_arrays)
             self._sampler = detach_sampler() if resumption is None else restored_sampler(resumption.snapshot.random)
             if resumption is not None:
                 self._go_on(resumption)
-            KeptRounds(self.path.parent).delete_after(self._done)
+                self._tidy_up(rollback)
             self._follow(rollback, engine)
             streaming = grid
             for layer in layers_of(self.strategy):
@@ -187,7 +205,7 @@ class Checkpointed(Strategy):
                 )
             hook = self._hook(engine, num_rounds, evaluate_fn, evaluated=resumption is not None)
             rounds = functools.partial(
-                super().start, streaming, self._result.arrays, left, timeout, train_config, evaluate_config, hook, **more
+                super().start, streaming, self._result.arrays, left, timeout, *configs.values(), hook, **more
             )
             history = self._history
             if history is None:
@@ -198,10 +216,82 @@ class Checkpointed(Strategy):
                 history.progress.hear_server(self._done, metrics, self._result.arrays)
             history.way_back = functools.partial(self._way_back, grid) if self.keep else None
             try:
-                history.progress.run(rounds)
+                history.guarded(lambda: history.progress.run(rounds), self._result)
             finally:
                 history.way_back = None
+                history.run = None
         return history.conclude(self._result)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state for pickling, without the variables' fingerprints, which hold only in this process."""
+        return {name: value for name, value in vars(self).items() if name != "_variables"}
+
+    def _describe(self, initial: ArrayRecord, num_rounds: int, configs: Mapping[str, ConfigRecord]) -> None:
+        """Note the settings of this start, and begin to follow the app's variables."""
+        if self._variables is None:
+            self._variables = AppVariables(self.strategy, configs)
+        self._variables.follow(configs)
+        tables = {"run_config": self._run_config or {}, "settings": self._settings["app"], **configs}
+        self._experiment: Experiment = experiment_of(self.strategy, initial, num_rounds, tables, self.path.parent)
+
+    @property
+    def _run_config(self) -> Mapping[str, Any] | None:
+        return None if self._history is None else self._history.run_config
+
+    def _resume(self, resumption: Resumption, grid: Grid, initial: ArrayRecord, num_rounds: int) -> Resumption:
+        """Put a checkpoint's state in place, if it is this run's; return the checkpoint as the strategy has taken it."""
+        snapshot = resumption.snapshot
+        saved_variables = snapshot.records.get("variables", RecordDict())
+        changed = self._accepted_changes(snapshot.experiment, AppVariables.names_in(saved_variables))
+        resumption = resumption.fitted(self.strategy, initial, [name for name in changed if name in STRUCTURE])
+        resumption.put_in_place(self.strategy, grid, self.app_state)
+        cast(AppVariables, self._variables).restore(saved_variables, replaced=changed, dispensable=self.accept)
+        self._settings |= settings_of(self.strategy)  # a run keeps the forms and filters that it began with
+        warn_of_defaults(snapshot.settings, self._settings)
+        changes = changes_since(snapshot.settings, self._settings)
+        is_finished = snapshot.round_ == num_rounds or (self._history is not None and self._history.progress.stopped)
+        if is_finished and self._compares_settings and not changed and changes.keys() - set(self.accept):
+            raise ConfigurationError(
+                f"{str(self.path.parent)!r} holds a finished run, where {', '.join(changes.values())}: give a new run its own "
+                f"folder, or more rounds, or pass accept={list(changes)!r} to Checkpointed to get that run's model"
+            )
+        LOG.info("Going on after round %d of %s; Flower counts the rounds that are left from 1", snapshot.round_, self.path)
+        if changes or changed:
+            shown = dict(zip(changed, changed, strict=True)) | changes
+            LOG.warning("The run resumes with other settings than its checkpoint's: %s", ", ".join(shown.values()))
+        return resumption
+
+    def _accepted_changes(self, stored: Experiment, variables: Collection[str]) -> list[str]:
+        """Return the settings that differ from the checkpoint's; `ConfigurationError` unless all are accepted."""
+        if not stored or not self._compares_settings:
+            return []
+        if self._run_config is None:  # as in a strategy that was pickled
+            self._experiment |= {name: value for name, value in stored.items() if name.startswith("run_config.")}
+        # What the run itself has added to a config or changed in these objects is state, and no setting.
+        moved = cast(AppVariables, self._variables).changed()
+        for name in variables:
+            if name not in stored:
+                self._experiment.pop(name, None)
+            elif name in moved:
+                self._experiment[name] = stored[name]
+        changed = differing(stored, self._experiment)
+        if not set(changed).issubset(self.accept):
+            raise refusal(changed, stored, self._experiment, self.path.parent)
+        return changed
+
+    def _tidy_up(self, rollback: Rollback) -> None:
+        """Close the files that were written for all to read, and move kept rounds that lie ahead out of the run's way."""
+        folder = self.path.parent
+        kept = KeptRounds(folder)
+        for path in (self.path, folder / HISTORY_FILE, ledger_path(folder), *map(kept.path, kept.rounds())):
+            with contextlib.suppress(OSError):  # no such file, or a file system without permissions
+                if not path.is_symlink():
+                    path.chmod(PRIVATE_FILE)
+        later = [kept.path(round_) for round_ in kept.after(self._done)]
+        if later and rollback.abandoned is None:  # else a rollback has copied them, and was cut short
+            aside = copy_aside(folder, later[-1], [*later[:-1], ledger_path(folder)])
+            LOG.warning("The kept rounds after round %d have moved to %s", self._done, aside)
+        kept.delete_after(self._done)
 
     @contextmanager
     def _opened_ledger(self, grid: Grid) -> Iterator[PrivacyLedger]:
@@ -221,8 +311,13 @@ class Checkpointed(Strategy):
 
     def _follow(self, rollback: Rollback, grid: Grid) -> None:
         """Leave out the nodes that `roll_back` has named, and pass on that the run went back."""
+        if not rollback.identity:
+            former = None if self._saved is None else ""
+            rollback = rollback.model_copy(update={"identity": f"{secret_seed():x}", "former_identity": former})
         self._rollback = rollback
         self._exclusion = Exclusion(rollback.without, rollback.known)
+        if self._saved is None:  # so that round 1 need not write the first checkpoint again for them
+            self._exclusion.learn(grid)
         self._checked = False
         if rollback.without:
             allowed = "none with a privacy wrapper outside configured_strategy, whose noise counts on all nodes"
@@ -235,6 +330,7 @@ class Checkpointed(Strategy):
         history = self._history
         if history is not None:
             history.exclusion = self._exclusion
+            history.run = RunId(rollback.identity, rollback.former_identity)
             history.rolled_back = None if rollback.abandoned is None else RolledBack(rollback.abandoned, rollback.without)
 
     @property
@@ -245,10 +341,16 @@ class Checkpointed(Strategy):
         return any(isinstance(layer, PRIVATE) for layer in outside)
 
     def _way_back(self, grid: Grid, good_round: int, nodes: Collection[int], alarm: bool) -> str | None:
-        """Return the command that goes back to a good round without these nodes, and keep its round; None if it would fail."""
+        """Return the command that goes back to a good round without these nodes, and keep its round; None if it would fail.
+
+        An alarm's round is kept even then.
+        """
         roster = cast("RunHistory", self._history).roster or resolved_on(Roster(), grid)
         without = [self._exclusion.key_of(node, roster) for node in sorted(nodes)]
-        if self._saved is None or not self._goes_on_without(without, grid):
+        if self._saved is None:
+            return None
+        goes_on = self._goes_on_without(without, grid)
+        if not (goes_on or alarm):
             return None
         saved = [*KeptRounds(self.path.parent).before(self._saved), self._saved]
         promised = [round_ for round_ in saved if round_ in self._rollback.promised]
@@ -258,7 +360,7 @@ class Checkpointed(Strategy):
             return None
         if to not in promised:
             self._amend(promised=(*promised, to))
-        return command_line(self.path.parent, to, without)
+        return command_line(self.path.parent, to, without) if goes_on else None
 
     def _amend(self, **fields: Any) -> None:
         """Save at once what a printed command relies on, since the run may stop before its next checkpoint."""
@@ -317,6 +419,8 @@ class Checkpointed(Strategy):
         finally:
             if self._ledger is not None:
                 self._ledger.save()
+        if arrays is not None:
+            self._result.arrays = arrays
         if metrics is not None:
             self._result.train_metrics_clientapp[self._done + server_round] = metrics
         return arrays, metrics
@@ -375,6 +479,7 @@ class Checkpointed(Strategy):
         self._unsaved.extend(resumption.snapshot.rounds)  # empty except in format 1, which had no history file
         if self._history is not None:
             self._history.rewind(self._done)
+            self._history.hand_over.begin(self._done, self.path)
 
     def _restore_metric_names(self, names: MetricNames) -> None:
         """Replay past evaluation metrics into ``names``, so that each charted series keeps its label after resuming."""
@@ -440,16 +545,22 @@ class Checkpointed(Strategy):
             "model": RecordDict({"arrays": self._result.arrays}),
             "strategy": stateful(self.strategy).state(),
             "app": self.app_state,
+            "variables": cast(AppVariables, self._variables).state(),
         }
         self._rollback = self._rollback.model_copy(update={"abandoned": None, "known": self._exclusion.known})
         records |= self._rollback.records()
         nodes = grid.node_states() if isinstance(grid, KeepsNodeStates) else {}
         random = sampler_state(cast(Sampler, self._sampler))
         name = name_of(self.strategy)
-        write_snapshot(self.path, Snapshot(server_round, self.run, name, random, records, nodes, mark, settings=self._settings))
+        snapshot = Snapshot(
+            server_round, self.run, name, random, records, nodes, mark, settings=self._settings, experiment=self._experiment
+        )
+        write_snapshot(self.path, snapshot)
         self._mark = mark
         self._unsaved.clear()
         self._saved = server_round
+        if self._history is not None:
+            self._history.hand_over.checkpoint = self.path
         if self.keep:
             good_rounds = self._history.good_rounds(self.keep // 2) if self._history else []
             kept.thin(server_round, self.keep, [*self._rollback.promised, *good_rounds])

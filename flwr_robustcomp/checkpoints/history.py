@@ -13,12 +13,12 @@ from typing import Any
 
 from flwr.app import MetricRecord, RecordDict
 
-from flwr_robustcomp._internal.files import open_own, open_regular
+from flwr_robustcomp._internal.files import PRIVATE_FILE, open_own, open_regular
 from flwr_robustcomp.checkpoints.fields import damaged, field, typed, whole
 from flwr_robustcomp.checkpoints.records import describe, rebuild
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["HISTORIES", "HISTORY_FILE", "Entry", "Mark", "append_history", "read_history"]
+__all__ = ["HISTORIES", "HISTORY_FILE", "Entry", "Mark", "append_history", "has_training", "read_history"]
 
 HISTORY_FILE = "checkpoint.jsonl"
 """Name of the append-only file of per-round metrics in a checkpoint's folder."""
@@ -69,7 +69,7 @@ def append_history(path: Path, mark: Mark, entries: Sequence[Entry]) -> Mark:
         crc32 = zlib.crc32(text, crc32)
         lines.append(b'{"crc32": "%08x", "entry": %s}\n' % (crc32, text))
     data = b"".join(lines)
-    with open_own(path) as file:
+    with open_own(path, mode=PRIVATE_FILE) as file:
         _check_size(path, os.fstat(file.fileno()).st_size, mark)
         try:
             file.truncate(mark.size)
@@ -98,6 +98,14 @@ def read_history(path: Path, mark: Mark) -> list[Entry]:
         raise
     except Exception as error:  # whatever a parser raises, the file is at fault
         raise damaged(path, error) from error
+
+
+def has_training(path: Path) -> bool:
+    """Whether the file has more than the line of round 0, which a run that was killed before its first checkpoint leaves."""
+    with contextlib.suppress(OSError), open_regular(path) as file:  # `append_history` says what is wrong with it
+        file.readline()
+        return bool(file.read(1))
+    return False
 
 
 def _check_size(path: Path, size: int, mark: Mark) -> None:

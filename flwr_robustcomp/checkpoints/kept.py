@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from flwr_robustcomp._internal.files import open_regular, replacing, sync_folder
+from flwr_robustcomp._internal.files import PRIVATE_FILE, open_regular, replacing, sync_folder
 from flwr_robustcomp.errors import ConfigurationError
 
 __all__ = ["KeptRounds", "copy_file", "latest_by", "link_file", "most_promised", "thinned"]
@@ -27,15 +27,20 @@ class KeptRounds:
 
     def before(self, latest: int) -> list[int]:
         """Return the kept rounds before the ``latest``, in ascending order."""
-        return [round_ for round_ in self._rounds() if round_ < latest]
+        return [round_ for round_ in self.rounds() if round_ < latest]
 
-    def _rounds(self) -> list[int]:
+    def after(self, latest: int) -> list[int]:
+        """Return the kept rounds after the ``latest``, in ascending order."""
+        return [round_ for round_ in self.rounds() if round_ > latest]
+
+    def rounds(self) -> list[int]:
+        """Return all kept rounds, in ascending order."""
         matches = [re.fullmatch(r"round-(0|[1-9][0-9]*)\.npz", path.name) for path in self.folder.iterdir()]
         return sorted(int(match[1]) for match in matches if match)
 
     def delete_after(self, latest: int) -> None:
-        """Delete the rounds after the ``latest``. They are of an abandoned branch, and must be gone before a run gets there."""
-        later = [round_ for round_ in self._rounds() if round_ > latest]
+        """Delete the rounds after the ``latest``. They must have been copied aside, and be gone before a run gets there."""
+        later = self.after(latest)
         try:
             for round_ in later:
                 self.path(round_).unlink()
@@ -96,7 +101,7 @@ def link_file(source: Path, target: Path) -> None:
 
 def copy_file(source: Path, target: Path) -> None:
     """Copy a file atomically and durably."""
-    with open_regular(source) as reader, replacing(target) as writer:
+    with open_regular(source) as reader, replacing(target, mode=PRIVATE_FILE) as writer:
         shutil.copyfileobj(reader, writer)
         writer.flush()
         os.fsync(writer.fileno())

@@ -12,7 +12,7 @@ from typing import BinaryIO
 
 from filelock import lock_descriptor
 
-from flwr_robustcomp._internal.files import open_own
+from flwr_robustcomp._internal.files import PRIVATE_FILE, PRIVATE_FOLDER, open_own
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import LOG
 
@@ -29,7 +29,7 @@ def locked(folder: Path) -> Iterator[None]:
     Raises `ConfigurationError` if another run, in any process, holds the lock, or the folder is not writable.
     """
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        folder.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
         file = _take(folder)
     except OSError as error:
         raise ConfigurationError(f"checkpoint must be a writable folder, got {str(folder)!r}: {error.strerror}") from error
@@ -47,7 +47,7 @@ def locked(folder: Path) -> Iterator[None]:
 def _take(folder: Path) -> BinaryIO:
     path = folder / LOCK_FILE
     while True:
-        file = open_own(path)
+        file = open_own(path, mode=PRIVATE_FILE)
         try:
             try:
                 if not _lock(file):

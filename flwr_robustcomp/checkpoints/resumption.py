@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
@@ -14,7 +14,8 @@ from flwr.serverapp.strategy import Strategy
 from flwr_robustcomp import wire
 from flwr_robustcomp.checkpoints.fields import damaged
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE, Entry, read_history
-from flwr_robustcomp.checkpoints.snapshot import Snapshot, read_snapshot
+from flwr_robustcomp.checkpoints.recovery import advising_rollback, read_latest
+from flwr_robustcomp.checkpoints.snapshot import Snapshot
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import reseed_global_generators, restored_sampler
@@ -22,6 +23,7 @@ from flwr_robustcomp.strategies import Decompressed
 from flwr_robustcomp.strategies.flower.private import PRIVATE
 from flwr_robustcomp.strategies.flower.stateful import CLIP_RECORD, SPENT_RECORD, check_state, stateful
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
+from flwr_robustcomp.strategies.progress.tracker import PROGRESS_RECORDS
 from flwr_robustcomp.strategies.protected import Protected
 
 __all__ = ["KeepsNodeStates", "Resumption", "find_resumption", "name_of", "restore_strategy"]
@@ -42,6 +44,9 @@ class KeepsNodeStates(Protocol):
 
 _ALWAYS = (LEDGER_RECORD, "robustcomp.step", "robustcomp.byzfl", CLIP_RECORD, SPENT_RECORD)
 """Names of state records that a checkpoint must contain if the resuming strategy uses them. Other records may be missing."""
+
+_OF_THE_RUN = (LEDGER_RECORD, SPENT_RECORD, *PROGRESS_RECORDS)
+"""Names of the state records that stay when a run goes on with another strategy, step or dtype."""
 
 
 def name_of(strategy: Strategy) -> str:
@@ -80,6 +85,26 @@ class Resumption:
     model: ArrayRecord
     rounds: Sequence[Entry]
 
+    def fitted(self, strategy: Strategy, initial: ArrayRecord, changed: Collection[str]) -> Resumption:
+        """Return the checkpoint as this strategy takes it; `ConfigurationError` if it is another's, or its state is invalid.
+
+        ``changed`` names those of "strategy", "step" and "dtype" that the user has changed on purpose. The optimiser, the
+        defence and the downlink then begin anew.
+        """
+        snapshot = self.snapshot
+        if "strategy" not in changed:
+            _require_same(self.path, "strategy", name_of(strategy), snapshot.strategy)
+        state = snapshot.records["strategy"]
+        if changed:
+            lasting = {name: state[name] for name in _OF_THE_RUN if name in state}
+            state = RecordDict({**stateful(strategy).state(), **lasting})
+        model = _cast(self.model, initial) if "dtype" in changed else self.model
+        try:
+            check_state(strategy, state, model)
+        except Exception as error:  # a custom strategy may raise anything
+            raise damaged(self.path, error) from error
+        return replace(self, model=model, snapshot=replace(snapshot, records=snapshot.records | {"strategy": state}))
+
     def put_in_place(self, strategy: Strategy, grid: Grid, app_state: RecordDict) -> None:
         """Load the checkpoint's state into the strategy, the nodes and ``app_state``; reseed the global random generators.
 
@@ -107,12 +132,12 @@ class Resumption:
         reseed_global_generators()
 
 
-def find_resumption(path: Path, *, run: str, strategy: Strategy, initial: ArrayRecord, num_rounds: int) -> Resumption | None:
+def find_resumption(path: Path, *, run: str, initial: ArrayRecord, num_rounds: int) -> Resumption | None:
     """Load and validate the checkpoint at ``path`` without changing any state; None if there is none.
 
-    Raises `ConfigurationError` if it is damaged, belongs to another run, strategy or model, or is past ``num_rounds``.
+    Raises `ConfigurationError` if it is damaged, belongs to another run or model, or is past ``num_rounds``.
     """
-    snapshot = read_snapshot(path)
+    snapshot = read_latest(path.parent)
     if snapshot is None:
         return None
     try:
@@ -120,25 +145,26 @@ def find_resumption(path: Path, *, run: str, strategy: Strategy, initial: ArrayR
         restored_sampler(snapshot.random)
     except ValueError as error:
         raise damaged(path, error) from error
-    for subject, current, saved in (
-        ("run", run, snapshot.run),
-        ("strategy", name_of(strategy), snapshot.strategy),
-        ("model", _shapes(initial), _shapes(model)),
-    ):
-        if current != saved:
-            raise ConfigurationError(
-                f"checkpoint must be of this {subject} ({_short(current)}), got {str(path)!r} of {_short(saved)}"
-            )
+    _require_same(path, "run", run, snapshot.run)
+    _require_same(path, "model", _shapes(initial), _shapes(model))
     _check_model(path, model, initial)
     require(num_rounds >= snapshot.round_, "num_rounds", num_rounds, f"at least the checkpoint's {snapshot.round_}")
-    rounds = [*snapshot.rounds, *read_history(path.with_name(HISTORY_FILE), snapshot.history)]
+    with advising_rollback(path.parent):
+        rounds = [*snapshot.rounds, *read_history(path.with_name(HISTORY_FILE), snapshot.history)]
     if rounds and (rounds[-1].round_ > snapshot.round_ or (snapshot.history.lines and rounds[-1].round_ != snapshot.round_)):
         raise damaged(path, ValueError(f"it is of round {snapshot.round_}, its history of {rounds[-1].round_}"))
-    try:
-        check_state(strategy, snapshot.records["strategy"], model)
-    except Exception as error:  # a custom strategy may raise anything
-        raise damaged(path, error) from error
     return Resumption(path, snapshot, model, rounds)
+
+
+def _require_same(path: Path, subject: str, current: str, saved: str) -> None:
+    if current != saved:
+        got = f"{str(path)!r} of {_short(saved)}"
+        raise ConfigurationError(f"checkpoint must be of this {subject} ({_short(current)}), got {got}")
+
+
+def _cast(model: ArrayRecord, like: ArrayRecord) -> ArrayRecord:
+    """Return a model in the dtypes of another."""
+    return wire.to_arrays({name: wire.view_dense(array).to(wire.view_dense(like[name]).dtype) for name, array in model.items()})
 
 
 def _model(snapshot: Snapshot) -> ArrayRecord:
@@ -165,7 +191,7 @@ def _check_model(path: Path, model: ArrayRecord, initial: ArrayRecord) -> None:
 
 
 def _shapes(arrays: ArrayRecord) -> str:
-    # Not the dtypes: Flower's means of float16 and of integers are wider than the model that they started from.
+    # The experiment has the dtypes: Flower's means of float16 and of integers are wider than the model that they started from.
     return ", ".join(f"{name} {list(array.shape)}" for name, array in arrays.items())
 
 

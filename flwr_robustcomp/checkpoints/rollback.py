@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, NamedTuple
@@ -12,13 +12,13 @@ from typing import Annotated, NamedTuple
 from flwr.app import ConfigRecord, RecordDict
 from pydantic import BaseModel, Field, NonNegativeInt
 
-from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints.abandoned import copy_aside
 from flwr_robustcomp.checkpoints.fields import damaged
-from flwr_robustcomp.checkpoints.history import HISTORY_FILE, read_history
+from flwr_robustcomp.checkpoints.history import HISTORY_FILE, Mark, read_history
 from flwr_robustcomp.checkpoints.kept import KeptRounds
 from flwr_robustcomp.checkpoints.lock import locked
+from flwr_robustcomp.checkpoints.recovery import newest_whole, read_latest
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, read_snapshot, write_snapshot
 from flwr_robustcomp.checkpoints.spending import carry_spending, ledger_path
 from flwr_robustcomp.errors import ConfigurationError, printable, require
@@ -27,7 +27,7 @@ from flwr_robustcomp.roster import node_key
 from flwr_robustcomp.strategies.nodes.exclusion import KnownNodes
 from flwr_robustcomp.strategies.report import listed
 
-__all__ = ["Position", "Rollback", "amend", "command_line", "roll_back"]
+__all__ = ["Position", "Rollback", "amend", "roll_back"]
 
 _RECORD = "rollback"
 _MOST_LISTED = 50
@@ -43,6 +43,13 @@ class Rollback(BaseModel, frozen=True):
     branch: str = ""  # drawn anew by each rollback, so that nodes can tell that their state is of abandoned rounds
     known: dict[int, tuple[Alias, ...]] = {}  # see `KnownNodes`; empty up to format 7
     promised: tuple[NonNegativeInt, ...] = ()  # the rounds that printed commands name, which stay kept
+    identity: str = ""  # by which a `Recorder` finds the run: its origin, and after a rollback a dot and the branch
+    former_identity: str | None = None  # see `RunId`
+
+    @property
+    def origin(self) -> str:
+        """The part of the identity that all branches of a run share; empty up to format 11."""
+        return self.identity.partition(".")[0]
 
     @classmethod
     def of(cls, snapshot: Snapshot, path: Path) -> Rollback:
@@ -66,6 +73,7 @@ class Position(NamedTuple):
     kept: list[int]
     without: tuple[str, ...]
     abandoned: Path | None = None
+    lost_metrics: bool = False  # whether the history file was damaged, so that the run goes on without it
 
 
 def roll_back(
@@ -79,14 +87,15 @@ def roll_back(
         The checkpoint's folder. Without further arguments it is only read.
     to : int, optional
         One of the rounds that it keeps; by default the latest. All state goes back to that round, except spent privacy.
+        With it, the latest checkpoint and the history may be damaged or gone.
     without, readmit : collection of int or str
         Nodes to leave out from now on, and to let in again, named as in a roster.
 
     Raises
     ------
     ConfigurationError
-        If the round is not kept, the run has never had such a node, a file is damaged or cannot be written, or a run is using
-        the folder.
+        If the round is not kept, the run has never had such a node, that round's file is damaged, a file cannot be written, or
+        a run is using the folder.
 
     Notes
     -----
@@ -102,46 +111,61 @@ def roll_back(
     """
     folder = user_path(folder)
     path = folder / CHECKPOINT_FILE
-    require(path.is_file(), "folder", str(folder), f"one that Checkpointed has written to ({CHECKPOINT_FILE})")
+    is_used = path.is_file() or (folder.is_dir() and bool(KeptRounds(folder).rounds()))
+    require(is_used, "folder", str(folder), f"one that Checkpointed has written to ({CHECKPOINT_FILE})")
     if to is None and not without and not readmit:
-        latest = _read(path)
+        latest = _checked(read_latest(folder), path)
         return _position(latest.round_, Rollback.of(latest, path), path)
     with locked(folder):
-        latest = _read(path)
+        latest, is_whole = _latest(folder, may_be_damaged=to is not None)
         before = Rollback.of(latest, path)
         rollback = before.model_copy(update={"without": _left_out(before, without, readmit)})
-        if to is not None:  # also the latest round, since the nodes may have trained in later ones that were not saved
-            promised = tuple(round_ for round_ in before.promised if round_ < to)
-            rollback = rollback.model_copy(update={"branch": f"{secret_seed():x}", "promised": promised})
-        if to is None or to == latest.round_:
+        if to is None:
             _write(path, latest, rollback)
             return _position(latest.round_, rollback, path)
-        earlier = _earlier(KeptRounds(folder), to, latest)
+        # Also for the latest round, since the nodes may have trained in later ones that were not saved.
+        promised = tuple(round_ for round_ in before.promised if round_ < to)
+        rollback = rollback.model_copy(update={"branch": f"{secret_seed():x}", "promised": promised})
+        earlier = latest if to == latest.round_ else _earlier(KeptRounds(folder), to, latest)
+        has_metrics = _has_metrics(earlier, before.origin, folder)
+        if earlier is latest and is_whole and has_metrics:
+            _write(path, latest, rollback)
+            return _position(to, rollback, path)
         carry_spending(earlier, latest)
-        rollback = rollback.model_copy(update={"abandoned": before.abandoned or latest.round_})
-        aside = _go_back(path, latest.round_, earlier, rollback)
-        return _position(to, rollback, path)._replace(abandoned=aside)
+        last_round = latest.round_ if is_whole else latest.round_ + 1
+        rollback = _branched(rollback, last_round)
+        aside = _go_back(path, earlier if has_metrics else replace(earlier, history=Mark()), rollback)
+        return _position(to, rollback, path)._replace(abandoned=aside, lost_metrics=not has_metrics)
+
+
+def _latest(folder: Path, *, may_be_damaged: bool) -> tuple[Snapshot, bool]:
+    """Return the newest checkpoint that can be read, and whether it is the latest one."""
+    path = folder / CHECKPOINT_FILE
+    try:
+        snapshot = read_latest(folder)
+    except ConfigurationError:
+        if not may_be_damaged or (snapshot := newest_whole(folder)) is None:
+            raise
+        return _checked(snapshot, path), False
+    return _checked(snapshot, path), True
+
+
+def _branched(rollback: Rollback, last_round: int) -> Rollback:
+    """Return the state of a run that abandons its rounds up to ``last_round``. It gets a record of its own."""
+    former = rollback.identity if rollback.abandoned is None else rollback.former_identity
+    identity = f"{rollback.origin}.{rollback.branch}" if rollback.origin else ""
+    changes = {"abandoned": rollback.abandoned or last_round, "identity": identity, "former_identity": former}
+    return rollback.model_copy(update=changes)
 
 
 def amend(path: Path, rollback: Rollback) -> None:
     """Replace this part of a running run's checkpoint, so that `roll_back` sees it before the next save."""
     snapshot = read_snapshot(path)
-    if snapshot is not None and not isinstance(snapshot.settings, str):  # `_read` refuses the others
+    if snapshot is not None and not isinstance(snapshot.settings, str):  # `_checked` refuses the others
         _write(path, snapshot, rollback)
 
 
-def command_line(folder: Path, to: int | None, without: Iterable[int | str]) -> str:
-    """Return the shell command that calls `roll_back` with these arguments."""
-    words = ["robustcomp", "rollback", str(folder.absolute())]
-    if to is not None:
-        words += ["--to", str(to)]
-    for node in without:
-        words += ["--without", str(node)]
-    return shell_command(*words)
-
-
-def _read(path: Path) -> Snapshot:
-    snapshot = read_snapshot(path)
+def _checked(snapshot: Snapshot | None, path: Path) -> Snapshot:
     if snapshot is None or "strategy" not in snapshot.records:
         raise damaged(path, ValueError("it holds no strategy"))
     if isinstance(snapshot.settings, str):  # writing it anew would lose what marks its release
@@ -189,30 +213,42 @@ def _earlier(kept: KeptRounds, to: int, latest: Snapshot) -> Snapshot:
     if not rounds:
         allowed += "; Checkpointed(..., keep=8) keeps earlier ones"
     require(type(to) is int and to in rounds, "to", to, allowed)
-    snapshot = _read(kept.path(to))
+    snapshot = _checked(read_snapshot(kept.path(to)), kept.path(to))
     if (snapshot.round_, snapshot.run) != (to, latest.run):
         raise damaged(kept.path(to), ValueError("it is of another run or round"))
-    read_history(kept.folder / HISTORY_FILE, snapshot.history)  # its checksum ties the file to this run
     return snapshot
 
 
-def _go_back(path: Path, latest: int, earlier: Snapshot, rollback: Rollback) -> Path:
-    """Replace the checkpoint of round ``latest`` with an earlier one; return the folder of the abandoned rounds.
+def _has_metrics(snapshot: Snapshot, origin: str, folder: Path) -> bool:
+    """Whether the history file has a checkpoint's rounds. If not, only the same ``origin`` shows that it is this run's."""
+    try:
+        read_history(folder / HISTORY_FILE, snapshot.history)
+    except ConfigurationError:
+        if not origin or Rollback.of(snapshot, folder).origin != origin:
+            raise
+        return False
+    return True
+
+
+def _go_back(path: Path, earlier: Snapshot, rollback: Rollback) -> Path:
+    """Replace the latest checkpoint with an earlier one; return the folder of the abandoned rounds.
 
     The replacement is the one step that changes the run. Those before it only add copies, and those after it only tidy up.
     """
     kept = KeptRounds(path.parent)
-    files = [kept.path(round_) for round_ in kept.before(latest) if round_ > earlier.round_]
-    ledger = ledger_path(kept.folder)
-    if ledger.exists():  # in case the subfolder is moved elsewhere
-        files.append(ledger)
-    aside = copy_aside(kept.folder, files)
+    files = [kept.path(round_) for round_ in kept.after(earlier.round_)]
+    aside = copy_aside(kept.folder, path, [*files, ledger_path(kept.folder)])  # the ledger, in case the subfolder is moved
     try:
         _write(path, earlier, rollback)
     except BaseException:
-        if _read(path).round_ == latest:  # the error may have come after the replacement
+        if not _is_written(path, rollback):  # the error may have come after the replacement
             shutil.rmtree(aside, ignore_errors=True)
         raise
     with contextlib.suppress(ConfigurationError):  # the next start deletes them otherwise
         kept.delete_after(earlier.round_)
     return aside
+
+
+def _is_written(path: Path, rollback: Rollback) -> bool:
+    snapshot = newest_whole(path.parent)
+    return snapshot is not None and Rollback.of(snapshot, path) == rollback

@@ -17,7 +17,7 @@ from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.registry import OURS
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 
-__all__ = ["differences", "settings_of", "warn_of_changes"]
+__all__ = ["changes_since", "differences", "settings_of", "warn_of_defaults"]
 
 _NOT_COMPARED = ("seed", "roster")  # the checkpoint restores the first, and node ids change the second
 
@@ -96,13 +96,15 @@ def _with_fixed_rate(stored: Mapping[str, Any]) -> Mapping[str, Any]:
     return {**stored, "compressor": {"adaptive": False, **compressor}}
 
 
-def warn_of_changes(stored: Mapping[str, Any] | Release, current: Mapping[str, Any]) -> None:
-    """Warn of settings that differ from the checkpoint's. For old checkpoints, ``stored`` is the release that wrote them."""
-    if not isinstance(stored, str):
-        changes = differences(_with_fixed_rate(stored), current)
-        if changes:
-            LOG.warning("The run resumes with other settings than its checkpoint's: %s", ", ".join(changes))
-    elif "strategy" not in current["app"]:  # a scenario has taken over the former defaults
+def changes_since(stored: Mapping[str, Any] | Release, current: Mapping[str, Any]) -> dict[str, str]:
+    """Return the `differences` from a checkpoint's settings, by key. Old checkpoints name only the release that wrote them."""
+    lines = [] if isinstance(stored, str) else differences(_with_fixed_rate(stored), current)
+    return {line.partition(" = ")[0]: line for line in lines}
+
+
+def warn_of_defaults(stored: Mapping[str, Any] | Release, current: Mapping[str, Any]) -> None:
+    """Warn of the defaults that have changed since the release of a checkpoint without settings."""
+    if isinstance(stored, str) and "strategy" not in current["app"]:  # a scenario has taken over the former defaults
         unchanged = ("name",) if stored == "0.1.0" else ("name", "trim", "rotate")
         tables = {field: current.get(field) for field in ("compressor", "strategy")}
         written = {

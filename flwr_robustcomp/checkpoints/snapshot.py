@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 from flwr.app import ConfigRecord, MetricRecord, RecordDict
 
 from flwr_robustcomp._compat.defaults import Release
-from flwr_robustcomp._internal.files import open_regular, replacing, sync_folder
+from flwr_robustcomp._internal.files import PRIVATE_FILE, PRIVATE_FOLDER, open_regular, replacing, sync_folder
 from flwr_robustcomp.checkpoints import fields
 from flwr_robustcomp.checkpoints.history import HISTORIES, Entry, Mark
 from flwr_robustcomp.checkpoints.records import describe, rebuild
@@ -88,7 +88,7 @@ def take_rounds(records: dict[str, RecordDict]) -> tuple[Entry, ...]:
 CHECKPOINT_FILE = "checkpoint.npz"
 """Name of the main file in a checkpoint's folder, with the model and the run's state."""
 
-_FORMAT = 11
+_FORMAT = 12
 # 1 and 2 also hold the state of NumPy's generator, which is ignored. Up to 3, `_compat.resuming` finds the former aggregation.
 # 5 adds the state of "extrapolation" and the mark of former stages, which a reader of 4 would silently drop.
 # 6 names the chain, which a reader of 5 would guess wrongly.
@@ -98,6 +98,7 @@ _FORMAT = 11
 # 9 adds the bits that the server has raised, and folded payloads, which a reader of 8 would send to nodes that lack them.
 # 10 has the bits of each array, and version 3 of arraywise.
 # 11 adds the nodes' last responses and their deviation, and three fields of the downlink, which a reader of 10 would refuse.
+# 12 adds the app's variables, the experiment and the run's identity, which a reader of 11 would silently drop.
 _READ = range(1, _FORMAT + 1)
 _MANIFEST = "manifest.json"
 
@@ -117,7 +118,7 @@ class Snapshot:
     random : dict
         The state of the generator that samples nodes, as `sampler_state` gives it.
     records : dict of str to RecordDict
-        ``model``, ``strategy``, ``app``, and ``rollback`` with the known nodes and those that stay out.
+        ``model``, ``strategy``, ``app``, the app's ``variables``, and ``rollback`` with the run's identity and its nodes.
     nodes : dict of int to RecordDict
         `Context.state` of every node by its id, where the grid keeps them.
     history : Mark
@@ -126,6 +127,8 @@ class Snapshot:
         The history that format 1 stored in the snapshot itself; read, but never written.
     settings : dict or str
         The run's resolved settings; for formats 1 and 2, which have none, the release that wrote them.
+    experiment : dict
+        The settings that a start must share to resume the run; empty up to format 11.
     """
 
     round_: int
@@ -137,6 +140,7 @@ class Snapshot:
     history: Mark = field(default_factory=Mark)
     rounds: tuple[Entry, ...] = ()
     settings: dict[str, Any] | Release = field(default_factory=dict)
+    experiment: dict[str, Any] = field(default_factory=dict)
 
 
 def write_snapshot(path: Path, snapshot: Snapshot) -> None:
@@ -151,8 +155,8 @@ def write_snapshot(path: Path, snapshot: Snapshot) -> None:
         If the folder is not writable or the disk is full. The old snapshot is then intact, and no temporary file remains.
     """
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with replacing(path) as file:
+        path.parent.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
+        with replacing(path, mode=PRIVATE_FILE) as file:
             _write(file, snapshot)
             file.flush()
             os.fsync(file.fileno())
@@ -205,6 +209,7 @@ def _write(file: BinaryIO, snapshot: Snapshot) -> None:
             "run": snapshot.run,
             "strategy": snapshot.strategy,
             "settings": snapshot.settings if isinstance(snapshot.settings, dict) else {},
+            "experiment": snapshot.experiment,
             "random": snapshot.random,
             "history": {"lines": snapshot.history.lines, "size": snapshot.history.size, "crc32": snapshot.history.crc32},
             "records": {name: describe(records, add) for name, records in snapshot.records.items()},
@@ -238,6 +243,7 @@ def _read(members: Members) -> Snapshot:
         Mark() if format_ == 1 else _mark(fields.typed(get("history"), dict, "history")),
         take_rounds(records) if format_ == 1 else (),
         _settings(manifest),
+        fields.typed(manifest.get("experiment", {}), dict, "experiment"),
     )
     members.finish()
     if format_ < 4 and RobustCompressed.state_record in records.get("strategy", ()):

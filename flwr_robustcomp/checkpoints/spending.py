@@ -13,7 +13,7 @@ from flwr.app import ConfigRecord, RecordDict
 from flwr.serverapp.strategy import Strategy
 from pydantic import BaseModel, NonNegativeInt, ValidationError
 
-from flwr_robustcomp._internal.files import open_regular, replacing, sync_folder
+from flwr_robustcomp._internal.files import PRIVATE_FILE, open_regular, replacing, sync_folder
 from flwr_robustcomp.checkpoints.abandoned import root_of
 from flwr_robustcomp.checkpoints.fields import damaged
 from flwr_robustcomp.checkpoints.lock import locked
@@ -89,7 +89,7 @@ class PrivacyLedger:
         if spending == self._written:
             return
         try:
-            with replacing(self._path) as file:
+            with replacing(self._path, mode=PRIVATE_FILE) as file:
                 file.write(spending.model_dump_json().encode())
                 file.flush()
                 os.fsync(file.fileno())

@@ -28,3 +28,5 @@ def rollback_command(
     typer.echo(f"Nodes left out: {', '.join(map(printable, position.without)) or 'none'}")
     if position.abandoned is not None:
         typer.echo(f"The abandoned rounds are in {position.abandoned}")
+    if position.lost_metrics:
+        typer.echo("The history file is damaged, so the result will lack the metrics of the earlier rounds.")

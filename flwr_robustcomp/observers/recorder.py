@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Literal
 
@@ -13,9 +14,9 @@ from flwr_robustcomp.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells, 
 from flwr_robustcomp.records.record import Recorder as Lines
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.records.round_record import deployed_record
-from flwr_robustcomp.records.schema import BY_ROUND, DEPLOYMENT_FORMAT
+from flwr_robustcomp.records.schema import BY_ROUND, DEPLOYMENT_FORMAT, IDENTITY_FORMAT
 from flwr_robustcomp.strategies.observer import Metrics, Observer
-from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.report import RoundReport, RunId
 
 __all__ = ["Recorder"]
 
@@ -26,8 +27,8 @@ class Recorder(Observer):
     Parameters
     ----------
     folder : str or Path
-        Created if missing. It may hold earlier runs: a resumed run continues its record, and a new or rolled-back
-        run is added.
+        Created if missing. It may hold earlier runs: a resumed run continues its own record, and a new or
+        rolled-back run is added.
     name : str
         The name of the run. `robustcomp watch` and `report` show the default as "run".
     metric : str
@@ -69,26 +70,26 @@ class Recorder(Observer):
             direction = "higher"
         self.folder = user_path(folder)
         self._name, self._facts = name, {"metric": metric, "better": direction}
-        self._runs = [line.cell for line in read_cells(self.folder) if line.deployment is not None]
-        known = read_curves(self.folder).get(self._runs[-1], []) if self._runs else []
-        self._last: RoundRecord = known[-1] if known else {"round": 0}
+        self._cell: str | None = None  # the record that is being written
+        self._run: RunId | None = None
+        self._is_empty = True
+        self._last: RoundRecord = {"round": 0}
+        read_cells(self.folder)  # refuses a newer format
         with Lines(self.folder / ROUNDS_FILE):  # report an unwritable folder now, not in the first round
             pass
         LOG.info("Rounds are recorded in %s", self.folder.absolute())
 
     def __call__(self, report: RoundReport) -> None:
-        """Append a training round's statistics to the log on disk. If round 1 comes again, it is recorded as a new run."""
-        if self._runs and report.rolled_back is not None:
-            self._branch(report.round_)
-        elif not self._runs or (report.round_ == 1 and self._last["round"] > 0):
-            self._begin()
+        """Append a training round's statistics to the log on disk. Without checkpoints, round 1 begins a new run."""
+        self._enter(report.run, report.round_, restarts=report.round_ == 1 and self._last["round"] > 0)
+        if report.round_ == 1 and self._is_empty:
             self._write({"round": 0})  # readers count rounds from the initial model
         self._write({"round": report.round_, **deployed_record(report)})
 
     def evaluated(self, server_round: int, metrics: Metrics, seconds: float | None) -> None:
         """Record an evaluation: append the round's statistics to the file again, now with the metrics and duration added."""
-        if not self._runs or server_round == 0:  # Flower evaluates the initial model once in a run, before its first round
-            self._begin()
+        # Flower evaluates the initial model once in a run, before its first round.
+        self._enter(getattr(metrics, "run", None), server_round, restarts=server_round == 0)
         known = self._last if server_round == self._last["round"] else {"round": server_round}
         record: RoundRecord = {**known, **{name: value for name, value in metrics.items() if name not in BY_ROUND}}
         if alarm := getattr(metrics, "alarm", None):
@@ -101,22 +102,49 @@ class Recorder(Observer):
             record["seconds"] = {**so_far, "evaluation": round(so_far.get("evaluation", 0.0) + seconds, 6)}
         self._write(record)
 
-    def _branch(self, next_round: int) -> None:
-        """Go on in a new run that begins with the earlier rounds, so that the abandoned ones stay on record."""
-        earlier = [record for record in read_curves(self.folder).get(self._runs[-1], []) if record["round"] < next_round]
-        self._begin()
+    def _enter(self, run: RunId | None, round_: int, *, restarts: bool) -> None:
+        """Choose the record of a round: that of its run's identity, or else the present one unless the run ``restarts``."""
+        if self._cell is not None and run == self._run and (run is not None or not restarts):
+            return
+        self._run = run
+        if run is not None:
+            cell = self._find(run.identity)
+        else:
+            cell = self._find("") if round_ > 1 else None
+        if cell is not None:
+            self._cell = cell
+            self._is_empty = False
+            self._last = next(reversed(read_curves(self.folder).get(cell, [])), {"round": 0})
+            return
+        # A branch begins with a copy of the earlier rounds, so that the abandoned ones stay on record.
+        former = None if run is None or run.former is None else self._find(run.former)
+        earlier = [record for record in read_curves(self.folder).get(former, []) if record["round"] < round_] if former else []
+        self._begin(run)
         for record in earlier:
             self._write(record)
 
-    def _begin(self) -> None:
+    def _find(self, identity: str) -> str | None:
+        """Return the record with this identity. For an empty one, that is the latest without any that has this name."""
+        lines = [line for line in read_cells(self.folder) if line.deployment is not None and line.identity == identity]
+        if not identity:
+            lines = [line for line in lines if re.fullmatch(f"{re.escape(self._name)}( [0-9]+)?", line.cell)]
+        return lines[-1].cell if lines else None
+
+    def _begin(self, run: RunId | None) -> None:
         """Add a new run to the folder's index, and record the following rounds under it."""
-        name = self._name if not self._runs else f"{self._name} {len(self._runs) + 1}"
+        runs = sum(line.deployment is not None for line in read_cells(self.folder))
+        name = f"{self._name} {runs + 1}" if runs else self._name
+        line = {"format": DEPLOYMENT_FORMAT, "cell": name, "scenario": {}, "problem": self._facts, "deployment": name}
+        if run is not None:
+            line |= {"format": IDENTITY_FORMAT, "identity": run.identity}
         with Lines(self.folder / CELLS_FILE) as index:
-            index({"format": DEPLOYMENT_FORMAT, "cell": name, "scenario": {}, "problem": self._facts, "deployment": name})
-        self._runs.append(name)
+            index(line)
+        self._cell = name
+        self._is_empty = True
         self._last = {"round": 0}
 
     def _write(self, record: RoundRecord) -> None:
+        self._is_empty = False
         self._last = record
         with Lines(self.folder / ROUNDS_FILE) as rounds:
-            rounds({"cell": self._runs[-1], **record})
+            rounds({"cell": self._cell, **record})

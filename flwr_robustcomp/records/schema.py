@@ -9,9 +9,19 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_valida
 
 from flwr_robustcomp.errors import printable
 
-__all__ = ["BY_ROUND", "DEPLOYMENT_FORMAT", "FORMAT", "CellLine", "CostLine", "ProblemFacts", "RoundLine", "StartLine"]
+__all__ = [
+    "BY_ROUND",
+    "DEPLOYMENT_FORMAT",
+    "FORMAT",
+    "IDENTITY_FORMAT",
+    "CellLine",
+    "CostLine",
+    "ProblemFacts",
+    "RoundLine",
+    "StartLine",
+]
 
-FORMAT = 7
+FORMAT = 8
 """The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``; absent means 0.
 
 Format 2 adds ``node_findings`` and ``node_weights``, and format 3 findings about the root, under the node -1.
@@ -23,6 +33,9 @@ Format 7 adds a run's ``fingerprint``. Its ``inputs`` are only the named files, 
 
 DEPLOYMENT_FORMAT = 5
 """The format of a deployment's records and of a lone file. They have no digests, so readers of format 5 can go on with them."""
+
+IDENTITY_FORMAT = 8
+"""The format of a deployment's record with an ``identity``. Earlier releases would write other runs' rounds into it."""
 
 _Count = Annotated[int, Field(ge=0, le=2**63 - 1)]
 _NodeId = Annotated[int, Field(ge=0, le=2**64 - 1)]
@@ -154,6 +167,7 @@ class CellLine(_Line):
     scenario: dict[str, Any]
     settings: dict[str, dict[str, Any]] = {}
     deployment: Annotated[str, Field(min_length=1, max_length=200)] | None = None
+    identity: str = ""  # of a deployment with checkpoints
     problem: ProblemFacts | None = None
     guaranteed_delta: Annotated[float, Field(ge=0, le=1)] | None = None
     projects: bool | None = None

@@ -119,8 +119,11 @@ def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: An
         require(not settings.make_arrivals().asynchronous, f"{TABLE}.arrivals.asynchronous", True, "false with the old API")
     new_api_only = isinstance(stock, OldApiStrategy) and bool(options.keys() & {*KEYS, *_METRICS})
     if _is_plain(stock, (*_MEANS, *RULES)) and (new_api_only or settings.strategy.name not in OURS):
-        return _build_replacement(stock, settings, options)
-    return _wrap_in_defence(stock, settings, options)
+        strategy: Any = _build_replacement(stock, settings, options)
+    else:
+        strategy = _wrap_in_defence(stock, settings, options)
+    getattr(strategy, "defence", strategy).history.run_config = dict(run_config)
+    return strategy  # type: ignore[no-any-return]
 
 
 def check_stock(strategy: Any) -> None:

@@ -49,9 +49,13 @@ _PATIENCE, _POLL = 15.0, 0.1
 
 
 class _CheckpointedScenario(Checkpointed):
-    """A scenario's noise is seeded, so a round that is repeated gives the same replies, and must not count twice."""
+    """A scenario's noise is seeded, so a round that is repeated gives the same replies, and must not count twice.
+
+    Its key covers all its settings, so a difference in them comes only from a release's defaults.
+    """
 
     _counts_replies = False
+    _compares_settings = False
 
 
 CLIENT_APP = "flwr_robustcomp.simulations.app:client_app"
@@ -182,6 +186,7 @@ def serve(
     require(type(checkpoint_every) is int and checkpoint_every >= 1, name, checkpoint_every, "an integer from 1")
     setup = setup_of(context.run_config)
     strategy = make_strategy(setup.scenario)
+    strategy.history.hand_over.saves = False
     if probe is not None and probe.is_repeat:
         strategy.history.on_round = None
     partition_of: dict[int, int] = getattr(grid, "partition_of", {})
@@ -230,7 +235,7 @@ def serve(
     if checkpoint is not None:
         key, settings = (run, resolved(setup.scenario)) if run else (setup.scenario.key, None)
         kept = _CheckpointedScenario(
-            strategy, user_path(checkpoint), run=key, settings=settings, every=checkpoint_every, app_state=context.state
+            strategy, user_path(checkpoint), run=key, settings=settings, every=checkpoint_every, app_state=context.state, keep=0
         )
     runner: Strategy = strategy if kept is None else kept
     with seeded:

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.report import RoundReport, RunId
 
 __all__ = ["EvaluationMetrics", "MetricNames", "Metrics", "Observer", "Source", "harmless"]
 
@@ -27,6 +27,9 @@ class EvaluationMetrics(dict[str, Any]):
 
     best: Mapping[str, Any] | None = None
     """The ``metric`` of ``policy.keep_best`` and its ``value``, if the round's model is the best so far."""
+
+    run: RunId | None = None
+    """The run's identity, as in its reports."""
 
     def __init__(self, metrics: Metrics, source: Source) -> None:
         super().__init__(metrics)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from logging import INFO, WARNING
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from flwr.app import MetricRecord
 
@@ -23,6 +23,7 @@ __all__ = [
     "Rejection",
     "RolledBack",
     "RoundReport",
+    "RunId",
     "Verdict",
     "drops_in_words",
     "labels_of",
@@ -189,6 +190,16 @@ class RolledBack:
     without: tuple[str, ...]
 
 
+class RunId(NamedTuple):
+    """The ``identity`` of a run with checkpoints, which lasts over restarts.
+
+    ``former`` is that under which its earlier rounds ran: before its last rollback, or empty before checkpoints had one.
+    """
+
+    identity: str
+    former: str | None
+
+
 @dataclass(frozen=True, slots=True)
 class RoundReport:
     """The summary of one training round: the kept, trimmed and rejected nodes, traffic, timing and warnings.
@@ -274,6 +285,8 @@ class RoundReport:
         The open finding of each node that looks broken or unusual, and those that cleared in this round.
     rolled_back : RolledBack or None
         In the first round after a rollback: the last ``abandoned`` round, and the nodes that the run goes on ``without``.
+    run : RunId or None
+        The run's identity, under `Checkpointed`.
 
     Examples
     --------
@@ -324,6 +337,7 @@ class RoundReport:
     findings: tuple[Finding, ...] = ()
     rolled_back: RolledBack | None = None
     partitions: dict[int, int] = field(default_factory=dict, compare=False)
+    run: RunId | None = field(default=None, compare=False)
 
     @property
     def missed(self) -> list[int]:

@@ -29,7 +29,7 @@ from flwr_robustcomp import Checkpointed, Decompressed, NormThreshold, RobustCom
 from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, HISTORY_FILE, read_snapshot, write_snapshot
 from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.compressors import Compressor
-from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.errors import ConfigurationError, QuorumError
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Adam, ByzEF21, ByzFL, Nesterov
 from tests.checkpoints.kit import APP, NODES, SAMPLING, START, Q, Stopped, client_app, norm_threshold, play, told, with_momentum
@@ -81,7 +81,7 @@ def test_a_stopped_run_goes_on_to_the_same_end(case: str, stop_at: int, tmp_path
         play(Checkpointed(make(), tmp_path), stop_at=stop_at, grid=grid())
     # Another seed, another grid, another strategy object: all that counts comes from the folder.
     assert told(play(Checkpointed(make(), tmp_path), seed=99, grid=grid())) == whole
-    assert sorted(path.name for path in tmp_path.iterdir()) == [HISTORY_FILE, CHECKPOINT_FILE]
+    assert sorted(path.name for path in tmp_path.iterdir() if not path.match("round-*.npz")) == [HISTORY_FILE, CHECKPOINT_FILE]
 
 
 @pytest.mark.slow
@@ -156,7 +156,7 @@ def test_another_run_strategy_or_model_is_refused_in_one_line(tmp_path: Path) ->
     before = (tmp_path / CHECKPOINT_FILE).read_bytes()
     with pytest.raises(ConfigurationError, match=r"checkpoint must be of this run \('two'\), got .* of 'one'$"):
         play(Checkpointed(norm_threshold(), tmp_path, run="two"))
-    with pytest.raises(ConfigurationError, match=r"of this strategy \('RobustCompressed'\), got .* of 'NormThreshold'$"):
+    with pytest.raises(ConfigurationError, match=r"strategy was NormThreshold \(now RobustCompressed\)"):
         play(Checkpointed(with_momentum(), tmp_path, run="one"))
     with InProcessGrid(APP, NODES) as grid, pytest.raises(ConfigurationError, match=r"of this model .*'w \[3\]'.* of 'w \[6\]"):
         Checkpointed(norm_threshold(), tmp_path, run="one").start(grid, to_arrays({"w": torch.zeros(3)}))
@@ -260,11 +260,12 @@ def test_a_flower_without_early_stops_says_so(tmp_path: Path) -> None:
     assert not (tmp_path / CHECKPOINT_FILE).exists()
 
 
-def test_a_run_without_evaluation_or_progress_keeps_its_model(tmp_path: Path) -> None:
-    with InProcessGrid(APP, NODES) as grid:
-        result = Checkpointed(NormThreshold(compressor=Sign(), norm="reported", **SAMPLING), tmp_path).start(
+def test_a_run_without_evaluation_or_progress_fails_with_its_model(tmp_path: Path) -> None:
+    with InProcessGrid(APP, NODES) as grid, pytest.raises(QuorumError) as caught:
+        Checkpointed(NormThreshold(compressor=Sign(), norm="reported", **SAMPLING), tmp_path).start(
             grid, to_arrays(START), num_rounds=2
         )
+    result = caught.value.result
     assert result.arrays == to_arrays(START)  # the clients' payloads are of another compressor
     assert sorted(result.train_metrics_clientapp) == [1, 2]
 

@@ -93,7 +93,7 @@ def test_a_state_that_fits_no_run_of_the_model_is_refused(kind: str, name: str, 
     assert found is not None
 
     def find() -> None:
-        find_resumption(path, run="", strategy=_make(kind), initial=to_arrays(START), num_rounds=3)
+        find_resumption(path, run="", initial=to_arrays(START), num_rounds=3).fitted(_make(kind), to_arrays(START), ())
 
     find()  # as it was written
     found.records["strategy"] = RecordDict({**found.records["strategy"], name: record})

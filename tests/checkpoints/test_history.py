@@ -29,7 +29,7 @@ _ENTRIES = st.lists(
 ).map(lambda rounds: [Entry(number, metrics, tuple(notes)) for number, (metrics, notes) in enumerate(rounds)])
 
 
-_FULL = r"^checkpoint must be a writable folder, got .*: No space left on device$"
+_FULL = r"^checkpoint must be a writable folder, got .*: No space left on device"
 
 
 def _three(path: Path) -> Mark:
@@ -149,10 +149,9 @@ def test_a_full_disk_is_one_line_and_the_checkpoint_before_stays_whole(
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", full)
-        with pytest.raises(
-            ConfigurationError, match=r"^checkpoint must be a writable folder, got .*: No space left on device$"
-        ):
-            play(Checkpointed(with_momentum(), tmp_path))
+        with pytest.raises(ConfigurationError, match=_FULL) as caught:
+            play(Checkpointed(with_momentum(), tmp_path, keep=0))
+    assert "round 3" in str(caught.value) and caught.value.model_file.is_file()
     after = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
     assert after.keys() == before.keys()  # no checkpoint.part, no lock
     assert after[CHECKPOINT_FILE] == before[CHECKPOINT_FILE]

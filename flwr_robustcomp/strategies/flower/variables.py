@@ -25,7 +25,7 @@ from flwr_robustcomp.flower import OldApiStrategy
 from flwr_robustcomp.randomness import rewinder
 from flwr_robustcomp.strategies.flower.builtin import is_user_code
 
-__all__ = ["Traced", "Variables", "is_local"]
+__all__ = ["Traced", "Variables", "is_local", "is_of_the_app"]
 
 
 class Traced:
@@ -76,9 +76,9 @@ class Variables:
         if isinstance(value, torch.Tensor) and _is_plain(value) and value.numel() <= self._largest:
             self._undo.append(functools.partial(_reset_tensor, value, value.detach(), value.detach().clone(), value.grad))
             return [value.grad]
-        if isinstance(value, FunctionType) and _is_of_the_app(value):
+        if isinstance(value, FunctionType) and is_of_the_app(value):
             return [value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value), *self._globals(value)]
-        if isinstance(value, type) and _is_of_the_app(value):
+        if isinstance(value, type) and is_of_the_app(value):
             self._undo.append(functools.partial(_reset_class, value, dict(vars(value))))
             return [*value.__bases__, *vars(value).values()]
         return _parts(value)
@@ -102,7 +102,7 @@ def _parts(value: Any) -> Iterable[object]:
         return value.func, value.args, value.keywords
     if isinstance(value, FunctionType):  # a library's decorator may hold the app's function
         return value.__closure__ or ()
-    if isinstance(value, _HOLDERS) or _is_of_the_app(type(value)):
+    if isinstance(value, _HOLDERS) or is_of_the_app(type(value)):
         return type(value), getattr(value, "__dict__", None)
     return ()
 
@@ -158,7 +158,7 @@ def is_local(module: ModuleType) -> bool:
     return module.__name__ == "__main__" or (isinstance(file, str) and not file.startswith(_LIBRARIES))
 
 
-def _is_of_the_app(definition: type | FunctionType) -> bool:
+def is_of_the_app(definition: type | FunctionType) -> bool:
     """Whether a class or a function is the app's, and not that of an installed library."""
     module = sys.modules.get(definition.__module__)
     return is_user_code(definition) and (module is None or is_local(module))

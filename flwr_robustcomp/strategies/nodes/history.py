@@ -5,13 +5,14 @@ from __future__ import annotations
 import functools
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAvg, Result
 
 from flwr_robustcomp.errors import ConfigurationError, QuorumError, require
 from flwr_robustcomp.filters.base import trim_of
@@ -20,6 +21,7 @@ from flwr_robustcomp.flower.identities import partitions_on
 from flwr_robustcomp.randomness import isolated_globals, seeded_python
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.bits.savings import EARLY, Savings
+from flwr_robustcomp.strategies.failure import HandOver
 from flwr_robustcomp.strategies.nodes.changes import ChangeWatch
 from flwr_robustcomp.strategies.nodes.deviation import DeviationTally
 from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
@@ -43,7 +45,7 @@ from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.tracker import Progress
 from flwr_robustcomp.strategies.replies.evaluation import EvaluationSample
 from flwr_robustcomp.strategies.replies.screening import Screened
-from flwr_robustcomp.strategies.report import RolledBack, RoundReport, labels_of, node_label
+from flwr_robustcomp.strategies.report import RolledBack, RoundReport, RunId, labels_of, node_label
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
@@ -65,9 +67,11 @@ class RunHistory:
     ``arrivals`` waits for.
     """
 
-    exclusion = Exclusion()  # `Checkpointed` sets this and the next two
+    exclusion = Exclusion()  # `Checkpointed` sets this and the next three
+    run: RunId | None = None
     rolled_back: RolledBack | None = None  # until the next report has it
     way_back: WayBack | None = None
+    run_config: Mapping[str, Any] | None = None  # the app's, which a checkpoint compares
     last_sample: Sample | None = None  # of the latest round that trained, since the last start from a checkpoint
     savings: Savings | None = None  # of the latest step, in a run below one bit
     stretch = 1.0  # the factor by which an optimiser has lengthened the latest step
@@ -129,14 +133,38 @@ class RunHistory:
         """The plugin's momentum and rounding, for an alarm that names no node."""
         return OwnSuspects()
 
+    @functools.cached_property
+    def hand_over(self) -> HandOver:
+        """The model that the app gets if the run fails."""
+        return HandOver()
+
+    def guarding(self, model: ArrayRecord | None = None) -> AbstractContextManager[None]:
+        """Return a context for one call of the strategy, in which an exception gets the latest ``model``."""
+        return self.hand_over.step(self.progress.conclude, model)
+
+    def guarded(self, start: Callable[[], T], so_far: Result | None = None) -> T:
+        """Call a ``start`` whose exception gets the result so far; `QuorumError` if none of its rounds has had a quorum."""
+        first = len(self.reports)
+        return self.hand_over.run(start, lambda: self.check_trained(self.reports[first:]), self.progress.conclude, so_far)
+
+    def check_trained(self, reports: Sequence[RoundReport]) -> None:
+        """Raise `QuorumError` if all these rounds have failed, so that a short run does not return its initial model."""
+        if reports and self.policy.patience is not None and not any(report.quorum for report in reports):
+            raise self._no_quorum(f"None of the {len(reports)} rounds had a quorum")
+
+    def _no_quorum(self, summary: str) -> QuorumError:
+        last = self.reports[-1]
+        rejected = self.ledger.total() or "nobody"
+        return QuorumError(f"{summary}, the last was round {last.round_}: {last.skipped}; rejected so far: {rejected}")
+
     def _forget_effects(self) -> None:
         """Forget what the plugin has done to an earlier run."""
         self.deviation = DeviationTally()
         self.own_suspects.momentum = None
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return the state for pickling, without what is tied to the run's Grid."""
-        return {name: value for name, value in vars(self).items() if name not in ("way_back", "last_sample")}
+        """Return the state for pickling, without what is tied to the run's Grid, and the run config, which may be secret."""
+        return {name: value for name, value in vars(self).items() if name not in ("way_back", "last_sample", "run_config")}
 
     @property
     def longest_step(self) -> float | None:
@@ -152,6 +180,7 @@ class RunHistory:
         self.progress.begin_round(server_round)
         if server_round == 1:
             self._forget_effects()
+            self.hand_over.begin()
         if self.progress.stopped:
             return []
         self._check_patience()
@@ -256,11 +285,7 @@ class RunHistory:
         """
         self.check()
         if self.policy.patience is not None and self._without_quorum >= self.policy.patience:
-            last = self.reports[-1]
-            raise QuorumError(
-                f"{self._without_quorum} rounds in a row had no quorum (policy.patience), the last was round {last.round_}: "
-                f"{last.skipped}; rejected so far: {self.ledger.total() or 'nobody'}"
-            )
+            raise self._no_quorum(f"{self._without_quorum} rounds in a row had no quorum (policy.patience)")
 
     def check(self) -> None:
         """Raise `ConfigurationError` if all nodes of a round failed in the same way before any reply was accepted.
@@ -285,6 +310,8 @@ class RunHistory:
         self._count_rejections(report, screened)
 
         self.reports.append(report)
+        if not report.skipped:
+            self.hand_over.note_round(report.round_)
         self.deviation.enter(report)
         if self.savings is not None and len(self.reports) == EARLY:
             self.savings.log(self.reports)
@@ -306,6 +333,7 @@ class RunHistory:
             rejected=tuple(screened.rejected),
             bytes_received=screened.bytes_received,
             rolled_back=self.rolled_back,
+            run=self.run,
             dropped_metrics=screened.dropped_metrics,
             waited=screened.waited,
             late=screened.late,
@@ -438,6 +466,7 @@ class RunHistory:
         else:
             seconds = time.monotonic() - self._ended_at
         labelled = self.metric_names.label(app_metrics, source)
+        labelled.run = self.run
         labelled.alarm = next((report.alarm for report in self.reports[-1:] if report.round_ == server_round), None)
         best = self.progress.best
         if best is not None and best.round_ == server_round:

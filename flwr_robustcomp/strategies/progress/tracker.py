@@ -20,12 +20,13 @@ from flwr_robustcomp.strategies.progress.falls import Curve
 from flwr_robustcomp.strategies.progress.node_curves import NodeCurves
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationSample
 
-__all__ = ["Progress"]
+__all__ = ["PROGRESS_RECORDS", "Progress"]
 
 T = TypeVar("T")
 
 _RECORD = "robustcomp.progress"
 _BEST_MODEL = "robustcomp.best-model"
+PROGRESS_RECORDS = (_RECORD, _BEST_MODEL)
 
 
 class _Stop(BaseException):

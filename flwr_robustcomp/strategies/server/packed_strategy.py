@@ -82,7 +82,7 @@ def _begun(start: Callable[..., Result]) -> Callable[..., Result]:
     @functools.wraps(start)
     def begin_and_start(self: PackedStrategy, /, *args: Any, **options: Any) -> Result:
         args, options = _begun_arguments(self, functools.partial(start, self), args, options, None)
-        return self.history.conclude(start(self, *args, **options))
+        return self.history.conclude(self.history.guarded(lambda: start(self, *args, **options)))
 
     return begin_and_start
 
@@ -96,11 +96,12 @@ def start_inside(outer: Strategy, server: PackedStrategy, inner: Strategy, *args
     start = inner.start if own else functools.partial(type(inner).start, outer)
     whole = own or is_overridden(outer, "aggregate_train", "aggregate_evaluate")
     args, options = _begun_arguments(server, start, args, options, whole)
+    rounds = functools.partial(start, *args, **options)
     if own:
         with Hooks(inner, {name: getattr(outer, name) for name in _OF_A_ROUND}):
-            result = start(*args, **options)
+            result = server.history.guarded(rounds)
     else:
-        result = server.history.progress.run(lambda: start(*args, **options))
+        result = server.history.guarded(lambda: server.history.progress.run(rounds))
     result = server.history.conclude(result)
     initial = start_arguments(start, args, options).get("initial_arrays")
     unmoved = isinstance(result, Result) and all(report.skipped for report in server.reports)
@@ -217,7 +218,7 @@ class PackedStrategy(Strategy):
         evaluate_fn: EvaluateFn | None = None,
         **later_options: Any,
     ) -> Result:
-        """Run like Flower's `start`, and forward extra options. If all rounds are skipped, return the initial model."""
+        """Run like Flower's `start`, and forward extra options. An exception that ends the run has its ``result`` so far."""
         self.note_first_model(initial_arrays)
         streaming, evaluate_fn = self.begin(grid, timeout, whole=False), self.observed(evaluate_fn)
         rounds = functools.partial(
@@ -231,7 +232,7 @@ class PackedStrategy(Strategy):
             evaluate_fn,
             **later_options,
         )
-        result = _with_final_model(self.history.progress.run(rounds), initial_arrays)
+        result = _with_final_model(self.history.guarded(lambda: self.history.progress.run(rounds)), initial_arrays)
         return self.history.conclude(result)
 
     def observed(self, evaluate_fn: EvaluateFn | None) -> EvaluateFn | None:
