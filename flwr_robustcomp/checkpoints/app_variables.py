@@ -63,6 +63,13 @@ class AppVariables:
         self._initial |= {name: mark for name, mark in self._fingerprints().items() if name.startswith(new)}
         self._restored = {name for name in self._restored if not name.startswith(new)}
 
+    @contextlib.contextmanager
+    def disregarding(self) -> Iterator[None]:
+        """Count no change within the block, in which the inherited code restores its own attributes."""
+        changed = self.changed()
+        yield
+        self._initial |= {name: mark for name, mark in self._fingerprints().items() if name not in changed}
+
     def changed(self) -> set[str]:
         """Return the names of the variables that were set, changed, deleted or restored."""
         now = self._fingerprints()
@@ -155,8 +162,8 @@ def _refusal(name: str, why: str) -> str:
 def _inherited_state(cls: type) -> frozenset[str]:
     """Return the attributes that Flower's and this package's methods assign after construction, and save themselves."""
     members = [(name, member) for base in cls.__mro__ if not is_user_code(base) for name, member in vars(base).items()]
-    methods = [member for name, member in members if name != "__init__" and inspect.isfunction(member)]
-    steps = [step for method in methods for step in dis.get_instructions(method)]
+    methods = [getattr(member, "fset", member) for name, member in members if name != "__init__"]
+    steps = [step for method in filter(inspect.isfunction, methods) for step in dis.get_instructions(method)]
     return frozenset(step.argval for step in steps if step.opname == "STORE_ATTR")
 
 

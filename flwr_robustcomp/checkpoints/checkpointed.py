@@ -244,8 +244,10 @@ class Checkpointed(Strategy):
         saved_variables = snapshot.records.get("variables", RecordDict())
         changed = self._accepted_changes(snapshot.experiment, AppVariables.names_in(saved_variables))
         resumption = resumption.fitted(self.strategy, initial, [name for name in changed if name in STRUCTURE])
-        resumption.put_in_place(self.strategy, grid, self.app_state)
-        cast(AppVariables, self._variables).restore(saved_variables, replaced=changed, dispensable=self.accept)
+        variables = cast(AppVariables, self._variables)
+        variables.restore(saved_variables, replaced=changed, dispensable=self.accept)
+        with variables.disregarding():
+            resumption.put_in_place(self.strategy, grid, self.app_state)
         self._settings |= settings_of(self.strategy)  # a run keeps the forms and filters that it began with
         warn_of_defaults(snapshot.settings, self._settings)
         changes = changes_since(snapshot.settings, self._settings)
