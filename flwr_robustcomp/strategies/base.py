@@ -280,7 +280,11 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             metrics = medians([update.metrics for update in screened.accepted], self.weighted_by_key)
         else:
             contents = contents_as_sent([*screened.accepted, *screened.abstentions], self.receiver.expected)
-            metrics = aggregate_metrics(self.train_metrics_aggr_fn, contents, self.weighted_by_key, "train_metrics_aggr_fn")
+            bound = self._server.metric_bound
+            metrics = aggregate_metrics(
+                self.train_metrics_aggr_fn, contents, self.weighted_by_key, "train_metrics_aggr_fn", bound
+            )
+            bound.log("aggregate_train")
         metrics.update(round_metrics)
         return metrics
 
@@ -401,7 +405,10 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         if self.evaluate_metrics_aggr_fn is median_metrics:
             return medians([reply.metrics for reply in accepted], self.weighted_by_key)
         contents = [reply.message.content for reply in accepted]
-        return aggregate_metrics(self.evaluate_metrics_aggr_fn, contents, self.weighted_by_key, "evaluate_metrics_aggr_fn")
+        bound = self._server.metric_bound
+        return aggregate_metrics(
+            self.evaluate_metrics_aggr_fn, contents, self.weighted_by_key, "evaluate_metrics_aggr_fn", bound
+        )
 
     # -- checkpoints -------------------------------------------------------------------------------------------------------
 

@@ -31,6 +31,7 @@ from flwr_robustcomp.strategies.flower.handing_over import (
     CHECK,
     FLOWERS_MEAN,
     aggregate_metrics,
+    bounded,
     check_leniently,
     conform,
     has_check,
@@ -44,6 +45,7 @@ from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpd
 from flwr_robustcomp.strategies.hosting.widening import narrowed, widened
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
+from flwr_robustcomp.strategies.replies.metric_bound import MetricBound
 from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
 from flwr_robustcomp.strategies.report import Reason, Rejection, listed
@@ -103,6 +105,7 @@ class Host:
     base: ClassVar[type] = FedAvg
     zeroes_integers: ClassVar[bool] = False  # whether the mean of an integer array is 0
     decodes_replies = False
+    metric_bound = MetricBound()  # the `Server` sets that of each aggregation
 
     def __init__(self, strategy: Any, ledger: Ledger, *, wrapper: str | None = None, differences: bool = False) -> None:
         self.wrapper = wrapper
@@ -312,10 +315,10 @@ class Host:
         if function is FLOWERS_MEAN and self.wrapper is not None:
             return median_metrics(decoded.as_sent(bare=True), key)  # of all, not of Krum's choice
         if function is FLOWERS_MEAN and chosen is None:
-            return mean_metrics([update.metrics for update in decoded.replied], key, "train_metrics_aggr_fn")
+            return mean_metrics([update.metrics for update in decoded.replied], key, "train_metrics_aggr_fn", self.metric_bound)
         read_replies = chosen or decoded.as_sent
         sent = read_replies(bare=function in (FLOWERS_MEAN, median_metrics))
-        return aggregate_metrics(function, sent, key, "train_metrics_aggr_fn")
+        return aggregate_metrics(function, sent, key, "train_metrics_aggr_fn", self.metric_bound)
 
     def _hooks(self, functions: Mapping[str, Callable[..., Any]], replies: Sequence[Message] = ()) -> Hooks:
         """Return a context in which a FedAvg has these metrics functions, and accepts the ``replies`` even if they differ."""
@@ -369,11 +372,13 @@ class Host:
             function = with_further(self.core.evaluate_metrics_aggr_fn, args, options)
             if function is FLOWERS_MEAN and self.wrapper is not None:
                 function = median_metrics
-            return aggregate_metrics(function, contents, weight_key, "evaluate_metrics_aggr_fn")
+            return aggregate_metrics(function, contents, weight_key, "evaluate_metrics_aggr_fn", self.metric_bound)
 
         replies = [with_content(reply.message, private_copy(reply.message.content)) for reply in accepted]
         with self._hooks({"evaluate_metrics_aggr_fn": sum_up}, replies):
-            return MetricRecord(dict(self._run("aggregate_evaluate", server_round, replies) or {}))
+            result = MetricRecord(dict(self._run("aggregate_evaluate", server_round, replies) or {}))
+        key = self.sampling().get("weighted_by_key", "num-examples")
+        return bounded(result, [reply.message.content for reply in accepted], key, self.metric_bound)  # an override's own means
 
     def is_news(self, topic: str) -> bool:
         """Whether this is the first call with this topic of the log."""

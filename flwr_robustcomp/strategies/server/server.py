@@ -10,6 +10,7 @@ from flwr.serverapp import Grid
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.filters.base import trim_of
+from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.bits.controller import BitController
 from flwr_robustcomp.strategies.bits.rate import BitRate, Step
 from flwr_robustcomp.strategies.bits.reasons import Signals
@@ -23,7 +24,9 @@ from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpd
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from flwr_robustcomp.strategies.nodes.sampling import Sampler
 from flwr_robustcomp.strategies.nodes.trainings import training_on
+from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
+from flwr_robustcomp.strategies.replies.metric_bound import MetricBound
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.combiners import AppStrategy, Combiner, PackedMean
 from flwr_robustcomp.strategies.server.phases import (
@@ -55,6 +58,7 @@ class Server:
     bits: BitController = field(init=False)
     plan: RoundPlan = field(init=False, default=RoundPlan())  # of the latest training round
     _trims: Sequence[int | float] = field(init=False, default=())  # of Byzantine nodes, in the latest aggregation
+    metric_bound = MetricBound()  # of the latest aggregation
 
     def __post_init__(self) -> None:
         self.bits = BitController(self.transport.packing)
@@ -142,6 +146,7 @@ class Server:
             result = finish(received, defended, combined)
         except Skip as skip:
             result = RoundResult(skip.report, received.screened, metrics=skip.metrics)
+        self.metric_bound.log("aggregate_train")
         self._observe_result(received, result.arrays)
         self.transport.settle(received.screened)
         return result
@@ -159,6 +164,7 @@ class Server:
 
         transport.outgoing.note_folding(who_folds(screened, request))
         most_expected = max(trim_of(each, screened.voters) for each in self._trims)
+        self._bound_metrics([*screened.accepted, *screened.abstentions], most_expected)
         signals = Signals(
             adaptive_optimiser=traits.has_adaptive_optimiser,
             arrays_replaced=arrays_replaced,
@@ -168,6 +174,14 @@ class Server:
         if arrays_replaced:  # an earlier update cannot be rebased, as the model that its node received is gone
             transport.suspend_stand_ins("the nodes replace some of the model's arrays")
         return Reception(self.plan, traits, request, screened, trim, observed, transport.report_traffic(server_round))
+
+    def _bound_metrics(self, replies: Sequence[Update | Evaluation], attackers: int) -> None:
+        """Set the bound on the means of these replies' metrics."""
+        sent = {reply.node_id: reply.metrics for reply in replies}
+        history = self.transport.history
+        self.metric_bound = MetricBound(sent, attackers, history.roster or Roster(), history.ledger.names)
+        if self.host is not None:
+            self.host.metric_bound = self.metric_bound
 
     def _observe_defence(self, received: Reception, defended: Defended) -> None:
         """Tell the history how far each node moves the model, so that it can trace a collapse."""
@@ -234,7 +248,9 @@ class Server:
         self.transport.history.check_evaluations(server_round, sample)
         if self.host is not None:
             sum_up = self.host.sum_up
+        self._bound_metrics(accepted, evaluation.attackers)
         result = sum_up(server_round, accepted)
+        self.metric_bound.log("aggregate_evaluate")
         self.transport.history.evaluated(server_round, result, "nodes")
         result.update(evaluation.counts(len(accepted)))
         result.update(self.transport.outgoing.traffic.evaluation_metrics())
