@@ -242,9 +242,10 @@ class PackedStrategy(Strategy):
 
         def evaluate(server_round: int, *args: Any, **options: Any) -> MetricRecord | None:  # a user's start may pass more
             metrics = evaluate_fn(server_round, *args, **options)
+            model = next((value for value in (*args, *options.values()) if isinstance(value, ArrayRecord)), None)
             if isinstance(metrics, Mapping):
-                models = [value for value in (*args, *options.values()) if isinstance(value, ArrayRecord)]
-                self.history.evaluated(server_round, metrics, model=next(iter(models), None))
+                self.history.evaluated(server_round, metrics, model=model)
+            self.history.progress.end_round(server_round, model)
             return metrics
 
         vars(evaluate)["observed_by"] = self
@@ -252,7 +253,10 @@ class PackedStrategy(Strategy):
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         """Aggregate the metrics of the valid evaluation replies, and add the numbers of accepted and rejected replies."""
-        return self._server.aggregate_evaluate(server_round, replies, self._summed_up)
+        metrics = self._server.aggregate_evaluate(server_round, replies, self._summed_up)
+        if not self.history.progress.has_evaluate_fn:
+            self.history.progress.end_round(server_round)
+        return metrics
 
     def _summed_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         """Aggregate the evaluation metrics; empty unless overridden. Not called if the app has its own strategy."""
