@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Collection, Iterator
 from typing import TypeVar
 
-__all__ = ["callers", "local_of", "old_servers_rounds"]
+__all__ = ["callers", "local_of", "old_servers_rounds", "rounds_of_starts"]
 
 T = TypeVar("T")
 
@@ -42,6 +42,12 @@ def old_servers_rounds() -> object:
         if frame.f_code.co_name == "fit" and str(frame.f_globals.get("__name__")).startswith("flwr.server."):
             return frame.f_locals.get("num_rounds")
     return None
+
+
+def rounds_of_starts(kind: type) -> list[object]:
+    """Return ``num_rounds``, or None, for each calling ``start`` method of an object of this class, innermost first."""
+    frames = [frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_code.co_name == "start"]
+    return [frame.f_locals.get("num_rounds") for frame in frames if isinstance(frame.f_locals.get("self"), kind)]
 
 
 def local_of(error: BaseException, kind: type[T]) -> T | None:

@@ -14,9 +14,20 @@ from flwr_robustcomp.flower import LOG, private_copy, warn_once
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.flower.stopping import ends_run
 from flwr_robustcomp.strategies.replies.common import Metrics, common_to_most, shown
+from flwr_robustcomp.strategies.replies.metric_bound import MetricBound
 from flwr_robustcomp.strategies.replies.metrics import all_finite, filled_contents, finite_metrics, median_metrics
 
-__all__ = ["CHECK", "FLOWERS_MEAN", "aggregate_metrics", "check_leniently", "conform", "has_check", "mean_metrics", "odd_ones"]
+__all__ = [
+    "CHECK",
+    "FLOWERS_MEAN",
+    "aggregate_metrics",
+    "bounded",
+    "check_leniently",
+    "conform",
+    "has_check",
+    "mean_metrics",
+    "odd_ones",
+]
 
 CHECK = "_check_and_log_replies"
 """The name of the method by which Flower's strategies split and validate their replies."""
@@ -24,37 +35,40 @@ CHECK = "_check_and_log_replies"
 FLOWERS_MEAN = FedAvg().train_metrics_aggr_fn
 """Flower's default metrics aggregation function: a mean weighted by reported example counts."""
 
+_Function = Callable[[list[RecordDict], str], MetricRecord]
+
 
 def aggregate_metrics(
-    function: Callable[[list[RecordDict], str], MetricRecord], contents: Sequence[RecordDict], weight_key: str, name: str
+    function: _Function, contents: Sequence[RecordDict], weight_key: str, name: str, bound: MetricBound
 ) -> MetricRecord:
-    """Call the user's metrics function on the accepted replies, so that no client's metrics can end the run.
+    """Call the user's metrics function on the accepted replies, so that no client can end the run or pass the ``bound``.
 
     If the function raises, it is retried without the replies whose structure differs from the majority's, and then replaced by
     medians. If a minority makes its result non-finite, it is retried without that minority. The log calls it ``name``.
     An exception that `ends_run` is raised, unless leaving out those replies avoids it.
     """
     if function is FLOWERS_MEAN:
-        return mean_metrics([finite_metrics(content) for content in contents], weight_key, name)
-    return _with_retries(function, contents, weight_key, name)
+        return mean_metrics([finite_metrics(content) for content in contents], weight_key, name, bound)
+    return _with_retries(function, contents, weight_key, name, bound)
 
 
-def mean_metrics(metrics: Sequence[Metrics], weight_key: str, name: str) -> MetricRecord:
+def mean_metrics(metrics: Sequence[Metrics], weight_key: str, name: str, bound: MetricBound) -> MetricRecord:
     """Apply `FLOWERS_MEAN` to some clients' finite metrics. Missing ones are filled in, since it would count them as zero."""
     counts = [count if isinstance(count := client.get(weight_key), int | float) else 0 for client in metrics]
     contents = filled_contents(metrics, [max(count, 0) for count in counts], weight_key)
-    return _with_retries(FLOWERS_MEAN, contents, weight_key, name)
+    return _with_retries(FLOWERS_MEAN, contents, weight_key, name, bound)
 
 
 def _with_retries(
-    function: Callable[[list[RecordDict], str], MetricRecord], contents: Sequence[RecordDict], weight_key: str, name: str
+    function: _Function, contents: Sequence[RecordDict], weight_key: str, name: str, bound: MetricBound
 ) -> MetricRecord:
     if not contents:
         return MetricRecord()
 
-    def call(replies: Iterable[RecordDict]) -> MetricRecord:  # on copies: it may pop what it reads
+    def call(replies: Sequence[RecordDict]) -> MetricRecord:  # on copies: it may pop what it reads
         copies = list(replies if function in (FLOWERS_MEAN, median_metrics) else map(private_copy, replies))
-        return MetricRecord(dict(function(copies, weight_key) or {}))
+        result = MetricRecord(dict(function(copies, weight_key) or {}))
+        return result if function is median_metrics else bounded(result, replies, weight_key, bound)
 
     result: MetricRecord | None = None
     try:
@@ -89,6 +103,18 @@ def _with_retries(
         return result
     LOG.warning("%s %s: the medians stand in for it in this round", name, problem)
     return median_metrics(contents, weight_key)
+
+
+def bounded(result: MetricRecord, contents: Sequence[RecordDict], weight_key: str, bound: MetricBound) -> MetricRecord:
+    """Return what aggregation code has made of the ``contents``, with the means of their metrics within the ``bound``."""
+    metrics = [_flags(content) | finite_metrics(content) for content in contents]
+    return MetricRecord({**result, **bound.corrections(result, metrics, weight_key)})
+
+
+def _flags(content: RecordDict) -> Metrics:
+    """Return a reply's booleans as numbers. The old API allows them as metrics, and a mean counts them."""
+    entries = (entry for record in content.config_records.values() for entry in record.items())
+    return {name: float(value) for name, value in entries if isinstance(value, bool)}
 
 
 def _is_majority(some: Sequence[RecordDict], contents: Sequence[RecordDict]) -> bool:

@@ -17,7 +17,7 @@ from flwr_robustcomp.flower.old_strategies import OldFedAvg
 from flwr_robustcomp.protocol.old_api_records import WEIGHT_KEY, numbers_of
 from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.flower.builtin import SAMPLING
-from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
+from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics, bounded
 from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further
 from flwr_robustcomp.strategies.hosting import NO_RESULT, Aggregate, Combined, Host
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
@@ -30,10 +30,12 @@ from flwr_robustcomp.strategies.old_api.replies import (
     node_of,
     parameters_in,
     request_to,
+    scalars_of,
 )
 from flwr_robustcomp.strategies.old_api.strategy import OldCall, OldStrategy
 from flwr_robustcomp.strategies.protected import Facade
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
+from flwr_robustcomp.strategies.replies.metric_bound import MetricBound
 from flwr_robustcomp.wire.dense import each_stored, record_of
 
 __all__ = ["HostedFit", "OldHost", "ProtectedFit"]
@@ -166,7 +168,7 @@ class OldHost(Host):
             screened = decoded.screened
             updates = (*screened.accepted, *screened.abstentions)
             chosen = [(sent[u.node_id].num_examples, metrics_of(u.message.content, sent[u.node_id])) for u in updates]
-        return _summed_up(function, chosen, _FIT_METRICS)
+        return _summed_up(function, chosen, _FIT_METRICS, self.metric_bound)
 
     def _sent(self) -> dict[int, FitRes]:
         return {node_of(proxy): result for proxy, result in self.old_call.results}
@@ -194,10 +196,15 @@ class OldHost(Host):
         lost = [WireError("an evaluation was rejected")] * (len(self.old_call.results) - len(results))
         name = "evaluate_metrics_aggregation_fn"
         function = getattr(self.core, name, None)
-        with self._hooks({name: functools.partial(_summed_up, function, name=name)} if function else {}):
+        with self._hooks(
+            {name: functools.partial(_summed_up, function, name=name, bound=self.metric_bound)} if function else {}
+        ):
             loss, summary = self.strategy.aggregate_evaluate(server_round, results, [*self.old_call.failures, *lost])
-        self.old_call.metrics = {**(summary or {}), "robustcomp.evaluated": len(results)}
-        return numbers_of({**(summary or {}), "loss": None if loss is None else float(loss)})
+        given = [(result.num_examples, result.metrics) for _, result in results]
+        summary = _updated(summary or {}, bounded(numbers_of(summary or {}), _contents(given), WEIGHT_KEY, self.metric_bound))
+        self.old_call.metrics = {**summary, "robustcomp.evaluated": len(results)}
+        figures = numbers_of({**summary, "loss": None if loss is None else float(loss)})
+        return bounded(figures, list(contents.values()), WEIGHT_KEY, self.metric_bound)
 
 
 def _named(parameters: Parameters, decoded: AcceptedUpdates) -> ArrayRecord:
@@ -209,7 +216,9 @@ def _named(parameters: Parameters, decoded: AcceptedUpdates) -> ArrayRecord:
     return model
 
 
-def _summed_up(function: Callable[[_Pairs], Mapping[str, Scalar]], pairs: _Pairs, name: str) -> dict[str, Scalar]:
+def _summed_up(
+    function: Callable[[_Pairs], Mapping[str, Scalar]], pairs: _Pairs, name: str, bound: MetricBound
+) -> dict[str, Scalar]:
     """Call the app's metrics function on (examples, metrics) pairs so that no client can crash it; logs call it ``name``."""
     returned: dict[str, Scalar] = {}
 
@@ -219,9 +228,16 @@ def _summed_up(function: Callable[[_Pairs], Mapping[str, Scalar]], pairs: _Pairs
         returned.update(function(given) or {})  # type: ignore[arg-type]
         return numbers_of(returned)
 
-    contents = [RecordDict({**metrics_records(metrics, size), "sent": ConfigRecord(dict(metrics))}) for size, metrics in pairs]
-    numbers = aggregate_metrics(on_contents, contents, WEIGHT_KEY, name)
-    return returned | {key: value for key, value in numbers.items() if key not in returned and not isinstance(value, list)}
+    return _updated(returned, aggregate_metrics(on_contents, _contents(pairs), WEIGHT_KEY, name, bound))
+
+
+def _contents(pairs: _Pairs) -> list[RecordDict]:
+    return [RecordDict({**metrics_records(metrics, size), "sent": ConfigRecord(dict(metrics))}) for size, metrics in pairs]
+
+
+def _updated(returned: Mapping[str, Scalar], numbers: MetricRecord) -> dict[str, Scalar]:
+    """Return the app's metrics with the ``numbers`` that are new or differ. The others keep their types."""
+    return {**returned, **{name: value for name, value in scalars_of(numbers).items() if returned.get(name) != value}}
 
 
 class HostedFit(OldStrategy):
@@ -229,8 +245,7 @@ class HostedFit(OldStrategy):
 
     strategy: Any
 
-    def initialize_parameters(self, client_manager: ClientManager) -> Parameters | None:
-        """Return the strategy's initial parameters."""
+    def _first_model(self, client_manager: ClientManager) -> Parameters | None:
         parameters: Parameters | None = self.strategy.initialize_parameters(client_manager)
         return parameters
 
@@ -252,7 +267,6 @@ class ProtectedFit(Facade, HostedFit):
     def _packed(self) -> CompressedStrategy:
         return self.defence
 
-    def initialize_parameters(self, client_manager: ClientManager) -> Parameters | None:
-        """Return the strategy's initial parameters; log the defence's settings."""
+    def _first_model(self, client_manager: ClientManager) -> Parameters | None:
         self.defence.summary()
-        return super().initialize_parameters(client_manager)
+        return super()._first_model(client_manager)

@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import Strategy
 
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.downlink.records import HEADER
-from flwr_robustcomp.errors import require
+from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import (
     ClientManager,
     ClientProxy,
@@ -70,8 +70,8 @@ class OldStrategy(OldApiStrategy):
     strategy : CompressedStrategy or Decompressed
         For example `RobustCompressed`, the result of `Settings.make_strategy`, or a subclass. It holds the sampling options.
         Its attributes, such as ``reports`` and ``ledger``, can be read on the adapter.
-    initial_parameters : Parameters, optional
-        As for the old FedAvg. Without it, Flower takes the model of a random client, which may be Byzantine.
+    initial_parameters : Parameters
+        The first model. A run without it is refused, because Flower would take that of one random client.
     evaluate_fn, on_fit_config_fn, on_evaluate_config_fn : callable, optional
         As for the old FedAvg.
 
@@ -129,19 +129,57 @@ class OldStrategy(OldApiStrategy):
         host = getattr(getattr(self._packed, "_server", None), "host", None)
         return getattr(host, "old_call", OldCall())
 
-    def initialize_parameters(self, client_manager: ClientManager) -> Parameters | None:
-        """Return the initial parameters; log the configuration."""
+    def initialize_parameters(self, client_manager: ClientManager) -> Parameters:
+        """Return the first model, and log the configuration.
+
+        Raises
+        ------
+        ConfigurationError
+            If there is no first model, or ``policy.keep_best`` is set and the server does not tell its last round.
+        """
+        metric = self._packed.history.policy.keep_best
+        allowed = "empty unless Flower's Server.fit runs the rounds of the old API, as it does with server_fn"
+        require(not metric or old_servers_rounds() is not None, "policy.keep_best", metric, allowed)
+        parameters = self._first_model(client_manager)
+        if parameters is None:
+            raise ConfigurationError(
+                "pass initial_parameters=ndarrays_to_parameters(weights) to your strategy, "
+                "or else one random client would set the whole first model"
+            )
+        return parameters
+
+    def _first_model(self, client_manager: ClientManager) -> Parameters | None:
         self.strategy.summary()
         return self.initial_parameters
 
     def evaluate(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
-        """Evaluate on the server, if there is a function for it."""
+        """Evaluate on the server, if there is a function for it. The last round's evaluation is that of the best model."""
+        history = self._packed.history
         evaluation = self._evaluated(server_round, parameters)
         if evaluation is not None:
-            history = self._packed.history
             model = model_of(parameters) if history.policy.keep_best else None
             history.evaluated(server_round, {"loss": evaluation[0], **evaluation[1]}, model=model)
+        best = history.progress.best
+        if best is not None and server_round == old_servers_rounds():
+            vars(self)["_last_model"] = parameters
+            if best.by_server:
+                return self._hand_on_best(server_round) or evaluation
         return evaluation
+
+    def _hand_on_best(self, server_round: int) -> tuple[float, dict[str, Scalar]] | None:
+        """After the last verdict, make the best model the server's own, and return the app's evaluation of it if it differs.
+
+        The old API returns no model. An app reads it from the server, or saves it in its evaluation.
+        """
+        parameters = vars(self).pop("_last_model", None)
+        if parameters is None:
+            return None
+        progress = self._packed.history.progress
+        progress.log_best()
+        if progress.best.arrays is None or progress.best.round_ == server_round:
+            return None
+        parameters.tensors = parameters_in(progress.best.arrays).tensors
+        return self._evaluated(server_round, parameters)
 
     def _evaluated(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
         if self.evaluate_fn is None:
@@ -172,13 +210,17 @@ class OldStrategy(OldApiStrategy):
         self, server_round: int, parameters: Parameters, client_manager: ClientManager
     ) -> list[tuple[ClientProxy, EvaluateIns]]:
         """Sample clients through the wrapped strategy, and return their evaluation instructions."""
-        return self._ask("evaluate", server_round, parameters, client_manager)
+        instructions = self._ask("evaluate", server_round, parameters, client_manager)
+        if not instructions:
+            self._hand_on_best(server_round)
+        return instructions
 
     def aggregate_evaluate(
         self, server_round: int, results: list[tuple[ClientProxy, EvaluateRes]], failures: list[Any]
     ) -> tuple[float | None, dict[str, Scalar]]:
         """Aggregate the evaluation results through the wrapped strategy; its ``loss`` metric is returned as the loss."""
         summary, hosted_metrics = self._aggregate("evaluate", server_round, results, failures)
+        self._hand_on_best(server_round)
         metrics = scalars_of(summary)
         loss = metrics.pop("loss", None)
         return (loss if isinstance(loss, int | float) else None), {**metrics, **hosted_metrics}

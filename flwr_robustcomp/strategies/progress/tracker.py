@@ -6,14 +6,14 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, TypeVar
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
-from flwr.serverapp.strategy import Result
+from flwr.serverapp.strategy import Result, Strategy
 from pydantic import BaseModel, ValidationError
 
 from flwr_robustcomp._internal.metric_names import main_metrics, numbers_in, sign_of, with_sign
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.flower.callers import local_of
+from flwr_robustcomp.flower.callers import local_of, rounds_of_starts
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.best import BestModel
 from flwr_robustcomp.strategies.progress.falls import Curve
@@ -42,6 +42,8 @@ class Progress:
     """The ``curves`` of the server's main score and loss or else the nodes', and the ``best`` model if the policy keeps one."""
 
     node_curves: NodeCurves | None = None  # until the nodes have evaluated
+    _loops_model: ArrayRecord | None = None  # the very record that the loop of rounds holds
+    _last_model: ArrayRecord | None = None  # once the best one has taken its place there
     _has_warned = False
     _unwatched: frozenset[str] = frozenset()  # the names of the latest metrics among which there was none to watch
 
@@ -57,6 +59,8 @@ class Progress:
         self.node_curves = None
         self.best: BestModel | None = None
         self._model: ArrayRecord | None = None
+        self._loops_model = None
+        self._last_model = None
         self._trained = False
         self._has_warned = False
         self._unwatched = frozenset()
@@ -88,6 +92,22 @@ class Progress:
             raise ConfigurationError(self.best.fault)
         if self.stopped and self._in_flowers_loop:
             raise _Stop
+        if self.best is not None and not self._in_flowers_loop and set(rounds_of_starts(Strategy)) == {None}:
+            raise ConfigurationError("policy.keep_best needs the last round: let your start() call super() or take num_rounds")
+
+    def end_round(self, server_round: int, model: ArrayRecord | None = None) -> None:
+        """After the last round of the app's own ``start``, put the best model into its record: ``model``, or the noted one.
+
+        That ``start`` may save its model, or return it in any form, before `conclude` sees a result.
+        """
+        record = model or self._loops_model
+        if self.best is None or self.best.arrays is None or record is None or self._in_flowers_loop:
+            return
+        rounds = [number for number in rounds_of_starts(Strategy) if number is not None]
+        if rounds[:1] == [server_round] and self._last_model is None:
+            self._last_model = ArrayRecord(dict(record))
+            record.clear()
+            record.update(self.best.arrays)
 
     def _warn_if_blind(self) -> None:
         nodes = self.node_curves.nodes.values() if self.node_curves else ()
@@ -104,6 +124,7 @@ class Progress:
         """Note the model that is about to be evaluated."""
         if self.best is not None:
             self._model = ArrayRecord(dict(arrays))
+            self._loops_model = arrays
 
     def hear_server(self, server_round: int, metrics: Mapping[str, Any], model: ArrayRecord | None) -> None:
         """Let the server's evaluation judge a ``model``; by default the noted one."""
@@ -162,18 +183,25 @@ class Progress:
         best = self.best
         if best is None or hasattr(result, "best_round"):
             return result
-        if best.arrays is None:
-            LOG.warning("The run returns its last model: %s", best.fault or f"no evaluation gave a finite {best.metric!r}")
-        else:
-            if self.stopped:
-                LOG.info("Training stopped after round %d: %d rounds brought no gain", best.judged_round, best.idle_rounds)
-            LOG.info("The best model is that of round %d, with %s %.4g", best.round_, best.metric, best.value)
+        self.log_best()
         if isinstance(result, Result):
             # Flower's result is empty if no round gave a model.
-            last = result.arrays or self._model or best.arrays or ArrayRecord()
+            last = self._last_model or result.arrays or self._model or best.arrays or ArrayRecord()
             result.arrays = ArrayRecord(dict(best.arrays or result.arrays))
             vars(result).update(best_round=best.round_, last_arrays=ArrayRecord(dict(last)))
         return result
+
+    def log_best(self) -> None:
+        """Log which model the run ends with, if the policy keeps the best."""
+        best = self.best
+        if best is None:
+            return
+        if best.arrays is None:
+            LOG.warning("The run returns its last model: %s", best.fault or f"no evaluation gave a finite {best.metric!r}")
+            return
+        if self.stopped:
+            LOG.info("Training stopped after round %d: %d rounds brought no gain", best.judged_round, best.idle_rounds)
+        LOG.info("The best model is that of round %d, with %s %.4g", best.round_, best.metric, best.value)
 
     def state(self) -> RecordDict:
         """Return the records for a checkpoint; none while there is nothing to follow."""

@@ -12,7 +12,7 @@ from flwr.app import MetricRecord, RecordDict
 
 from flwr_robustcomp.strategies.replies.common import RESERVED, Metrics, are_finite
 
-__all__ = ["TOLD", "all_finite", "filled_contents", "finite_metrics", "median_metrics", "medians"]
+__all__ = ["TOLD", "agreed_metrics", "all_finite", "filled_contents", "finite_metrics", "median_metrics", "medians"]
 
 TOLD = f"{RESERVED}told."
 """Prefix of the metrics that count how many clients contributed to each median."""
@@ -28,10 +28,9 @@ def medians(metrics: Sequence[Metrics], weight_key: str) -> MetricRecord:
     With 2 f < m, f Byzantine clients can neither add a metric nor suppress one that all honest clients report. With 2 f < n,
     the median lies within the range of the honest values.
     """
+    voters = [client for client in metrics if client.get(weight_key) != 0]
     result = MetricRecord()
-    for name, by_client in _agreed(
-        [client for client in metrics if client.get(weight_key) != 0] or metrics, weight_key
-    ).items():
+    for name, by_client in agreed_metrics(voters or metrics, weight_key).items():
         result[name] = _by_entry(_median, list(by_client.values()))
         result[TOLD + name] = len(by_client)
     return result
@@ -63,7 +62,7 @@ def filled_contents(metrics: Sequence[Metrics], weights: Sequence[int | float], 
     Each has the client's weight under ``weight_key``, and the metrics that most clients report. A missing value is filled with
     the lower median, which preserves its type. So an omission neither excludes a client nor hides a metric.
     """
-    agreed = _agreed(metrics, weight_key)
+    agreed = agreed_metrics(metrics, weight_key)
     middle = {name: _by_entry(statistics.median_low, list(by_client.values())) for name, by_client in agreed.items()}
     filled = [{name: agreed[name].get(client, value) for name, value in middle.items()} for client in range(len(metrics))]
     return [
@@ -72,7 +71,7 @@ def filled_contents(metrics: Sequence[Metrics], weights: Sequence[int | float], 
     ]
 
 
-def _agreed(metrics: Sequence[Metrics], weight_key: str) -> dict[str, dict[int, Any]]:
+def agreed_metrics(metrics: Sequence[Metrics], weight_key: str) -> dict[str, dict[int, Any]]:
     """Return ``{name: {client: value}}``, sorted by name, for the metrics that most clients report with the same shape."""
     by_form: defaultdict[tuple[str, int | None], dict[int, Any]] = defaultdict(dict)
     for client, reported in enumerate(metrics):

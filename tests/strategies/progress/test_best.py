@@ -5,7 +5,7 @@ import math
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
@@ -69,6 +69,26 @@ def test_the_run_stops_and_returns_the_best_model(server, evaluate_fn):
     result, last = run(SERVERS[server], evaluate_fn)
     assert (place(result.arrays), result.best_round, place(result.last_arrays), last) == (3, 3, 5, 5)
     assert [*result.evaluate_metrics_clientapp] == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("evaluate_fn", [evaluate, None, lambda *_: None], ids=["server", "nodes", "only saving"])
+@pytest.mark.parametrize("rounds", [4, 7], ids=["to the end", "stopped"])
+def test_an_overridden_start_sees_the_best_model(rounds, evaluate_fn):
+    class Saving(FedAvg):
+        def start(self, *args, **options):
+            return place(super().start(*args, **options).arrays)
+
+    assert run(lambda config: configured_strategy(Saving(), config), evaluate_fn, rounds)[0] == 3
+
+
+def test_a_start_that_hides_its_last_round_is_refused():
+    class Endless(FedAvg):
+        def start(self, grid, arrays, *args, **options):
+            self.configure_train(1, arrays, ConfigRecord(), grid)
+
+    with pytest.raises(ConfigurationError, match="num_rounds"):
+        run(lambda config: configured_strategy(Endless(), config))
 
 
 def test_without_a_patience_all_rounds_run():
