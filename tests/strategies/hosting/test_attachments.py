@@ -112,10 +112,13 @@ def test_an_integer_weight_of_zero_does_not_stall_the_run():
 
 
 def test_an_override_sees_clipped_metrics_and_the_metrics_function_those_that_were_sent():
-    (strategy := Weighing(fraction_evaluate=0.0)).first = 9
+    def worst(contents, key):
+        return MetricRecord({"loss": max(content["metrics"]["loss"] for content in contents)})
+
+    (strategy := Weighing(fraction_evaluate=0.0, train_metrics_aggr_fn=worst)).first = 9
     run(strategy, lambda node, _: ({"node": node, "loss": 1.0 if node else 91.0}, {}), rounds=2)
     assert strategy.seen[0] == 5.0
-    assert [run.metrics[round_]["loss"] for round_ in (1, 2)] == pytest.approx([10, 10])
+    assert [run.metrics[round_]["loss"] for round_ in (1, 2)] == [91, 91]
 
 
 @pytest.mark.slow
