@@ -122,7 +122,7 @@ class MetricBound:
 
     def _means(self, name: str, values: Mapping[int, Any], counts: Sequence[float], weight_key: str) -> Iterator[_Mean]:
         """Yield the usual means of a metric's ``values``, by client: weighted or not, and with missing ones as zero or not."""
-        senders = defaultdict(list)  # the app's code may have picked, reordered or edited the metrics
+        senders: defaultdict[tuple[float, str], list[int | None]] = defaultdict(list)  # the app may reorder the metrics
         for node, metrics in self.sent.items():
             senders[_count(metrics, weight_key), repr(metrics.get(name))].append(node)
         nodes = [(senders[count, repr(values.get(client))] or [None]).pop() for client, count in enumerate(counts)]
