@@ -122,10 +122,13 @@ class MetricBound:
 
     def _means(self, name: str, values: Mapping[int, Any], counts: Sequence[float], weight_key: str) -> Iterator[_Mean]:
         """Yield the usual means of a metric's ``values``, by client: weighted or not, and with missing ones as zero or not."""
-        senders: defaultdict[tuple[float, str], list[int | None]] = defaultdict(list)  # the app may reorder the metrics
+        senders = defaultdict(list)  # the app may have picked, reordered or edited the metrics
         for node, metrics in self.sent.items():
             senders[_count(metrics, weight_key), repr(metrics.get(name))].append(node)
-        nodes = [(senders[count, repr(values.get(client))] or [None]).pop() for client, count in enumerate(counts)]
+        nodes: list[int | None] = []
+        for client, count in enumerate(counts):
+            alike = senders[count, repr(values.get(client))]
+            nodes.append(alike.pop() if alike else None)
         sites = [Site() if node is None else self.roster[node] for node in nodes]
         trusted = np.array([site.trusted for site in sites], bool)
         sizes = np.array([site.examples or self.roster.smallest or 1 for site in sites], float)
