@@ -12,7 +12,7 @@ from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import in_words, printable
 from flwr_robustcomp.flower import LOG, private_copy, warn_once
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
-from flwr_robustcomp.strategies.flower.stopping import ends_run
+from flwr_robustcomp.strategies.flower.stopping import ends_run, is_own_error
 from flwr_robustcomp.strategies.replies.common import Metrics, common_to_most, shown
 from flwr_robustcomp.strategies.replies.metric_bound import MetricBound
 from flwr_robustcomp.strategies.replies.metrics import all_finite, filled_contents, finite_metrics, median_metrics
@@ -45,7 +45,7 @@ def aggregate_metrics(
 
     If the function raises, it is retried without the replies whose structure differs from the majority's, and then replaced by
     medians. If a minority makes its result non-finite, it is retried without that minority. The log calls it ``name``.
-    An exception that `ends_run` is raised, unless leaving out those replies avoids it.
+    An exception that `ends_run` or `is_own_error` is raised, unless leaving out those replies avoids it.
     """
     if function is FLOWERS_MEAN:
         return mean_metrics([finite_metrics(content) for content in contents], weight_key, name, bound)
@@ -71,9 +71,11 @@ def _with_retries(
         return result if function is median_metrics else bounded(result, replies, weight_key, bound)
 
     result: MetricRecord | None = None
+    failure: Exception | None = None
     try:
         result = call(contents)
     except Exception as error:  # the user's function, on what clients chose to send
+        failure = error
         problem = f"raised {in_words(error)}"
         odd = odd_ones(contents)
         usual = [content for index, content in enumerate(contents) if index not in odd]
@@ -101,6 +103,8 @@ def _with_retries(
             break
     if result is not None:
         return result
+    if failure and is_own_error(failure, lambda content: call([content] * len(contents)), contents, bound.attackers):
+        raise failure
     LOG.warning("%s %s: the medians stand in for it in this round", name, problem)
     return median_metrics(contents, weight_key)
 

@@ -34,7 +34,7 @@ from flwr_robustcomp.strategies.hosting.attachments import Outlier, outliers, ra
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.hosting.handed import Handed
 from flwr_robustcomp.strategies.hosting.widening import widened
-from flwr_robustcomp.strategies.replies.common import RESERVED
+from flwr_robustcomp.strategies.replies.common import RESERVED, Update
 
 __all__ = ["DenseAggregation"]
 
@@ -75,12 +75,23 @@ class DenseAggregation:
             if not combined.raised:
                 odd = {}
             if not (combined.failed and retries and (odd or unclipped)):
+                self._raise_if_own(combined.raised, decoded)
                 return combined
             why = combined.skipped
             reject(screened, {node: f"its records differ from most, it {how}, and {why}" for node, how in odd.items()})
             if (shortfall := decoded.finish.round_.policy.shortfall(len(screened.accepted), screened.voters)) is not None:
                 return Combined(skipped=shortfall, quorum=False, counted=False)
             labels, retries = not odd or retries == 1, retries - 1
+
+    def _raise_if_own(self, error: Exception | None, decoded: AcceptedUpdates) -> None:
+        """End the run if no node has caused the strategy's exception. A replay would void differential privacy."""
+        if error is None or self.host.private:
+            return
+
+        def replay(update: Update) -> None:
+            self.host.aggregate(decoded.finish.round_.number, Handed(decoded, replayed=update))
+
+        self.host.raise_if_own(error, replay, decoded.updates, decoded.expected.layout.dim)
 
     def _combine_once(self, decoded: AcceptedUpdates, clipped: Sequence[Outlier]) -> Combined:
         """Call the strategy's ``aggregate_train``, with the ``clipped`` values in place of outliers, and finish its model."""

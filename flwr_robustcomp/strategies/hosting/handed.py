@@ -48,10 +48,15 @@ class Handed:
         Finds the entries that have the same values in all replies. It needs `KeptUpdates`.
     wide : bool
         Whether floating arrays have double precision. An optimiser would magnify a narrower mean's rounding error into a step.
+    replayed : Update, optional
+        The update that stands for every node's, to find the cause of an exception.
     """
 
-    def __init__(self, decoded: AcceptedUpdates, find_pins: FindPins | None = None, *, wide: bool = False) -> None:
+    def __init__(
+        self, decoded: AcceptedUpdates, find_pins: FindPins | None = None, *, wide: bool = False, replayed: Update | None = None
+    ) -> None:
         self.decoded = decoded
+        self.replayed = replayed
         self.noised_update = False  # whether a privacy wrapper has added noise to what `is_update`
         self._find_pins = find_pins
         self._pins = functools.cache(functools.partial(_all_pins, decoded, find_pins))
@@ -70,6 +75,13 @@ class Handed:
             replies |= {node: self._placeholder(node) for node in sorted(decoded.expected.nodes - replies.keys())}
         self._metrics = {node: dict(_metrics(reply.content)) for node, reply in replies.items()}
         return replies
+
+    def listed(self) -> list[tuple[int, Message]]:
+        """Return the dense replies that the strategy gets, each with its node."""
+        update = self.replayed
+        if update is None:
+            return list(self.replies.items())
+        return [(update.node_id, self._reply(update.node_id, update.message, update)) for _ in self.decoded.expected.nodes]
 
     @functools.cached_property
     def key(self) -> str:

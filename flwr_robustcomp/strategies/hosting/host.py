@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
@@ -40,7 +40,7 @@ from flwr_robustcomp.strategies.flower.handing_over import (
 )
 from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further, with_names_of
 from flwr_robustcomp.strategies.flower.private import check_model, is_private, leave_out
-from flwr_robustcomp.strategies.flower.stopping import ends_run
+from flwr_robustcomp.strategies.flower.stopping import ends_run, is_own_error
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.hosting.widening import narrowed, widened
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
@@ -58,6 +58,8 @@ __all__ = ["NO_RESULT", "Aggregate", "Combined", "Host", "attributes_of", "rejec
 Aggregate = tuple[ArrayRecord | None, Any]
 """The return value of a strategy's ``aggregate_train``: arrays and metrics."""
 
+T = TypeVar("T")
+
 NO_RESULT = "the inner strategy gave no result"
 
 
@@ -66,8 +68,8 @@ class Combined:
     """The result of aggregation: the next model, or the reason why the round is skipped.
 
     ``quorum`` is false if the skipped round counts towards the limit of consecutive failures that aborts the run. ``counted``
-    is false if the round's report should list no update as kept. ``failed`` is set if the app's strategy has ``raised``, or
-    computed values that are not finite.
+    is false if the round's report should list no update as kept. ``failed`` is set if the app's strategy has ``raised`` an
+    exception, or computed values that are not finite.
     """
 
     model: NextModel | None = None
@@ -76,7 +78,7 @@ class Combined:
     quorum: bool = True
     counted: bool = True
     failed: bool = False
-    raised: bool = False
+    raised: Exception | None = None
 
 
 class Host:
@@ -237,7 +239,7 @@ class Host:
 
         An exception that `ends_run` is raised, unless the caller ``may_retry`` without the replies that may have caused it.
         """
-        before = [(layer, attributes_of(layer)) for layer in layers_of(self.strategy)]
+        restore = self._restorer()
         try:
             with np.errstate(over="ignore", invalid="ignore"):  # overflow is detected afterwards
                 combined = combine()
@@ -247,12 +249,37 @@ class Host:
             if not may_retry:
                 self._raise_or_log(error)
             why = f"the inner strategy raised {in_words(error)}"
-            combined = Combined(skipped=why, quorum=False, counted=False, failed=True, raised=True)
+            combined = Combined(skipped=why, quorum=False, counted=False, failed=True, raised=error)
         if combined.failed:
+            restore()
+        return combined
+
+    def _restorer(self) -> Callable[[], None]:
+        """Return a function that gives the strategy and its wrappers their present attributes again."""
+        before = [(layer, attributes_of(layer)) for layer in layers_of(self.strategy)]
+
+        def restore() -> None:
             for layer, attributes in before:
                 vars(layer).clear()
                 vars(layer).update(attributes)
-        return combined
+
+        return restore
+
+    def raise_if_own(self, error: Exception, replay: Callable[[T], object], replies: Sequence[T], largest: int = 0) -> None:
+        """Raise an exception of the strategy that `is_own_error`. What a replay changes is undone, as by `undoing`."""
+
+        def replay_and_undo(reply: T) -> None:
+            restore = self._restorer()
+            undo = self.undoing(largest, needed=True)
+            try:
+                with np.errstate(over="ignore", invalid="ignore"):
+                    replay(reply)
+            finally:
+                undo()
+                restore()
+
+        if is_own_error(error, replay_and_undo, replies, self.metric_bound.attackers):
+            raise error
 
     def _raise_or_log(self, error: Exception) -> None:
         """Raise the exception of the strategy's last attempt if it `ends_run`; otherwise log its traceback."""
@@ -288,8 +315,8 @@ class Host:
             function = with_further(self.core.train_metrics_aggr_fn, args, options)
             return self._metrics(handed.decoded, functools.partial(handed.as_sent, contents), key, function)
 
-        replies = list(handed.replies.values())
-        if self.wrapper is None:
+        replies = [reply for _, reply in handed.listed()]
+        if self.wrapper is None and handed.replayed is None:
             replies.extend(handed.errors())
         with self._hooks({"train_metrics_aggr_fn": sum_up}, replies), means.shortcut(handed.mean):
             result: Aggregate = self._run(self.method, server_round, replies)
@@ -344,7 +371,7 @@ class Host:
     def sum_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         """Call the strategy's ``aggregate_evaluate``; if it raises, retry without the replies that differ from the majority.
 
-        If that fails too, return the metrics' medians, unless the exception `ends_run`.
+        If that fails too, return the metrics' medians, unless the exception `ends_run` or `is_own_error`.
         """
         odd = odd_ones([reply.message.content for reply in accepted])
         usual = [reply for index, reply in enumerate(accepted) if index not in odd]
@@ -361,11 +388,15 @@ class Host:
             except Exception as error:  # noqa: BLE001 - the app's code, on what clients chose to send
                 if not may_retry:
                     self._raise_or_log(error)
+                    self.raise_if_own(error, functools.partial(self._replay_evaluation, server_round, len(accepted)), replies)
                 undo()
                 LOG.warning("aggregate_evaluate raised %s on %d of %d replies", in_words(error), len(replies), len(accepted))
         if accepted:
             LOG.warning("The medians stand in for aggregate_evaluate in this round")
         return medians([reply.metrics for reply in accepted], self.sampling().get("weighted_by_key", "num-examples"))
+
+    def _replay_evaluation(self, server_round: int, copies: int, reply: Evaluation) -> None:
+        self._evaluate(server_round, [reply] * copies)
 
     def _evaluate(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         def sum_up(contents: Sequence[RecordDict], weight_key: str, *args: Any, **options: Any) -> MetricRecord:

@@ -131,7 +131,7 @@ class OldHost(Host):
         """Call the strategy's ``aggregate_fit``."""
         sent = self._sent()
         results = []
-        for node, reply in handed.replies.items():
+        for node, reply in handed.listed():
             tensors: Any = _LazyTensors(reply.content.array_records[handed.key])
             size: Any = reply.content["metrics"][WEIGHT_KEY]
             result = FitRes(self._status, Parameters(tensors, "numpy.ndarray"), size, metrics_of(reply.content, sent.get(node)))
@@ -146,9 +146,8 @@ class OldHost(Host):
         with self._hooks(
             {_FIT_METRICS: sum_up} if getattr(self.core, _FIT_METRICS, None) or handed.decoded.differences else {}
         ):
-            parameters, self.old_call.metrics = self.strategy.aggregate_fit(
-                server_round, results, self._failures(handed.decoded)
-            )
+            failures = self._failures(handed.decoded) if handed.replayed is None else []
+            parameters, self.old_call.metrics = self.strategy.aggregate_fit(server_round, results, failures)
         return None if parameters is None else _named(parameters, handed.decoded), {}
 
     def optimise(self, optimiser: Any, defended: KeptUpdates) -> ArrayRecord:
@@ -184,6 +183,15 @@ class OldHost(Host):
             WireError(f"node {r.node_id} ({r.reason}): {r.detail}") for r in decoded.screened.rejected if r.node_id in sent
         ]
         return [] if self.private else [*self.old_call.failures, *faults]
+
+    def _replay_evaluation(self, server_round: int, copies: int, reply: Evaluation) -> None:
+        call = self.old_call
+        results = [pair for pair in call.results if node_of(pair[0]) == reply.node_id]
+        self.old_call = replace(call, results=results * (len(call.results) + len(call.failures)), failures=[])
+        try:
+            self._evaluate(server_round, [reply])
+        finally:
+            self.old_call = call
 
     def _evaluate(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         contents = {reply.node_id: reply.message.content for reply in accepted if "loss" in reply.metrics}

@@ -203,7 +203,10 @@ class OldStrategy(OldApiStrategy):
         """Let the wrapped strategy validate, filter and aggregate the results; return the new model, if any, and metrics."""
         (arrays, metrics), hosted_metrics = self._aggregate("train", server_round, results, failures)
         if server_round == old_servers_rounds():
-            self._packed.history.log_deviation()
+            history = self._packed.history
+            history.log_deviation()
+            with history.guarding():
+                history.check_trained(history.reports[-server_round:])
         return (None if arrays is None else parameters_in(arrays)), {**hosted_metrics, **scalars_of(metrics)}
 
     def configure_evaluate(

@@ -106,7 +106,7 @@ class AppStrategy:
     def combine(self, updates: AcceptedUpdates, trim: int) -> Combined:
         """Give the strategy the defence's mean if that is all it needs, and otherwise replies that are decoded when read.
 
-        If it raises, the round is skipped, unless the exception `ends_run`.
+        If it raises, the round is skipped, unless the exception `ends_run` or `is_own_error`.
         """
         if isinstance(updates, KeptUpdates) and self.host.stays_packed:
             return self.host.attempt(functools.partial(self.host.combine_packed, updates))

@@ -179,6 +179,23 @@ def test_the_apps_own_exception_does_not_count_on_a_reply_that_is_then_left_out(
     assert raised
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("place", PLACES, ids="-".join)
+def test_an_error_of_the_app_ends_the_run_with_its_model_whatever_a_node_does(place):
+    def fail_from_second_call(kind, calls, losses):
+        calls.append(losses)
+        if len(calls) > 1:
+            raise kind("the disk is full")
+
+    draw = random.Random(str(place))
+    for fault in FAULTS:
+        kind = draw.choice(COMPLAINTS)
+        with pytest.raises(kind, match="the disk is full") as caught:
+            run(place, functools.partial(fail_from_second_call, kind, []), fault, 2, trim=draw.choice([0, 1]))
+        (weights,) = caught.value.result.arrays.to_numpy_ndarrays()
+        assert weights == pytest.approx(1 if place[1] == "train" else 2)
+
+
 @pytest.mark.parametrize("phase", ["train", "evaluate"])
 def test_the_log_shows_where_the_app_raised(phase, caplog):
     run(("new", phase, "method"), functools.partial(complain, RuntimeError), "slight", 1)
