@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Collection, Iterator
 from typing import TypeVar
 
-__all__ = ["callers", "local_of", "old_servers_rounds"]
+__all__ = ["callers", "inner_mods", "local_of", "old_servers_rounds"]
 
 T = TypeVar("T")
 
@@ -34,6 +34,15 @@ def callers(package: str, functions: Collection[str]) -> Iterator[tuple[str, obj
         if frame.f_code.co_name in functions and f"{module}.".startswith(f"{package}."):
             yield frame.f_code.co_name, frame.f_locals.get("self")
         frame = frame.f_back
+
+
+def inner_mods() -> Iterator[object]:
+    """Yield the mods that a ClientApp lists after the one that is running. Flower chains them as closures."""
+    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    link = next((frame.f_locals for frame in frames if frame.f_code.co_name == "new_ffn"), {})
+    while getattr(link.get("_ffn"), "__name__", None) == "new_ffn":
+        link = dict(inspect.getclosurevars(link["_ffn"]).nonlocals)
+        yield link.get("_mod")
 
 
 def old_servers_rounds() -> object:

@@ -16,7 +16,6 @@ from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, OldApiStrategy
 from flwr_robustcomp.protocol.old_api_records import numbers_of
-from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.settings import TABLE, Settings
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed
 from flwr_robustcomp.strategies.flower.builtin import (
@@ -32,7 +31,8 @@ from flwr_robustcomp.strategies.flower.builtin import (
     layers_of,
     sampling_of,
 )
-from flwr_robustcomp.strategies.flower.private import is_clipped, is_private
+from flwr_robustcomp.strategies.flower.private import check_wrapped, is_private
+from flwr_robustcomp.strategies.flower.private_settings import PRIVATE_DEFAULTS
 from flwr_robustcomp.strategies.protected import Protected
 from flwr_robustcomp.strategies.registry import OURS, find_strategy
 from flwr_robustcomp.strategies.replies.metrics import median_metrics
@@ -51,24 +51,6 @@ _MEANS = ("FedAvg", "FedProx", "FedAvgM", "FedAdam", "FedYogi", "FedAdagrad")
 
 _METRICS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn")
 _OLD_OPTIONS = ("initial_parameters", "evaluate_fn", "on_fit_config_fn", "on_evaluate_config_fn")
-
-_PRIVATE = {"filters": "norm", "length_screen": 0}
-"""Defence defaults under differential privacy: filter by norm only, since other filters could amplify one client's effect."""
-
-_PRIVATE_ALWAYS = ("trim", "seed", "radius", "norm", "norm_order", "roster", "step_size")
-_PRIVATE_WITH = {
-    "filters": ("norm", ""),
-    "length_screen": (0,),
-    "rule": ("mean",),
-    "weighting": ("equal",),
-    "strict": (False,),
-    "memory": (0, None),
-    "sketch": (None,),
-}
-"""The values of each strategy setting that preserve the differential privacy guarantee.
-
-The settings in `_PRIVATE_ALWAYS` may have any value; the roster and the step size are checked separately.
-"""
 
 
 @overload
@@ -174,7 +156,7 @@ def _wrap_in_defence(strategy: Any, settings: Settings, options: Mapping[str, An
         core = strategy = _with_options(core, {key: options[key] for key in overrides})
     if isinstance(core, FedAvg):
         check_parameters(core)
-    if is_private(strategy) and "root" in options and "filters" not in settings.strategy.params:
+    if is_private(strategy) and "root" in options:  # or the defence would say that no filter uses it
         raise ConfigurationError(f"root must be left out with {name}, whose privacy guarantee it would void, got a function")
     replaced = _settings_override(strategy, settings, options)
     sampling = {"min_train_nodes": 1, "min_available_nodes": 1} | sampling_of(core)
@@ -185,10 +167,6 @@ def _wrap_in_defence(strategy: Any, settings: Settings, options: Mapping[str, An
     if not isinstance(defence, CompressedStrategy):
         allowed = f"one of this package's with {name}, whose own code runs"
         raise ConfigurationError(f"{TABLE}.strategy must be {allowed}, got {settings.strategy.name!r}")
-    if is_private(strategy):
-        voiding = _voiding_privacy(strategy, settings, options, defence)
-        if voiding:
-            LOG.warning("These settings void the privacy guarantee of %s: %s", name, ", ".join(voiding))
     protected: Any
     if old_api:
         from flwr_robustcomp.strategies.old_api.protected_fit import ProtectedFit  # noqa: PLC0415 - for the old API only
@@ -196,6 +174,7 @@ def _wrap_in_defence(strategy: Any, settings: Settings, options: Mapping[str, An
         protected = ProtectedFit(strategy, defence, differences=settings.reply == "update")
     else:
         protected = Protected(strategy, defence, differences=settings.reply == "update")
+    check_wrapped(defence)
     protected._host.replaced = replaced
     vars(protected)["_params"] = settings.strategy.params
     return protected  # type: ignore[no-any-return]
@@ -237,34 +216,6 @@ def _settings_override(stock: Any, settings: Settings, options: Mapping[str, Any
     return True
 
 
-def _voiding_privacy(strategy: Any, settings: Settings, options: Mapping[str, Any], defence: CompressedStrategy) -> list[str]:
-    """Return the names of the settings that let one client move the mean beyond the sensitivity that the DP noise assumes."""
-    voiding = []
-    for name, value in settings.strategy.params.items():
-        if name == "stages" and all(isinstance(change, bool) for change in value.values()):
-            continue  # these add no stage
-        if name not in _PRIVATE_ALWAYS and value not in _PRIVATE_WITH.get(name, ()):
-            voiding.append(f"{TABLE}.strategy.{name}")
-    if settings.strategy.name not in ("robust-compressed", "norm-threshold"):
-        voiding.append(f"{TABLE}.strategy.name")
-    roster = defence.history.roster or Roster()
-    if any(site.trusted or site.examples for site in roster.sites.values()):
-        voiding.append(f"{TABLE}.strategy.roster")
-    if options.get("weighting", "equal") != "equal":
-        voiding.append(f"{TABLE}.strategy.weighting")
-    voiding += [name for name in ("root", "stages", "step") if options.get(name) not in (None, {})]
-
-    if settings.step is not None and settings.step.name != "plain":
-        voiding.append(f"{TABLE}.step")
-    table = "strategy" if settings.step is None else "step"
-    step_size = getattr(settings, table).params.get("step_size", 1)
-    if step_size > 1 and not is_clipped(strategy):
-        voiding.append(f"{TABLE}.{table}.step_size")
-    if defence.policy.rejected_spend_trim:
-        voiding.append(f"{TABLE}.policy.rejected_spend_trim")
-    return voiding
-
-
 def _with_options(stock: Any, options: Mapping[str, Any]) -> Any:
     """Copy a Flower strategy and set ``options`` as its attributes; an old-API strategy gets them under their old names."""
     other = copied(stock)
@@ -287,7 +238,7 @@ def _with_fitting_defaults(settings: Settings, strategy: Any, core: Any, options
         return settings
     defaults: dict[str, Any] = {}
     if is_private(strategy):
-        defaults = dict(_PRIVATE)
+        defaults = dict(PRIVATE_DEFAULTS)
     elif has_rule(core) and _is_linear(settings, {}) and "root" not in options:
         # These rules count on every honest reply, so none is dropped before them. Clipping coordinates would bias Krum.
         defaults = {"filters": "array-clipping", "length_screen": 0}

@@ -67,15 +67,16 @@ class Decompressed(StandsFor, PackedStrategy):
     Raises
     ------
     ConfigurationError
-        At construction, for a strategy that cannot work on dense replies or a parameter out of range. In the first round, for a
-        model that Flower's clipping cannot read, or if a differential privacy wrapper encloses this object.
+        At construction, for a strategy that cannot work on dense replies or a parameter out of range. Also, at the latest in
+        the first round, for what would void the guarantee of a differential privacy wrapper (docs/reference/privacy.md).
 
     Notes
     -----
     An array is decoded when it is read, so memory use depends on the inner strategy. That strategy weights clients as usual, by
-    their reported example counts. Metrics are aggregated by `medians`, unless it has a custom metrics function or overrides
-    ``aggregate_evaluate``. Additional records in a reply reach it unchanged. If the inner strategy raises, the replies whose
-    records differ from the majority's are rejected, and it is called again (`DenseAggregation`).
+    their reported example counts, which are made equal under a privacy wrapper. Metrics are aggregated by `medians`, unless it
+    has a custom metrics function or overrides ``aggregate_evaluate``. Additional records in a reply reach it unchanged. If the
+    inner strategy raises, the replies whose records differ from the majority's are rejected, and it is called again
+    (`DenseAggregation`).
 
     Unknown attributes are delegated to the inner strategy. If it overrides `start`, that runs with this class's round methods.
 
@@ -122,6 +123,7 @@ class Decompressed(StandsFor, PackedStrategy):
         self.step_size, host.differences, transport.receiver.weight_required = step_size, reply == "update", True
         self._serve(transport)
         self._server.take_host(host)
+        check_wrapped(self)
         self.strategy = host.strategy
         self._host = host  # last: from now on, other attributes are the strategy's
 

@@ -24,7 +24,10 @@ from flwr_robustcomp.strategies.core.filtering import Weighting, verdicts
 from flwr_robustcomp.strategies.core.guarantee import guarantee_line
 from flwr_robustcomp.strategies.core.order import in_content_order
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.strategies.flower.private import enclosing_wrapper
+from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.replies.common import Update
+from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.theory import Adversary, Theorem
@@ -110,6 +113,33 @@ class NormThreshold(CompressedStrategy):
 
     def _aggregation_plan(self) -> AggregationPlan:
         return replace(super()._aggregation_plan(), believes_sizes=self.weighting == "examples")
+
+    def _private_quorum(self) -> int:
+        """Return the fewest replies that the noise of a privacy wrapper around this strategy fits; 0 without a wrapper.
+
+        A kept update has the weight 1 / (m - trim). With m <= 2 trim, malformed replies would lower the trim.
+        """
+        wrapper = enclosing_wrapper()
+        if wrapper is None:
+            return 0
+        trim = int(self.trim)
+        return max(int(wrapper.num_sampled_clients) + trim, 2 * trim + 1)
+
+    def _round_plan(self, server_round: int) -> RoundPlan:
+        return replace(super()._round_plan(server_round), quorum=self._private_quorum())
+
+    def _need(self) -> Need:
+        need = super()._need()
+        quorum = self._private_quorum()
+        if not quorum:
+            return need
+
+        def check(nodes: int) -> None:
+            need.check(nodes)
+            replies = self.arrivals.enough(nodes)
+            require(replies >= quorum, "replies", replies, f"at least {quorum} for the privacy guarantee")
+
+        return Need(f"The privacy wrapper's num_sampled_clients with trim = {self.trim}", check)
 
     def check_nodes(self, nodes: int) -> None:
         """Raise `ConfigurationError` unless ``nodes`` exceeds twice the number of updates to drop."""

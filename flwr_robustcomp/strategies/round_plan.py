@@ -30,6 +30,7 @@ class RoundPlan:
     removable_stages: Collection[str] = ()  # those that the value false removes, without a conflict with other settings
 
     # Differential privacy
+    quorum: int = 0  # the fewest replies that the noise of a wrapper around the strategy fits
     adds_noise: bool = False  # whether the app's strategy is wrapped for it
     nodes_clip: bool = False  # whether the messages ask for clipping, which a wrapper around the plugin can also do
 
@@ -38,6 +39,11 @@ class RoundPlan:
     training: int = 0  # how many trainings came before this one on the same nodes
     resumed: bool = False  # whether this run took over an earlier run's training
     branch: str = ""  # see `wire.offer.BRANCH`
+
+    @property
+    def has_wrapper(self) -> bool:
+        """Whether one of Flower's privacy wrappers stands inside or around the strategy."""
+        return self.adds_noise or self.quorum > 0
 
     @property
     def private(self) -> bool:

@@ -9,19 +9,21 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from flwr_robustcomp import wire
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.clients.node import CLIPPING_NORM
+from flwr_robustcomp.clients.node import CLIPPING_NORM, array_records
 from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.flower.callers import callers
-from flwr_robustcomp.flower.clipping import skipped_arrays
+from flwr_robustcomp.flower.callers import callers, inner_mods
+from flwr_robustcomp.flower.clipping import check_arrays
 from flwr_robustcomp.packing.spans import Span, compress_spans
 
 if TYPE_CHECKING:
+    from flwr.app import RecordDict
     from torch import Tensor
 
-__all__ = ["check_mod_order", "within_clip"]
+__all__ = ["check_local_noise", "check_mod_order", "within_clip"]
 
 _SLACK = 1e-6
 """The relative tolerance on the clipping norm, for rounding in float32."""
@@ -41,6 +43,15 @@ def check_mod_order() -> None:
                 f"mods must list {kind} after the compression, which packs what it has clipped: "
                 f"ClientApp(mods=[CompressionMod(...), {kind}]), got it before"
             )
+
+
+def check_local_noise(request: RecordDict) -> None:
+    """Raise `ConfigurationError` if Flower's `LocalDpMod` follows the running mod, and would leave an array unprotected."""
+    if not any(cls.__name__ == "LocalDpMod" for mod in inner_mods() for cls in type(mod).__mro__):
+        return
+    for record in array_records(request).values():
+        model = wire.npy.shared_model(record)
+        check_arrays(model.stored, model.app_dtypes, "LocalDpMod", flower_clips=True)
 
 
 def within_clip(
@@ -64,7 +75,7 @@ def within_clip(
     x : Tensor, shape (d,), working precision
         The update.
     aside : mapping of str to Tensor
-        The client's new values of the arrays that travel uncompressed. Those that Flower's clipping skips do not count.
+        The client's new values of the arrays that travel uncompressed.
     residual : Tensor, shape (d,), or None
         The error feedback residual e.
     spans, rng
@@ -87,8 +98,6 @@ def within_clip(
     and an unbiased quantiser increases the norm. So the norm of Q(p) is measured by a trial compression with a copy of the
     generator, and the bound holds for the actual payload.
     """
-    skipped = skipped_arrays(model)
-    aside = {name: tensor for name, tensor in aside.items() if name not in skipped}
     moved = math.hypot(*(_distance(tensor, model[name]) for name, tensor in aside.items()))
     if moved > bound:
         raise ConfigurationError(

@@ -1,12 +1,16 @@
-"""Compatibility checks for Flower's differential privacy wrappers."""
+"""Flower's differential privacy wrappers: where they may stand, and what they may hold.
+
+A wrapper's noise fits a plain mean of ``num_sampled_clients`` updates of norm C at most. docs/reference/privacy.md lists the
+combinations in which one node has no more influence than that, and `check_wrapped` refuses all others.
+"""
 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import torch
 from flwr.serverapp.strategy import (
     DifferentialPrivacyClientSideAdaptiveClipping,
@@ -18,64 +22,75 @@ from flwr.serverapp.strategy import (
 )
 from torch import Tensor
 
-from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp import wire
+from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.flower import OldApiStrategy
 from flwr_robustcomp.flower.callers import callers
-from flwr_robustcomp.flower.clipping import refused_arrays, skipped_arrays
+from flwr_robustcomp.flower.clipping import check_arrays
 from flwr_robustcomp.flower.old_strategies import OLD_PRIVATE
-from flwr_robustcomp.flower.versions import flower_version
-from flwr_robustcomp.packing.conversion import COMPLEX, INTEGERS
-from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, layers_of
+from flwr_robustcomp.packing.buffers import statistics_of
+from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, flower_class, is_overridden, layers_of
+from flwr_robustcomp.strategies.flower.private_settings import check_settings, package_class
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import Screened
-from flwr_robustcomp.strategies.report import Reason, Rejection
+from flwr_robustcomp.strategies.report import Reason, Rejection, listed
+
+if TYPE_CHECKING:
+    from flwr.app import ArrayRecord
+
+    from flwr_robustcomp.packing import Packing
 
 __all__ = [
     "NORM_BIT",
     "PRIVATE",
     "accountant_of",
-    "check_dtypes",
-    "check_integers",
+    "check_buffers",
     "check_model",
     "check_wrapped",
-    "is_called_by_privacy",
+    "enclosing_wrapper",
     "is_clipped",
     "is_private",
     "leave_out",
     "never_zero",
+    "wrapper_in",
 ]
 
-_CLIPS = (DifferentialPrivacyServerSideFixedClipping, DifferentialPrivacyServerSideAdaptiveClipping)
-PRIVATE = (*_CLIPS, DifferentialPrivacyClientSideFixedClipping, DifferentialPrivacyClientSideAdaptiveClipping)
+PRIVATE = (
+    DifferentialPrivacyServerSideFixedClipping,
+    DifferentialPrivacyServerSideAdaptiveClipping,
+    DifferentialPrivacyClientSideFixedClipping,
+    DifferentialPrivacyClientSideAdaptiveClipping,
+)
 """Flower's differential privacy wrappers, with server-side or client-side clipping. All add noise to the model."""
 
-_READ_REPLIES = (*_CLIPS, DifferentialPrivacyClientSideAdaptiveClipping)
+_WRAPPERS = (*PRIVATE, *OLD_PRIVATE)
+
+_MEANS = ("Strategy", "FedAvg", "FedProx", "FaultTolerantFedAvg")
+"""Flower's classes, in both APIs, that return the replies' mean or leave the aggregation to the app (see `calibrated`)."""
 
 NORM_BIT = "norm_bit"
 """Name of the metric in which Flower's `adaptiveclipping_mod` reports whether it clipped."""
 
 
-def check_wrapped(strategy: Strategy) -> None:
-    """Raise `ConfigurationError` if ``strategy`` is called by a Flower privacy wrapper that cannot read compressed replies."""
-    for _, owner in callers("flwr", {"configure_train"}):
-        if isinstance(owner, _READ_REPLIES):
-            wrapper, name = type(owner).__name__, type(strategy).__name__
-            inside = "strategy" if name == "Decompressed" else "FedAvg()"
-            raise ConfigurationError(
-                f"{wrapper} must stand inside, where replies are decompressed: Decompressed({wrapper}({inside}, ...), "
-                f"compressor=...), or with a defence configured_strategy({wrapper}(...), run_config), "
-                f"got it around {name}, whose replies are packed"
-            )
+def wrapper_in(strategy: Any) -> Any:
+    """Return the privacy wrapper that a strategy of either API is or wraps; None if there is none."""
+    return next((layer for layer in layers_of(strategy) if isinstance(layer, _WRAPPERS)), None)
+
+
+def enclosing_wrapper() -> Any:
+    """Return the privacy wrapper around the strategy that is configuring a round; None if there is none."""
+    owners = (owner for _, owner in callers("flwr", {"configure_train", "configure_fit"}))
+    return next((owner for owner in owners if isinstance(owner, _WRAPPERS)), None)
 
 
 def is_private(strategy: Any) -> bool:
     """Whether a strategy of either API is, or wraps, a differential privacy wrapper."""
-    return any(isinstance(layer, (*PRIVATE, *OLD_PRIVATE)) for layer in layers_of(strategy))
+    return wrapper_in(strategy) is not None
 
 
 def accountant_of(strategy: Strategy) -> Any:
     """Return the privacy accountant of a strategy's wrapper for differential privacy; None if there is none."""
-    wrappers = [layer for layer in layers_of(strategy) if isinstance(layer, PRIVATE)]
-    return getattr(wrappers[0], "accountant", None) if wrappers else None
+    return getattr(wrapper_in(strategy), "accountant", None)
 
 
 def is_clipped(strategy: Any) -> bool:
@@ -83,48 +98,89 @@ def is_clipped(strategy: Any) -> bool:
     return any("ServerSide" in name for layer in layers_of(strategy) for name in flower_ancestors(layer))
 
 
-def check_dtypes(app_dtypes: Mapping[str, str]) -> None:
-    """Raise `ConfigurationError` if a model under Flower's differential privacy has arrays that were converted to floats."""
-    for name, dtype in app_dtypes.items():
-        if dtype in COMPLEX:
-            raise ConfigurationError(
-                f"array {name!r} must be real for Flower's differential privacy, which adds no noise to imaginary parts, "
-                f"got {dtype}: send it as torch.view_as_real(array), or use LocalPrivacy"
-            )
-        if dtype in INTEGERS:
-            raise ConfigurationError(
-                f"the model must hold floats for Flower's differential privacy, got only integers: send {name!r} as float64"
-            )
-
-
-def check_integers(model: Mapping[str, Tensor]) -> None:
-    """Raise `ConfigurationError` if this Flower's differential privacy would raise for the model's integer arrays."""
-    refused = refused_arrays(model)
-    if refused:
-        raise ConfigurationError(
-            f"the model must hold only floats for the differential privacy of Flower {flower_version()}, got the integers "
-            f"{', '.join(refused[:8])}: leave them out of the arrays that the server and the nodes send"
-        )
-
-
-def is_called_by_privacy() -> bool:
-    """Whether one of Flower's privacy wrappers stands around the strategy that is configuring a round."""
-    return any(isinstance(owner, PRIVATE) for _, owner in callers("flwr", {"configure_train"}))
-
-
-def check_model(strategy: Strategy, model: Mapping[str, Tensor]) -> None:
-    """Raise `ConfigurationError` if a strategy clips on the server and the model has arrays that Flower cannot clip.
-
-    Flower scales each array in its original dtype, and silently skips scalars. Integer arrays pass if it leaves them alone.
-    """
-    skipped = skipped_arrays(model) if is_private(strategy) else ()
-    if not is_clipped(strategy):
+def check_wrapped(strategy: Any) -> None:
+    """Raise `ConfigurationError` unless this package's ``strategy`` keeps the guarantee of any wrapper in or around it."""
+    outer = enclosing_wrapper()
+    if outer is not None:
+        _check_around(outer, strategy)
+        check_settings(strategy, type(outer).__name__, server_clips=False)
+    host = strategy._server.host
+    if host is None:
         return
-    bad = [n for n, t in model.items() if n not in skipped and (t.dtype not in (torch.float32, torch.float64) or t.ndim == 0)]
-    if bad:
+    _check_visible(host.strategy)
+    inner = wrapper_in(host.strategy)
+    if inner is not None:
+        _check_held(inner)
+        check_settings(strategy, type(inner).__name__, server_clips=is_clipped(inner))
+
+
+def _check_around(wrapper: Any, strategy: Any) -> None:
+    """Allow only client-side fixed clipping directly around `NormThreshold`, whose result then has no noise yet."""
+    name = type(wrapper).__name__
+    is_threshold = wrapper.strategy is strategy and package_class(strategy).__name__ == "NormThreshold"
+    if not (isinstance(wrapper, DifferentialPrivacyClientSideFixedClipping) and is_threshold):
         raise ConfigurationError(
-            f"model must hold float32 or float64 arrays of one dimension or more, for {type(layers_of(strategy)[0]).__name__} "
-            f"clips no others, got {', '.join(f'{n} ({model[n].dtype}, {model[n].ndim} dimensions)' for n in bad[:8])}"
+            f"{name} must stand inside to keep its privacy guarantee, as in configured_strategy({name}(FedAvg(), ...), "
+            f"run_config), got it around {type(wrapper.strategy).__name__}"
+        )
+    if is_overridden(strategy, "aggregate", "aggregate_train"):
+        raise ConfigurationError(
+            f"{type(strategy).__name__} must aggregate as NormThreshold does to keep the privacy guarantee of {name}: "
+            f"move its code into a wrapper around {name}"
+        )
+    reason = f"to keep the privacy guarantee of {name}"
+    # A share would let one more node change the number that is trimmed.
+    require(isinstance(strategy.trim, int) or not strategy.trim, "trim", strategy.trim, f"a count {reason}")
+    downlink = strategy.outgoing.downlink
+    hides_step = downlink is None or downlink.negotiates or downlink.replica is None
+    require(hides_step, "downlink", "replica", f'"auto", "quantised" or "dense" {reason}')
+
+
+def _check_visible(strategy: Any) -> None:
+    """Refuse a privacy wrapper that the app's strategy keeps where `layers_of` does not look."""
+    for layer in layers_of(strategy):
+        for attribute, value in vars(layer).items():
+            if attribute != "strategy" and isinstance(value, Strategy | OldApiStrategy) and is_private(value):
+                raise ConfigurationError(
+                    f"{type(layer).__name__} must keep {type(value).__name__} in the attribute 'strategy', "
+                    f"so that the defence keeps its privacy guarantee, got {attribute!r}"
+                )
+
+
+def _check_held(wrapper: Any) -> None:
+    """Refuse a wrapper whose noise does not fit what Flower's strategies inside it compute."""
+    name = type(wrapper).__name__
+    if not flower_class(wrapper).__name__.startswith("DifferentialPrivacy"):
+        raise ConfigurationError(
+            f"{name} keeps no privacy guarantee, because compression can lengthen the updates that its nodes have clipped: "
+            "use DifferentialPrivacyServerSideFixedClipping"
+        )
+    for layer in layers_of(wrapper.strategy):
+        if flower_class(layer).__name__ not in _MEANS:
+            raise ConfigurationError(
+                f"{name} must hold a plain mean to keep its privacy guarantee, as in {name}(FedAvg(), ...), "
+                f"got {type(layer).__name__}"
+            )
+
+
+def check_model(wrapper: Any, arrays: ArrayRecord) -> None:
+    """Raise `ConfigurationError` if a privacy wrapper would leave an array of the model unprotected."""
+    model = wire.npy.shared_model(arrays)
+    check_arrays(model.stored, model.app_dtypes, type(wrapper).__name__, flower_clips=is_clipped(wrapper))
+
+
+def check_buffers(wrapper: Any, arrays: ArrayRecord, packing: Packing) -> None:
+    """Raise `ConfigurationError` if nodes may send arrays uncompressed, whose median the enclosing ``wrapper`` cannot cover."""
+    model = wire.npy.shared_model(arrays)
+    buffers = {slot.name for slot in packing.layout(model.tensors).uncompressed if slot.shape.numel()}
+    if packing.uncompressed:  # then the nodes also look for such arrays themselves
+        buffers.update(statistics_of(model.views))
+        buffers.update(name for name, array in model.views.items() if array.ndim <= 1 and not np.isfinite(array).all())
+    if buffers:
+        name = type(wrapper).__name__
+        raise ConfigurationError(
+            f"the model must have no uncompressed buffers to keep the privacy guarantee of {name} around NormThreshold, got "
+            f"{listed(sorted(buffers))}: leave them out, or use configured_strategy({name}(FedAvg(), ...), run_config)"
         )
 
 
@@ -138,18 +194,14 @@ def never_zero(w: Tensor, step: Tensor) -> Tensor:
     return moved
 
 
-def leave_out(screened: Screened, strategy: Strategy, weight_key: str | None) -> None:
+def leave_out(screened: Screened, strategy: Strategy) -> None:
     """Reject, in place, accepted replies whose metrics would make a Flower strategy raise or compute NaN.
 
-    This checks the loss that q-FedAvg needs, and the "was clipped" flag of client-side adaptive clipping. If the strategy has a
-    privacy accountant, a reply's weight (the metric ``weight_key``, unless None) must also equal the majority's.
+    This checks the loss that q-FedAvg needs, and the "was clipped" flag of client-side adaptive clipping.
     """
-    layers, accepted = layers_of(strategy), list(screened.accepted)
-    weight = _usual_weight(accepted) if weight_key and any(getattr(layer, "accountant", None) for layer in layers) else None
-    for update in accepted:
+    layers = layers_of(strategy)
+    for update in list(screened.accepted):
         why = _fault(update, layers)
-        if why is None and weight is not None and update.weight != weight:
-            why = f"metric {weight_key!r} must be {weight:g}, as of most clients: the accountant weights them equally"
         if why is not None:
             screened.accepted.remove(update)
             screened.rejected.append(Rejection(update.node_id, Reason.METRICS, why))
@@ -164,10 +216,3 @@ def _fault(update: Update, layers: Sequence[Strategy]) -> str | None:
         elif isinstance(layer, DifferentialPrivacyClientSideAdaptiveClipping) and update.metrics.get(NORM_BIT) not in (0, 1):
             return f"metric {NORM_BIT!r} must be 0 or 1: list adaptiveclipping_mod after the compression"
     return None
-
-
-def _usual_weight(accepted: Sequence[Update]) -> float | None:
-    """Return the weight that more than half of the clients have, None if there is none."""
-    counts = Counter(update.weight for update in accepted)
-    value, count = max(counts.items(), key=lambda item: item[1], default=(0.0, 0))
-    return value if 2 * count > len(accepted) else None

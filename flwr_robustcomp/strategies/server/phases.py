@@ -11,7 +11,6 @@ from flwr.app import ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower.clipping import skipped_arrays
 from flwr_robustcomp.strategies.bits.controller import Observed
 from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
@@ -109,6 +108,9 @@ def admit(received: Reception, transport: Transport) -> Round:
     shortfall = transport.policy.shortfall(len(screened.accepted), screened.voters)
     if shortfall is not None:
         raise Skip(received.report, shortfall, quorum=False)
+    if len(screened.accepted) < received.plan.quorum:
+        why = f"the noise for privacy needs {received.plan.quorum} replies, and {len(screened.accepted)} were accepted"
+        raise Skip(received.report, why, quorum=False)
     if received.bits.overshoots:  # before the defence and the app's strategy, which would remember the round
         raise Skip(received.report, "the step overshoots at so few bits")
 
@@ -138,7 +140,7 @@ def admit(received: Reception, transport: Transport) -> Round:
         absent=absent,
         known_norms=known_norms,
         asked=len(asked) - len(screened.abstentions),
-        private=received.plan.adds_noise,
+        private=received.plan.has_wrapper,
         full_norms=screened.full_norms,
         stand_ins=frozenset(screened.staleness),
         needs_terms=received.traits.reads_updates,
@@ -155,9 +157,8 @@ def _norms(received: Reception, order: float) -> dict[int, float]:
         node = update.node_id
         norms[node] = screened.norms.get(node) or request.of(node).norm(update, order)
     if received.plan.adds_noise:
-        skipped = skipped_arrays(request.model)
         for update in screened.accepted:
-            buffers = {name: array for name, array in (update.buffers | update.exact).items() if name not in skipped}
+            buffers = update.buffers | update.exact
             norms[update.node_id] = math.hypot(norms[update.node_id], _distance(buffers, request.model))
     return norms
 
@@ -221,6 +222,8 @@ def select(received: Reception, defended: Defended, defence: AggregationPlan) ->
     trim = round_.to_trim(defence.trim) if repairs_ranges else None
     if outcome is None:
         sizes: dict[int, Any] = {update.node_id: update.metrics[request.weight_key] for update in round_.updates}
+        if received.plan.adds_noise:  # which fits equal weights
+            sizes = sizes_of(round_.updates, {})
         return AcceptedUpdates(received.screened, request, Finish(round_, start, trim), sizes, defence.step_size)
 
     kept = {node: weight for node, weight in zip(round_.nodes, outcome.weights, strict=True) if weight > 0}

@@ -17,8 +17,9 @@ from flwr_robustcomp.strategies.bits.savings import Savings
 from flwr_robustcomp.strategies.bits.subspaces import who_folds
 from flwr_robustcomp.strategies.core.moves import measure_moves
 from flwr_robustcomp.strategies.core.round import NextModel
-from flwr_robustcomp.strategies.flower.private import check_dtypes, check_integers, is_called_by_privacy
-from flwr_robustcomp.strategies.hosting import Host
+from flwr_robustcomp.strategies.flower.private import check_buffers, check_model, enclosing_wrapper, wrapper_in
+from flwr_robustcomp.strategies.flower.private_mean import calibrated
+from flwr_robustcomp.strategies.hosting import Combined, Host
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from flwr_robustcomp.strategies.nodes.sampling import Sampler
@@ -86,10 +87,11 @@ class Server:
     def configure_train(self, plan: RoundPlan, arrays: ArrayRecord, grid: Grid, sampler: Sampler) -> list[Message]:
         """Begin a round with the strategy's part of its ``plan``, and return the messages, with the model compressed."""
         self.bits.begin_round(plan, self.transport.receiver.packing)
-        self.transport.check_begun(grid, sampler.strategy, private=self.private)
+        self._check_private_model(arrays)
+        self.transport.check_begun(grid, sampler.strategy)
         messages = self.transport.sample(plan.number, grid, sampler)
         self.plan = self._completed(plan, arrays, grid, messages)
-        self._check_privacy(arrays)
+        self.transport.check_private(self.plan.private)
         return self.transport.ask_to_train(self.plan, self.bits, arrays, messages, grid, sampler.options.configrecord_key)
 
     def _completed(self, plan: RoundPlan, arrays: ArrayRecord, grid: Grid, messages: Sequence[Message]) -> RoundPlan:
@@ -107,13 +109,14 @@ class Server:
             branch=training.branch,
         )
 
-    def _check_privacy(self, arrays: ArrayRecord) -> None:
-        """Refuse the arrivals and the models that Flower's differential privacy cannot serve."""
-        self.transport.check_private(self.plan.private)
-        if not self.transport.history.reports and (self.plan.adds_noise or is_called_by_privacy()):
-            check_integers(wire.shared_tensors(arrays))
-        if self.plan.private:
-            check_dtypes(wire.npy.shared_model(arrays).app_dtypes)
+    def _check_private_model(self, arrays: ArrayRecord) -> None:
+        """Refuse a model that a privacy wrapper, inside or around this package's strategy, would not protect whole."""
+        if self.host is not None and self.private:
+            check_model(wrapper_in(self.host.strategy), arrays)
+        outer = enclosing_wrapper()
+        if outer is not None:
+            check_model(outer, arrays)
+            check_buffers(outer, arrays, self.transport.packing)
 
     def replace_messages(self, server_round: int, arrays: ArrayRecord, grid: Grid, messages: list[Message]) -> list[Message]:
         """Take the messages that a subclass has made of those of `configure_train`, and compress their model."""
@@ -136,7 +139,7 @@ class Server:
             self._observe_defence(received, defended)
             updates = select(received, defended, defence)
             aggregate_norm = self._aggregate_norm(received, updates)  # before the next model takes the aggregate's place
-            combined = self.combiner.combine(updates, received.trim)
+            combined = self._combine(updates, received.trim)
             self._observe_step(received, defended, combined.model, defence.learning_rate * updates.step_size)
             self._observe_stretch(updates, combined.model, aggregate_norm)
             result = finish(received, defended, combined)
@@ -168,6 +171,12 @@ class Server:
         if arrays_replaced:  # an earlier update cannot be rebased, as the model that its node received is gone
             transport.suspend_stand_ins("the nodes replace some of the model's arrays")
         return Reception(self.plan, traits, request, screened, trim, observed, transport.report_traffic(server_round))
+
+    def _combine(self, updates: AcceptedUpdates, trim: int) -> Combined:
+        if self.host is None or not self.private:
+            return self.combiner.combine(updates, trim)
+        with calibrated(wrapper_in(self.host.strategy), has_own_code=self.host.has_own_code):
+            return self.combiner.combine(updates, trim)
 
     def _observe_defence(self, received: Reception, defended: Defended) -> None:
         """Tell the history how far each node moves the model, so that it can trace a collapse."""

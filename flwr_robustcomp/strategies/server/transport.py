@@ -103,12 +103,11 @@ class Transport:
         self._collector = Collector(self, link, whole=whole, reader=reader)
         return self._collector.open(link, timeout)
 
-    def check_begun(self, grid: Grid, strategy: str, *, private: bool) -> None:
+    def check_begun(self, grid: Grid, strategy: str) -> None:
         """Warn or raise if reply deadlines cannot apply, because the run does not use the Grid from `begin`.
 
-        Also raise for asynchronous rounds under differential privacy (``private``). ``strategy`` is a name for the message.
+        ``strategy`` is a name for the message.
         """
-        self.check_private(private)
         bypassed = self._collector is None or self._collector.bypassed
         self._refuse_asynchronous(bypassed, "unless the rounds run on strategy.begin(grid)")
         if self._collector is not None or self.history.reports or not isinstance(grid, Grid):

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import torch
+from flwr.app import ConfigRecord
 from flwr.clientapp.mod import LocalDpMod, adaptiveclipping_mod, fixedclipping_mod
 from flwr.serverapp.strategy import (
     DifferentialPrivacyClientSideAdaptiveClipping,
@@ -71,7 +72,7 @@ def test_an_estimate_of_each_node_is_no_hindrance_to_flowers_clipping() -> None:
     strategy = ByzEF21(compressor=Drive(), **SAMPLING)
     client = app(lambda w: {n: t + 1 for n, t in w.items()}, [CompressionMod(Drive()), fixedclipping_mod])
     with InProcessGrid(client, 5) as grid:
-        FIXED(strategy, 0.0, CLIP, 5).start(grid, to_arrays(MODEL), num_rounds=2)
+        strategy.start(grid, to_arrays(MODEL), num_rounds=2, train_config=ConfigRecord({"clipping_norm": CLIP}))
     assert [report.skipped for report in strategy.reports] == [None, None]
 
 

@@ -299,12 +299,7 @@ def test_strict_must_be_a_boolean(value):
         RobustCompressed(compressor=Identity(), strict=value)
 
 
-@pytest.mark.parametrize(
-    ("key", "value", "voids"),
-    [("strict", False, False), ("memory", 0, False), ("stages.leniency", False, False), ("length_screen", 5, True)],
-)
-def test_a_setting_that_changes_nothing_is_not_said_to_void_privacy(key, value, voids, caplog):
-    configured_strategy(
-        DifferentialPrivacyServerSideFixedClipping(FedAvg(), 1.0, 1.0, 5), {f"robustcomp.strategy.{key}": value}
-    )
-    assert ("void" in caplog.text) == voids
+@pytest.mark.parametrize(("key", "value"), [("strict", False), ("memory", 0), ("stages.leniency", False)])
+def test_a_setting_that_changes_nothing_is_allowed_under_differential_privacy(key, value):
+    private = DifferentialPrivacyServerSideFixedClipping(FedAvg(), 1.0, 1.0, 5)
+    assert not configured_strategy(private, {f"robustcomp.strategy.{key}": value}).defence_stages

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
+from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import Aggregator, Arraywise, Checkpointed, ConfigurationError, RobustCompressed, TopK, configured_strategy
 from flwr_robustcomp import stages as public
@@ -111,11 +111,6 @@ def test_the_summary_has_the_stages_in_running_order(caplog):
     lines = [message.partition("Stage ")[2] for message in caplog.messages if "Stage " in message]
     assert [line.partition(":")[0] for line in lines[-2:]] == ["thaw", "catch-up"]
     assert "witnesses=8" in lines[2]
-
-
-def test_a_stage_added_under_differential_privacy_is_said_to_void_it(caplog):
-    configured_strategy(DifferentialPrivacyServerSideFixedClipping(FedAvg(), 1.0, 1.0, 5), {}, stages={"thaw": Thaw()})
-    assert "void the privacy guarantee" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -75,7 +75,12 @@ def test_below_one_bit_a_long_step_is_not_folded():
 
 
 def test_the_bits_do_not_depend_on_a_mean_without_its_noise():
-    federation = run(DifferentialPrivacyServerSideFixedClipping(with_momentum(), 1.0, 1.0, 5))
+    class Lengthening(DifferentialPrivacyServerSideFixedClipping):
+        def aggregate_train(self, server_round, replies):
+            mean, metrics = super().aggregate_train(server_round, replies)
+            return record({name: w + 3 * (mean[name].numpy() - w) for name, w in values(self.current_arrays).items()}), metrics
+
+    federation = run(Lengthening(FedAvg(fraction_evaluate=0.0), 1.0, 1.0, 5))
     assert bits_down(federation) == 2 and federation.strategy.history.stretch == 1
 
 

@@ -16,18 +16,17 @@ from flwr.serverapp.strategy import (
     DifferentialPrivacyServerSideAdaptiveClipping,
     DifferentialPrivacyServerSideFixedClipping,
     FedAvg,
-    FedMedian,
 )
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp import CompressionMod, Decompressed, NormThreshold, to_arrays
+from flwr_robustcomp import CompressionMod, Decompressed, to_arrays
 from flwr_robustcomp.checkpoints.resumption import name_of, restore_strategy
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Reason
-from flwr_robustcomp.strategies.flower.private import check_wrapped, never_zero
+from flwr_robustcomp.strategies.flower.private import never_zero
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from tests.support.apps import app
 from tests.support.private_runs import CLIP, NODES, Counting
@@ -36,8 +35,8 @@ from tests.support.rounds import MODEL, SAMPLING, answer, answers, ask, moved, q
 XS = [0.05 * x if i == 1 else x for i, x in enumerate(updates(NODES))]  # one within the bound
 
 
-def fixed(noise: float = 0.0, inner: type[FedAvg] = FedAvg, **options: Any) -> Any:
-    return DifferentialPrivacyServerSideFixedClipping(inner(**{**SAMPLING, **options}), noise, CLIP, NODES)
+def fixed(noise: float = 0.0) -> Any:
+    return DifferentialPrivacyServerSideFixedClipping(FedAvg(**SAMPLING), noise, CLIP, NODES)
 
 
 def adaptive(noise: float = 0.0) -> Any:
@@ -118,16 +117,6 @@ def test_hostile_and_odd_replies_do_not_end_the_run() -> None:
     assert arrays is not None and len(strategy.reports[-1].kept) == 4
 
 
-@pytest.mark.parametrize("model", [{"w": torch.ones(3).half()}, {"w": torch.ones(3), "scale": torch.tensor(1.0)}])
-def test_models_that_flowers_clipping_does_not_clip_are_refused(model: Any) -> None:
-    with pytest.raises(
-        ConfigurationError,
-        match=r"model must hold float32 or float64 arrays .* DifferentialPrivacyServerSideFixedClipping clips no",
-    ):
-        ask(wrapped(fixed()), NODES, model)
-    ask(wrapped(DifferentialPrivacyClientSideFixedClipping(FedAvg(**SAMPLING), 0.0, CLIP, NODES)), NODES, model)
-
-
 def test_flower_does_not_clip_scalars() -> None:
     """If this fails, Flower has mended it, and the refusal of scalars can go."""
     w = {"scale": torch.tensor(1.0)}
@@ -175,34 +164,9 @@ def test_whoever_does_not_tell_whether_it_clipped_is_left_out(bit: Any) -> None:
 # -- the order ------------------------------------------------------------------------------------------------------------
 
 
-class Ours(NormThreshold):
-    def configure_train(self, *args: Any) -> Any:
-        check_wrapped(self)
-        return super().configure_train(*args)
-
-
-@pytest.mark.parametrize("inner", [lambda: wrapped(FedAvg(**SAMPLING)), lambda: Ours(compressor=L1Sign(), **SAMPLING)])
-@pytest.mark.parametrize(
-    "wrapper",
-    [
-        lambda s: DifferentialPrivacyServerSideFixedClipping(s, 0.0, CLIP, NODES),
-        lambda s: DifferentialPrivacyServerSideAdaptiveClipping(s, 0.0, NODES),
-        lambda s: DifferentialPrivacyClientSideAdaptiveClipping(s, 0.0, NODES),
-    ],
-)
-def test_a_wrapper_outside_is_refused_with_the_right_order(wrapper: Any, inner: Any) -> None:
-    strategy = wrapper(inner())
-    client = app(lambda w: w, [CompressionMod(L1Sign())])
-    with InProcessGrid(client, NODES) as grid, pytest.raises(ConfigurationError) as raised:
-        strategy.start(grid, to_arrays(MODEL), num_rounds=1)
-    name, ours = type(strategy).__name__, type(strategy.strategy).__name__
-    assert str(raised.value).startswith(f"{name} must stand inside, where replies are decompressed: Decompressed({name}(")
-    assert str(raised.value).endswith(f"got it around {ours}, whose replies are packed")
-
-
 def test_whole_runs_in_the_right_order() -> None:
     client = app(lambda w: {name: t - 1.0 for name, t in w.items()}, [CompressionMod(L1Sign())])
-    makers: tuple[Callable[[], Any], ...] = (fixed, lambda: fixed(inner=FedMedian), adaptive)
+    makers: tuple[Callable[[], Any], ...] = (fixed, adaptive)
     for make in makers:
         strategy = wrapped(make())
         with InProcessGrid(client, NODES) as grid:
@@ -240,16 +204,14 @@ def _accounted() -> Any:
     return DifferentialPrivacyServerSideFixedClipping(FedAvg(**SAMPLING), 1.0, CLIP, NODES, accountant=accountant)
 
 
-def test_an_accountant_counts_the_rounds_and_an_odd_weight_costs_its_sender() -> None:
+def test_an_accountant_counts_the_rounds_and_an_odd_weight_counts_like_the_others() -> None:
     strategy = wrapped(_accounted())
     assert strategy.aggregate_train(1, answers(strategy, XS, L1Sign()))[0] is not None
     assert strategy.privacy_spent().num_releases == 1
     replies = answers(strategy, XS, L1Sign())
     replies[3].content["metrics"] = MetricRecord({"num-examples": 4})
     arrays, _ = strategy.aggregate_train(1, replies)
-    assert arrays is not None and len(strategy.reports[-1].kept) == NODES - 1
-    (rejection,) = strategy.reports[-1].rejected
-    assert (rejection.reason, rejection.detail[:46]) == (Reason.METRICS, "metric 'num-examples' must be 3, as of most cl")
+    assert arrays is not None and len(strategy.reports[-1].kept) == NODES
     assert strategy.privacy_spent().num_releases == 2
 
 

@@ -94,8 +94,10 @@ def assert_close(model, expected, names=START):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wrapper", WRAPPERS)
-@pytest.mark.parametrize("private", [False, True])
-@pytest.mark.parametrize(("seed", "base"), list(enumerate([new.FedAvg, new.FedAdam, new.FedMedian])))
+@pytest.mark.parametrize(
+    ("seed", "base", "private"),
+    [(0, new.FedAvg, False), (0, new.FedAvg, True), (1, new.FedAdam, False), (2, new.FedMedian, False)],
+)
 def test_each_method_runs_once_a_round_on_the_users_object(seed, wrapper, base, private):
     calls, rng = [], np.random.default_rng(seed)
 

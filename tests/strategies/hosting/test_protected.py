@@ -345,13 +345,8 @@ def test_one_node_moves_a_private_mean_by_no_more_than_the_noise_allows_for(make
 
 @pytest.mark.slow
 @pytest.mark.parametrize("make", PRIVATE)
-def test_a_private_strategy_is_defended(make, caplog):
+def test_a_private_strategy_is_defended(make):
     assert distance(run(make(1e6), {}, factors={0: -10})[0]) < 0.8
-    assert "void" not in caplog.text
-    configured_strategy(make(1.0), {"robustcomp.strategy.filters": "spectral"})
-    configured_strategy(make(1.0), {"robustcomp.strategy.weighting": "examples"})
-    configured_strategy(make(1.0), {}, roster={1: {"examples": 5}})
-    assert caplog.text.count("void the privacy guarantee") == 3
 
 
 @pytest.mark.parametrize(
@@ -364,7 +359,6 @@ def test_a_private_strategy_is_defended(make, caplog):
         (Saving, {"strategy": "fed-median"}, {}, "robustcomp.strategy.*Saving"),
         (Saving, {}, {"fraction_train": 0.5}, "fraction_train.*Saving"),
         (lambda: new.QFedAvg(0.1), {"strategy": {"rule": "median"}}, {}, "reads the replies' arrays"),
-        (lambda: PRIVATE[0](1.0), {"step": "momentum"}, {}, "reads the replies' arrays"),
     ],
 )
 def test_what_cannot_work_gets_one_line(make, table, options, words):
@@ -433,30 +427,6 @@ def test_one_node_moves_a_private_mean_by_the_clipping_norm_at_most_where_all_no
 def test_a_node_that_always_fails_neither_stops_a_private_run_nor_leaves_its_sample():
     _, strategy = private_mean(lambda node: {"w": 0.01 if node else np.nan}, rounds=6)
     assert [(report.skipped, len(report.rejected), len(report.kept)) for report in strategy.reports] == [(None, 1, 7)] * 6
-
-
-@pytest.mark.parametrize(
-    ("table", "voids"),
-    [
-        ({"step": "plain"}, None),
-        ({"strategy": {"step_size": 0.5, "trim": 0, "radius": 9.0}}, None),
-        ({"strategy": {"name": "norm-threshold", "trim": 1}}, None),
-        ({"strategy": {"step_size": 2.0}}, "strategy.step_size"),
-        ({"step": {"name": "plain", "step_size": 2.0}}, "step.step_size"),
-        ({"step": "momentum"}, "robustcomp.step"),
-        ({"strategy": {"length_screen": 5}}, "strategy.length_screen"),
-        ({"strategy": {"sketch": 4096}}, "strategy.sketch"),
-        ({"strategy": {"rule": "median"}}, "strategy.rule"),
-        ({"strategy": "byz-ef21", "compressor": "l1-sign"}, "strategy.name"),
-        ({"policy": {"rejected_spend_trim": True}}, "policy.rejected_spend_trim"),
-    ],
-)
-def test_the_log_names_each_setting_that_voids_privacy(table, voids, caplog):
-    private = new.DifferentialPrivacyClientSideFixedClipping(new.FedAvg(), 1.0, 0.5, 10)
-    strategy = configured_strategy(private, flatten({"robustcomp": table}))
-    warnings = [line for line in caplog.messages if "privacy" in line]
-    assert [voids in line for line in warnings] == ([True] if voids else [])
-    assert voids or [stage.name for stage in getattr(strategy, "filters", [])] in (["norm"], [])
 
 
 def test_a_stock_optimiser_takes_its_own_step_from_the_packed_mean():

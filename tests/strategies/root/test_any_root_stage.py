@@ -174,12 +174,10 @@ def test_sampled_and_late_nodes_are_judged_too(stage, fields):
     assert records[-1]["error"] < 0.1 * records[0]["error"]
 
 
-def test_differential_privacy_refuses_a_root_or_warns_of_it(stage, caplog):
+def test_differential_privacy_refuses_a_root(stage):
     private = DifferentialPrivacyServerSideFixedClipping(FedAvg(), 1.0, 1.0, 5)
     with pytest.raises(ConfigurationError, match=r"root must be.*privacy"):
-        configured_strategy(private, {}, root=root)
-    configured_strategy(private, {"robustcomp.strategy.filters": stage}, root=root)
-    assert len(warnings_of(caplog)) == 1
+        configured_strategy(private, {"robustcomp.strategy.filters": stage}, root=root)
 
 
 @pytest.mark.parametrize(("filters", "given"), [("", None), ("fl-trust+", root), ("excess+", root)])

@@ -55,7 +55,7 @@ def test_a_converted_model_is_judged_as_it_travels(summary, dtype):
 @pytest.mark.parametrize("compressor", [Arraywise(), Drive()], ids=["arraywise", "drive"])
 def test_under_a_wrapper_the_model_is_unknown_so_the_summary_names_the_exception(compressor, caplog):
     strategy = NormThreshold(compressor=compressor, trim=1, **SAMPLING)
-    wrapper = DifferentialPrivacyClientSideFixedClipping(strategy, 0.0, 1.0, 5)
+    wrapper = DifferentialPrivacyClientSideFixedClipping(strategy, 0.0, 1.0, 4)
     with caplog.at_level(logging.INFO, "flwr"):
         wrapper.start(strategy.begin(Federation().grid), record(SMALL), 1)
     line = next(line for line in caplog.messages if "Compressor:" in line)

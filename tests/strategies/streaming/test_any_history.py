@@ -68,6 +68,7 @@ COMPRESSION = 1.15
 
 SYNCHRONOUS = [{"arrivals.deadline": DEADLINE, "arrivals.late": "next"}, {}]
 ARRIVALS = [ASYNCHRONOUS, ASYNCHRONOUS | {"arrivals.deadline": DEADLINE}, *SYNCHRONOUS]
+PRIVATE_ARRIVALS = {"private-server": SYNCHRONOUS, "private-client": [{"arrivals.deadline": DEADLINE}, {}]}
 
 steady_times, any_times = st.sampled_from([SLOWEST, 1.0, 1.6, 3.0]), st.sampled_from([25.0, 0.0, 1.0, 7.0, 100.0, NEVER])
 steady_sites = st.builds(Site, train=steady_times, evaluate=steady_times)
@@ -91,7 +92,7 @@ class History(RuleBasedStateMachine):
     def __init__(self, name):
         super().__init__()
         self.build, self.bound = STRATEGIES[name]
-        self.arrivals = SYNCHRONOUS if name.startswith("private") else ARRIVALS
+        self.arrivals = PRIVATE_ARRIVALS.get(name, ARRIVALS)
 
     @initialize(data=st.data(), loop=st.sampled_from(LOOPS), sites=st.tuples(*SITES))
     def begin(self, data, loop, sites):

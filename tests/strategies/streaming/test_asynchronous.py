@@ -14,8 +14,6 @@ import torch
 from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.server.strategy import FedAvg as OldFedAvg
 from flwr.serverapp.strategy import (
-    DifferentialPrivacyClientSideFixedClipping,
-    DifferentialPrivacyServerSideFixedClipping,
     FedAdam,
     FedAvg,
     FedMedian,
@@ -338,14 +336,6 @@ def test_quick_errors_set_no_pace():
 # -- refusals ---------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("wrapper", [DifferentialPrivacyServerSideFixedClipping, DifferentialPrivacyClientSideFixedClipping])
-def test_differential_privacy_is_refused(wrapper):
-    private = wrapper(FedAvg(), 1.0, 1.0, 3)
-    for strategy in (configured_strategy(private, CONFIG), Decompressed(private, compressor=Identity(), arrivals=ASYNCHRONOUS)):
-        with pytest.raises(ConfigurationError, match=r"^arrivals.asynchronous must be false under a wrapper for differential"):
-            Run(strategy, [1, 1, 1], 1)
-
-
 def test_what_waits_for_all_nodes_is_refused():
     class Whole(InProcessGrid):
         whole_rounds = True
@@ -356,7 +346,7 @@ def test_what_waits_for_all_nodes_is_refused():
         with pytest.raises(ConfigurationError, match=r"must be false unless the rounds run on strategy.begin\(grid\)"):
             mean().configure_train(1, to_arrays(MODEL), ConfigRecord(), grid)
         with pytest.raises(ConfigurationError, match="must be false under a wrapper for differential"):
-            DifferentialPrivacyClientSideFixedClipping(inner := mean(), 1.0, 1.0, 3).start(inner.begin(grid), to_arrays(MODEL))
+            mean().start(grid, to_arrays(MODEL), train_config=ConfigRecord({"clipping_norm": 1.0}))
     with pytest.raises(ConfigurationError, match="must be false with the old API"):
         configured_strategy(OldFedAvg(), CONFIG)
 

@@ -55,8 +55,9 @@ def test_a_privacy_wrapper_trains_without_a_late_node(memory_limit):
 
 
 @pytest.mark.parametrize("late", range(4))
-def test_a_quorum_bounds_a_nodes_weight_under_a_privacy_wrapper(late):
-    strategy = NormThreshold(**TRAINING, trim=2, policy=Policy(quorum=9))
+@pytest.mark.parametrize("quorum", [1, 9])
+def test_a_quorum_bounds_a_nodes_weight_under_a_privacy_wrapper(late, quorum):
+    strategy = NormThreshold(**TRAINING, trim=2, policy=Policy(quorum=quorum))
     grid = ClockedGrid(InProcessGrid(APP, 10), lambda i, _: 2000.0 if i < late else 5.0)
     result = DifferentialPrivacyClientSideFixedClipping(strategy, 0.01, 0.5, 7).start(strategy.begin(grid), MODEL, 1)
     assert len(strategy.reports[0].kept) == [8, 7, 0, 0][late]

@@ -6,7 +6,7 @@ import functools
 import math
 
 import pytest
-from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, FedAvg, QFedAvg
+from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg, QFedAvg
 
 from flwr_robustcomp import configured_strategy
 from flwr_robustcomp.errors import QuorumError
@@ -29,7 +29,7 @@ def evaluating(seconds, options=ASYNCHRONOUS):
 
 
 def private():
-    return DifferentialPrivacyClientSideFixedClipping(FedAvg(fraction_evaluate=0.0), 1e-6, 2.0, 5)
+    return DifferentialPrivacyServerSideFixedClipping(FedAvg(fraction_evaluate=0.0), 1e-6, 2.0, 5)
 
 
 def test_under_privacy_the_buffers_of_a_stand_in_count_towards_its_norm():

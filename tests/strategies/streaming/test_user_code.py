@@ -33,7 +33,7 @@ class LoggingGrid(PassingGrid):
 
 
 def _private(strategy):
-    return DifferentialPrivacyClientSideFixedClipping(strategy, 0.01, 0.5, 4)
+    return DifferentialPrivacyClientSideFixedClipping(strategy, 0.01, 0.5, 3)
 
 
 def _one_hangs(clock):
