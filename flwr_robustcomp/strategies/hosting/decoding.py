@@ -13,7 +13,6 @@ from flwr.app import ArrayRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.flower.clipping import skipped_arrays
 from flwr_robustcomp.packing.conversion import COMPLEX
 from flwr_robustcomp.strategies.core.finish import Finish, NextModel
 from flwr_robustcomp.strategies.core.next_model import PackedSum, SumByArray, agreed_ties, as_dense, finite_norm, stepped
@@ -149,11 +148,6 @@ class KeptUpdates(AcceptedUpdates):
         """Whether the step is a sum with a term for each update. If it is not, every reply carries the whole step."""
         return isinstance(self.outcome.step, PackedSum) or self.outcome.terms is not None
 
-    @functools.cached_property
-    def unclipped(self) -> dict[str, Tensor]:
-        """The aggregated buffers that Flower's differential privacy skips. Nothing would bound a node's own values of them."""
-        return {name: self.buffers[name] for name in skipped_arrays(self.expected.model)} if self.finish.round_.private else {}
-
     def stepped(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the compressed arrays of the model after the defence's step, before `Finish`. All reuse one buffer."""
         round_ = self.finish.round_
@@ -203,7 +197,7 @@ class KeptUpdates(AcceptedUpdates):
 
     def _decode(self, update: Update) -> Model:
         node = update.node_id
-        buffers = update.buffers | update.exact | self.unclipped if self.finish.round_.private else self.buffers
+        buffers = update.buffers | update.exact if self.finish.round_.private else self.buffers
         return self._reader(self.expected.of(node), functools.partial(self._step_of, node), buffers, self.ties)
 
     def _step_of(self, node: int, number: int) -> Tensor:

@@ -148,7 +148,6 @@ class DenseAggregation:
         held = is_optimiser(self.host.core) and not self.host.zeroes_integers
         buffers = defended.buffers if defended and self._compares and not held else {}
         counters = {name: array for name, array in buffers.items() if not array.is_floating_point()}
-        counters |= decoded.unclipped if isinstance(decoded, KeptUpdates) else {}  # their mean is a float, and got noise
         model = decoded.finish(((name, combined(name)) for name in tensors), counters, pruned=True)
         if model is not None and self.host.keeps_iterate:
             with contextlib.suppress(Exception):  # a subclass may keep its state in another form

@@ -38,7 +38,7 @@ from flwr_robustcomp.strategies.flower.handing_over import (
     odd_ones,
 )
 from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further, with_names_of
-from flwr_robustcomp.strategies.flower.private import check_model, is_private, leave_out
+from flwr_robustcomp.strategies.flower.private import is_private, leave_out
 from flwr_robustcomp.strategies.flower.stopping import ends_run
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.hosting.widening import narrowed, widened
@@ -193,7 +193,6 @@ class Host:
 
     def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
         """Call ``configure_train`` with the model in NumPy-compatible dtypes; the messages get the original dtypes back."""
-        check_model(self.strategy, wire.shared_tensors(arrays))
         given = widened(arrays)
         if self._restarts_optimiser(server_round) and isinstance(self.core.current_arrays, ArrayRecord):
             self.core.current_arrays = given  # or FedAvgM would continue from its last result, before `Finish`
@@ -212,7 +211,7 @@ class Host:
 
         Clipping assumes ``trim`` attackers. With ``warn``, log if clients seem to send updates where weights are expected.
         """
-        leave_out(screened, self.strategy, None if self.wrapper is None else expected.weight_key)
+        leave_out(screened, self.strategy)
         if warn and not self.differences and (self.wrapper or self.has_own_code):
             from flwr_robustcomp.strategies.flower.reply_advice import warn_of_updates  # noqa: PLC0415 - for own code
 
