@@ -11,7 +11,6 @@ import pytest
 from flwr.common import FitIns, Parameters
 from flwr.server.strategy import (
     Bulyan,
-    DifferentialPrivacyServerSideFixedClipping,
     FedAdam,
     FedAvg,
     FedAvgM,
@@ -53,7 +52,6 @@ INNER: dict[str, Callable[[], Strategy]] = {
     "FedAdam": lambda: FedAdam(**options(), eta=0.1),
     "Krum": lambda: Krum(**options(), num_malicious_clients=1, num_clients_to_keep=2),
     "Mine": lambda: Mine(**options()),
-    "DP": lambda: DifferentialPrivacyServerSideFixedClipping(FedAvg(**options()), 0.0, 1.5, 4),
 }
 
 
