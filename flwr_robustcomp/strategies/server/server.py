@@ -90,13 +90,14 @@ class Server:
 
     def configure_train(self, plan: RoundPlan, arrays: ArrayRecord, grid: Grid, sampler: Sampler) -> list[Message]:
         """Begin a round with the strategy's part of its ``plan``, and return the messages, with the model compressed."""
-        self.bits.begin_round(plan, self.transport.receiver.packing)
-        self._check_private_model(arrays)
-        self.transport.check_begun(grid, sampler.strategy)
-        messages = self.transport.sample(plan.number, grid, sampler)
-        self.plan = self._completed(plan, arrays, grid, messages)
-        self.transport.check_private(self.plan.private)
-        return self.transport.ask_to_train(self.plan, self.bits, arrays, messages, grid, sampler.options.configrecord_key)
+        with self.transport.history.guarding(arrays):
+            self.bits.begin_round(plan, self.transport.receiver.packing)
+            self._check_private_model(arrays)
+            self.transport.check_begun(grid, sampler.strategy)
+            messages = self.transport.sample(plan.number, grid, sampler)
+            self.plan = self._completed(plan, arrays, grid, messages)
+            self.transport.check_private(self.plan.private)
+            return self.transport.ask_to_train(self.plan, self.bits, arrays, messages, grid, sampler.options.configrecord_key)
 
     def _completed(self, plan: RoundPlan, arrays: ArrayRecord, grid: Grid, messages: Sequence[Message]) -> RoundPlan:
         traits = self.combiner.traits
@@ -129,7 +130,8 @@ class Server:
 
     def configure_evaluate(self, arrays: ArrayRecord, grid: Grid, sample: Callable[[], Iterable[Message]]) -> list[Message]:
         """Return the evaluation messages, with the model compressed. Raise if all training so far failed with one error."""
-        messages = self.transport.sample_evaluators(arrays, grid, sample, self._trims)
+        with self.transport.history.guarding(arrays):
+            messages = self.transport.sample_evaluators(arrays, grid, sample, self._trims)
         return self.transport.pack(self.plan, self.bits, arrays, messages, grid)
 
     # -- aggregating -------------------------------------------------------------------------------------------------------
@@ -187,10 +189,11 @@ class Server:
             self.host.metric_bound = self.metric_bound
 
     def _combine(self, updates: AcceptedUpdates, trim: int) -> Combined:
-        if self.host is None or not self.private:
-            return self.combiner.combine(updates, trim)
-        with calibrated(wrapper_in(self.host.strategy), has_own_code=self.host.has_own_code):
-            return self.combiner.combine(updates, trim)
+        with self.transport.history.guarding():
+            if self.host is None or not self.private:
+                return self.combiner.combine(updates, trim)
+            with calibrated(wrapper_in(self.host.strategy), has_own_code=self.host.has_own_code):
+                return self.combiner.combine(updates, trim)
 
     def _observe_defence(self, received: Reception, defended: Defended) -> None:
         """Tell the history how far each node moves the model, so that it can trace a collapse."""
@@ -258,7 +261,8 @@ class Server:
         if self.host is not None:
             sum_up = self.host.sum_up
         self._bound_metrics(accepted, evaluation.attackers)
-        result = sum_up(server_round, accepted)
+        with self.transport.history.guarding():
+            result = sum_up(server_round, accepted)
         self.metric_bound.log("aggregate_evaluate")
         self.transport.history.evaluated(server_round, result, "nodes")
         result.update(evaluation.counts(len(accepted)))
