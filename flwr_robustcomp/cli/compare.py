@@ -60,12 +60,14 @@ def compare_command(
     from flwr_robustcomp.simulations.comparison.compare import compare, load_suite
     from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
     from flwr_robustcomp.simulations.records.provenance import note_start
+    from flwr_robustcomp.simulations.records.redaction import check_arguments
     from flwr_robustcomp.simulations.runs.reuse import Reuse
     from flwr_robustcomp.simulations.runs.run import quiet_flower
     from flwr_robustcomp.simulations.runs.sweep import SweepError
 
     speak(quiet=quiet, verbose=verbose)
     import_from_here()
+    check_arguments(changes or [])
     values = assignments("set", changes or [])
     with checking(), quiet_flower(), collecting_warnings() as warnings:  # this reads the data, and builds every strategy
         loaded = {path.stem: load_suite(or_example(path), values) for path in suites}

@@ -65,6 +65,7 @@ def trial_command(
     from flwr_robustcomp.simulations.apps.versions import with_recorded_app
     from flwr_robustcomp.simulations.comparison.compare import compare
     from flwr_robustcomp.simulations.records.provenance import note_start
+    from flwr_robustcomp.simulations.records.redaction import check_arguments
     from flwr_robustcomp.simulations.report import report
     from flwr_robustcomp.simulations.report.study import read_study
     from flwr_robustcomp.simulations.report.trial import SUITE, verdict_of
@@ -73,6 +74,7 @@ def trial_command(
     from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
     from flwr_robustcomp.simulations.trial.plan import FEWER_BITS, plan
 
+    check_arguments([*(run_config or ()), *(node_config or ())])
     folder = path.resolve()
     out = out or (folder.parent if Path("out").resolve().is_relative_to(folder) else Path("out")) / f"{folder.name}-trial"
     require(out.resolve() != folder, "out", str(out), "another folder than the app's")

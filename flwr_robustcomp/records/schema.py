@@ -11,7 +11,7 @@ from flwr_robustcomp.errors import printable
 
 __all__ = ["BY_ROUND", "DEPLOYMENT_FORMAT", "FORMAT", "CellLine", "CostLine", "ProblemFacts", "RoundLine", "StartLine"]
 
-FORMAT = 7
+FORMAT = 8
 """The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``; absent means 0.
 
 Format 2 adds ``node_findings`` and ``node_weights``, and format 3 findings about the root, under the node -1.
@@ -19,6 +19,7 @@ Format 4 adds ``best_so_far`` and ``rolled_back``. Earlier readers would skip ev
 Format 5 adds a run's ``inputs``, ``warnings`` and ``failure``, without which earlier readers would show a plain figure.
 Format 6 gives each digest a second part, for which earlier releases would delete the run, and adds ``previous-runs``.
 Format 7 adds a run's ``fingerprint``. Its ``inputs`` are only the named files, so earlier releases would reuse a stale run.
+Format 8 has an app's ``config_digest`` instead of its configs' values. Earlier releases would leave such runs out.
 """
 
 DEPLOYMENT_FORMAT = 5

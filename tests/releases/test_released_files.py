@@ -91,7 +91,7 @@ def test_a_folder_that_already_mixes_defaults_says_so(tmp_path, caplog):
 
 @pytest.mark.parametrize(
     ("old", "new", "message"),
-    [('"format": 7', '"format": 8', "at most 7, got 8"), ('"qsgd", "levels"', '"module:Name", "levels"', "import path")],
+    [('"format": 8', '"format": 9', "at most 8, got 9"), ('"qsgd", "levels"', '"module:Name", "levels"', "import path")],
 )
 def test_a_folder_that_cannot_be_resumed_is_left_alone(tmp_path, old, new, message):
     run_cells([SCENARIO], tmp_path)

@@ -117,10 +117,14 @@ def archive(folder: Path) -> bytes:
 
 
 class Workspace:
-    """A temporary copy of a Flower app, made from its folder or from ZIP bytes. Runs use it one after another."""
+    """A temporary copy of a Flower app, made from its folder or from ZIP bytes. Runs use it one after another.
+
+    ``folder`` is the copy, and ``temporary`` a folder that is deleted with it.
+    """
 
     def __init__(self, origin: Path, shipped: bytes | None = None, sweep: str = "") -> None:
         temporary = Path(tempfile.mkdtemp(prefix=f"robustcomp-{sweep}")).resolve()
+        self.temporary = temporary
         self._remove = weakref.finalize(self, remove_copy, temporary)
         self._pristine = temporary / "pristine"
         self.folder = make_folder(origin, temporary)

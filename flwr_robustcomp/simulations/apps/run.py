@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -14,6 +15,7 @@ from flwr_robustcomp.simulations.apps.survey import survey
 from flwr_robustcomp.simulations.engines.incidents import is_refusal, traceback_of
 from flwr_robustcomp.simulations.engines.shard import node_id_of
 from flwr_robustcomp.simulations.records.first_round import Probe
+from flwr_robustcomp.simulations.records.redaction import redacted_message, redacted_round
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 
@@ -33,7 +35,7 @@ def run_app(app: FlowerApp, scenario: Scenario, observe: _Observe, probe: Probe 
     except AppError as error:
         if not scenario.byzantine or not records or isinstance(error.__cause__, OSError | MemoryError | ImportError):
             raise
-        rest = {app.label: None, "skipped": str(error)}
+        rest = {app.label: None, "skipped": redacted_message(str(error))}
     observed = min(len(records), scenario.rounds)
     records += [{"round": number, "bytes_sent": 0, **rest} for number in range(len(records), scenario.rounds + 1)]
     for record in records[observed:]:
@@ -69,7 +71,7 @@ class _Recording(Session):
         may_be_attacked = self.scenario.byzantine and self.frames_of(error)
         if not (is_refusal(error) or may_be_attacked or error.__traceback__ is None):
             raise NodeError(raised, traceback_of(error))
-        LOG.warning("%s", raised)
+        LOG.warning("%s", redacted_message(raised))
 
     def on_round(self, record: RoundRecord, calls: Sequence[Call]) -> None:
         phases = by_kind(calls)
@@ -82,6 +84,6 @@ class _Recording(Session):
         # An app may evaluate every few rounds. If its nodes evaluated and returned no value, the metric is None.
         if self.app.metric in record or (self.app.metric.startswith("nodes.") and "evaluate" in phases):
             self._latest = record.get(self.app.metric)
-        self.records.append(record | {self.app.label: self._latest})
+        self.records.append(redacted_round(record) | {self.app.label: self._latest})
         if record["round"] < self.scenario.rounds:  # the last record marks the run as finished, so it waits for the app's end
-            self._observe(self.records[-1])
+            self.confinement.outside(functools.partial(self._observe, self.records[-1]))

@@ -38,12 +38,14 @@ from flwr_robustcomp.records.round_record import simulated_record
 from flwr_robustcomp.records.sites import Evaluation, site_fields
 from flwr_robustcomp.settings.configured_strategy import check_stock, configured_strategy
 from flwr_robustcomp.simulations.apps.attacker_data import AppData
+from flwr_robustcomp.simulations.apps.confinement import Confinement
 from flwr_robustcomp.simulations.apps.folder import read_manifest, workspace
 from flwr_robustcomp.simulations.apps.metric import mean_metrics, node_evaluation
 from flwr_robustcomp.simulations.apps.nodes import Call, MeteredApp, MissingNodeConfig, usage
 from flwr_robustcomp.simulations.apps.old_round import OldRound, evaluation_of
 from flwr_robustcomp.simulations.apps.peer import TrimmedFirst
 from flwr_robustcomp.simulations.apps.root import AppRoot
+from flwr_robustcomp.simulations.apps.writable import writable_folders
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice, mark
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.attacks.server_copy import Aggregator
@@ -103,6 +105,7 @@ class Session:
 
     def __init__(self, app: FlowerApp, scenario: Scenario, **strategy_options: Any) -> None:
         self.app, self.scenario, self.workspace = app, scenario, workspace(app)
+        self._given = app.revealed()
         self.stock: Any = None
         self.plugin: Any = None
         self.server: Any = None
@@ -151,16 +154,18 @@ class Session:
         return "num_examples" if isinstance(core, OldApiStrategy) else getattr(core, "weighted_by_key", "num-examples")
 
     def run(self) -> None:
-        """Run the app to its end, or until `Stop`."""
+        """Run the app to its end, or until `Stop`. It runs in a thread of its own, and so does `on_round`."""
         with (
             self.workspace.fresh(),
+            writable_folders(self.workspace.temporary, self.workspace.folder) as folders,
             patch.object(Strategy, "__getattribute__", lambda strategy, name: self._attribute(strategy, name), create=True),
             patch.object(OldServer, "fit", lambda *args, **options: self._fit(*args, **options)),
             self._inside,
         ):
             self._inside.enter_context(self.workspace.entered())
+            self.confinement = Confinement(folders)
             try:
-                self._serve()
+                self.confinement.run(self._serve)
             except Stop as stop:
                 if stop.__cause__ is not None:
                     raise stop.__cause__ from stop.__cause__.__cause__
@@ -194,7 +199,7 @@ class Session:
         return AppError(f"the app fails{' by itself' if by_itself else ''}{where}: {type(error).__name__}: {text}")
 
     def _serve(self) -> None:
-        scenario, manifest = self.scenario, read_manifest(self.workspace.folder, self.app.run_config)
+        scenario, manifest = self.scenario, read_manifest(self.workspace.folder, self._given.run_config)
         config = manifest.run_config | beside(manifest.run_config, app_settings(scenario))
         for key in ("robustcomp.policy.keep_best", "robustcomp.policy.keep-best"):
             require(not config.get(key), key, config.get(key), "empty in a trial, which compares the last models")
@@ -202,7 +207,7 @@ class Session:
             config["seed"] = app_seed + scenario.seed
         seed_globals(scenario.seed, "import")
         server_app, client_app = map(pkgutil.resolve_name, (manifest.server, manifest.client))
-        self._nodes = MeteredApp(client_app, [self.on_message, *self._mods], scenario.seed, self.app.config_of)
+        self._nodes = MeteredApp(client_app, [self.on_message, *self._mods], scenario.seed, self._given.config_of)
         self._attackers.client_app = self._nodes.unmetered
         seed_globals(scenario.seed, "model")  # again, since libraries draw numbers on their first import only
         with InProcessGrid(self._nodes, scenario.nodes, run_config=config) as self.grid:
@@ -290,6 +295,7 @@ class Session:
             record |= usage(calls, server_cpu)
         self._inside.close()  # restore the working directory and the output for `on_round`
         try:
+            self.confinement.raise_refusal()
             self.on_round(record, calls)
         except Exception as error:
             raise Stop from error

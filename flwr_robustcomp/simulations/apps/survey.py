@@ -73,18 +73,21 @@ class Survey:
 def resolve(base: Mapping[str, Any], suite_file: Path | None = None) -> dict[str, Any]:
     """Return a copy of the scenario settings ``base``, completed with facts about the Flower app that they name, if any.
 
-    This runs the app's first round, and adds its source hash, number of rounds, main metric and model size. The app's path is
-    relative to the folder of ``suite_file``.
+    This runs the app's first round, and adds its source hash, number of rounds, main metric and model size. It also hides the
+    values of the app's configs, so that no record gets them. The app's path is relative to the folder of ``suite_file``.
     """
     if "app" not in base:
         return dict(base)
     fields = {"nodes": NODES, "error_feedback": "auto", **base}
     app = Scenario.parse(fields).app
-    if app is None or app.digest:
+    if app is None:
         return fields
+    if app.digest:
+        return fields | {"app": app.concealed().model_dump()}
     folder = ((suite_file.parent if suite_file else Path()) / user_path(app.path)).resolve()
     read_manifest(folder, app.run_config)  # before anything reads a folder that is no app
     app = app.model_copy(update={"path": str(folder), "digest": digest(folder, suite_file and suite_file.resolve())})
+    app = app.concealed()
     count, nodes = len(app.node_config), fields["nodes"]
     require(count in (0, 1, nodes), "the number of node configs", count, f"1, or one for each of the {nodes} nodes (--nodes)")
     facts = survey(app, nodes)
@@ -95,7 +98,8 @@ def resolve(base: Mapping[str, Any], suite_file: Path | None = None) -> dict[str
 
 def survey(app: FlowerApp, nodes: int, seed: int = 0) -> Survey:
     """Run an app's first round and return what it measured, cached per process; `ConfigurationError` if the app is unusable."""
-    return _survey(app.model_dump_json(include={"path", "digest", "run_config", "node_config"}), nodes, seed)
+    given = app.revealed().model_dump_json(include={"path", "digest", "run_config", "node_config"})
+    return _survey(given, nodes, seed)
 
 
 @functools.lru_cache(maxsize=64)

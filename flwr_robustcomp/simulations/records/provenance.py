@@ -13,6 +13,7 @@ from typing import Any
 from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp.flower.versions import flower_version
 from flwr_robustcomp.records.record import Recorder
+from flwr_robustcomp.simulations.records.redaction import redacted_arguments
 from flwr_robustcomp.simulations.scenario.suite import Suite
 
 __all__ = ["RUNS_FILE", "VERSIONS_OF", "note_start", "versions"]
@@ -28,11 +29,12 @@ def note_start(out: Path, arguments: Sequence[str], suites: Mapping[str, Suite] 
     """Append the command, time, package versions and machine to the folder's ``runs.jsonl``.
 
     ``arguments`` is the command line without the program's name. The ``suites`` are stored by name, so that a report can tell
-    which runs are still missing.
+    which runs are still missing. The values of an app's configs are left out of the command.
     """
+    command = shell_command("robustcomp", *redacted_arguments(arguments))
     entry: dict[str, Any] = {
         # Escape the surrogates of undecodable paths, which the reader of records rejects.
-        "command": shell_command("robustcomp", *arguments).encode("utf-8", "backslashreplace").decode(),
+        "command": command.encode("utf-8", "backslashreplace").decode(),
         "started": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "versions": versions(),
         "machine": {"python": platform.python_version(), "system": platform.platform(), "cores": os.cpu_count()},

@@ -23,6 +23,7 @@ from flwr_robustcomp.simulations.records.cell_index import cell_lines
 from flwr_robustcomp.simulations.records.digests import OUTDATED, UNCHECKED, differing, newest_digests, of_files
 from flwr_robustcomp.simulations.records.first_round import Fingerprint, FirstRound
 from flwr_robustcomp.simulations.records.inputs import Inputs, checked_files
+from flwr_robustcomp.simulations.records.redaction import redacted_message
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import too_small_a_trim
 from flwr_robustcomp.strategies.report import listed
@@ -148,6 +149,8 @@ class RunIndex:
 
     def fail(self, key: str, warnings: Sequence[str], failure: str) -> None:
         """Note a run's warnings, and the error that ended it."""
+        if self._scenarios[key].app:
+            failure = redacted_message(failure)
         self._amend(key, [*self.lines[key].warnings, *warnings], failure=failure)
 
     def finish(self, key: str, warnings: Sequence[str], evidence: Evidence, records: Sequence[RoundRecord]) -> None:

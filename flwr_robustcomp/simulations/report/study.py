@@ -25,6 +25,7 @@ from flwr_robustcomp.simulations.records.cost import COSTS_FILE
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED, as_scenarios, known_settings
 from flwr_robustcomp.simulations.records.digests import differing, newest_digests
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE
+from flwr_robustcomp.simulations.report.clear_values import ClearValues, redacted_run, redacted_start
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting, Study
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, Suite, SuiteCell
@@ -53,6 +54,7 @@ class _Found:
     costs: Mapping[str, Mapping[str, Any]]
     lines: Mapping[str, CellLine]
     skipped: list[SkippedLine] = field(default_factory=list)
+    clear_values: ClearValues = field(default_factory=ClearValues)
 
 
 def read_study(folder: Path) -> Study:
@@ -78,20 +80,21 @@ def read_study(folder: Path) -> Study:
                 own_name,
                 point.heading,
                 _clean_cells(suite, point) + point.cells(),
-                point.model_dump(exclude_none=True),
+                contents.clear_values.suite(point).model_dump(exclude_none=True),
                 contents,
             )
             sections.append(replace(section, suite=name, swept=point.swept))
     known = {cell.scenario.key for section in sections for cell in section.cells}
     loose, unreadable = _loose(contents.lines.values(), known)
     for name, cells in loose.items():
-        configuration = {"scenarios": {cell.scenario.key: known_settings(cell.scenario) for cell in cells}}
+        scenarios = [contents.clear_values.cell(cell).scenario for cell in cells]
+        configuration = {"scenarios": {scenario.key: known_settings(scenario) for scenario in scenarios}}
         sections.append(_section(name.split(",")[0], name, cells, configuration, contents))
     if not sections:
         more = f"; {skipped[0]}" if skipped else ""
         got = f"{unreadable} others" if unreadable else "none"
         raise ConfigurationError(f"folder must hold runs that this version can read, got {got} in {str(folder)!r}{more}")
-    return Study(folder, sections, starts, unreadable, skipped)
+    return Study(folder, sections, [redacted_start(start) for start in starts], unreadable, skipped)
 
 
 def _clean_cells(suite: Suite, point: Suite) -> list[SuiteCell]:
@@ -115,10 +118,14 @@ def _with_stale_marked(index: Sequence[CellLine]) -> dict[str, CellLine]:
 def _section(name: str, title: str, cells: Sequence[SuiteCell], configuration: Mapping[str, Any], found: _Found) -> Section:
     facts = _facts(cells, found)
     runs, unfinished, caveats, failed = [], {}, {}, set()
-    for cell in cells:
-        key, rounds = cell.scenario.key, cell.scenario.rounds
+    keys = [cell.scenario.key for cell in cells]
+    cells = [found.clear_values.cell(cell) for cell in cells]
+    for key, cell in zip(keys, cells, strict=True):
+        rounds = cell.scenario.rounds
         records = found.curves.get(key, [])
         line = found.lines.get(key)
+        if cell.scenario.app:
+            line, records = redacted_run(line, records)
         if cell.scenario.strategy != AS_DEPLOYED and (texts := caveats_of(cell.scenario, line, records)):
             caveats[cell] = texts
         if line is not None and line.failure:

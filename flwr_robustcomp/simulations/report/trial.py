@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pydantic import BaseModel, Field
 
 from flwr_robustcomp.simulations.report.cards import Card
+from flwr_robustcomp.simulations.report.clear_values import redacted_diff
 from flwr_robustcomp.simulations.report.gap import Gap, difference, rounded, shown
 from flwr_robustcomp.simulations.report.link_time import LATENCY, Saving, total
 from flwr_robustcomp.simulations.report.section import Study
@@ -32,7 +33,7 @@ _NOTICED = 0.3
 class Notes(BaseModel):
     """The ``app.json`` of `robustcomp trial`: the plugin's import time, and a source patch and warning per configuration."""
 
-    format: int = Field(default=1, ge=1, le=1)
+    format: int = Field(default=1, ge=1, le=2)  # in format 1, the context of a diff may have values of the run config
     import_seconds: float = Field(ge=0, le=1e6)
     diffs: dict[str, str] = {}
     caveats: dict[str, str] = {}
@@ -85,6 +86,8 @@ def verdict_of(study: Study) -> Verdict | None:
     if refusal := _refusal(results, best, faster):
         return Verdict("", refusal, findings, tables, "", missing.strip(), results.grades())
     diff, caveat = notes.diffs.get(best.name, ""), (missing + notes.caveats.get(best.name, "")).strip()
+    if notes.format == 1:
+        diff = redacted_diff(diff)
     return Verdict(best.name, _advice(results, best, trade, faster), findings, tables, diff, caveat, results.grades())
 
 

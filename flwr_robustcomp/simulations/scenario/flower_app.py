@@ -2,14 +2,29 @@
 
 from __future__ import annotations
 
+import functools
+import hashlib
+import json
+import os
 import re
-from typing import Any, Literal
+from collections.abc import Collection
+from typing import Any, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, SerializerFunctionWrapHandler, model_serializer, model_validator
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    SerializerFunctionWrapHandler,
+    ValidatorFunctionWrapHandler,
+    field_validator,
+    model_serializer,
+    model_validator,
+)
 
 from flwr_robustcomp.component import flatten
+from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["DESCRIBING", "PEER", "UNCHANGED", "FlowerApp"]
+__all__ = ["DESCRIBING", "HIDDEN", "PEER", "UNCHANGED", "VALUES_AGAIN", "FlowerApp"]
 
 UNCHANGED = "app"
 """The strategy name that runs an app unchanged: with its own strategy, and without the plugin."""
@@ -19,6 +34,25 @@ PEER = {"rule": "fed-trimmed-avg"}
 
 DESCRIBING = ("robustcomp.reply", "robustcomp.uncompressed", "robustcomp.key", "robustcomp.partial")
 """The run config keys that describe the format of a Flower app's replies. They apply to every strategy in a comparison."""
+
+HIDDEN = "<hidden>"
+"""Stands for a value of an app's configs in records and reports."""
+
+VALUES_AGAIN = f"records hold no values of an app's configs: give them again in the place of {HIDDEN}"
+
+_ITERATIONS = 600_000
+"""The rounds of PBKDF2 that each guess at the hidden values costs."""
+
+
+class _Digest(str):
+    """The digest of an app's configs. The ``configs`` follow it through copies and to Ray's workers, but not into JSON."""
+
+    configs: dict[str, Any]
+
+
+@functools.lru_cache(maxsize=64)
+def _slow_digest(text: str, salt: str) -> str:
+    return hashlib.pbkdf2_hmac("sha256", text.encode(), os.fsencode(salt), _ITERATIONS, dklen=16).hex()
 
 
 class FlowerApp(BaseModel):
@@ -38,6 +72,9 @@ class FlowerApp(BaseModel):
     digest, label, better, dimension
         Set by `apps.survey.resolve`. In order: a hash of the app's files (to rerun an edited app), the metric's name in
         records, whether lower or higher is better, and the model's size.
+    config_digest : str
+        Also set there, when the values of both configs become ``"<hidden>"``: a slow hash of them all, salted with the path.
+        Only the keys of `DESCRIBING`, and those that a suite sweeps, keep their values.
 
     Notes
     -----
@@ -46,9 +83,9 @@ class FlowerApp(BaseModel):
     refused. A cluster receives the app's folder; dependencies and outside data must be there already.
 
     The app runs without output or logging, in a temporary copy, with fresh modules and files for each run. Top-level folders
-    named ``data``, ``dataset``, ``datasets`` or ``*cache`` persist between runs. Changing the app's files, run config or metric
-    starts new runs. Python's comments, line ends, Markdown, logs and diffs are no edit. Outside data count if they change the
-    first round.
+    named ``data``, ``dataset``, ``datasets`` or ``*cache`` persist between runs. A write outside the copy ends all runs.
+    Changing the app's files, configs or metric starts new runs. Python's comments, line ends, Markdown, logs and diffs are no
+    edit. Outside data count if they change the first round.
 
     A scenario's seed sets the generators of Python, NumPy and PyTorch, and is added to an integer ``seed`` in the run config.
     """
@@ -63,6 +100,12 @@ class FlowerApp(BaseModel):
     label: str = ""
     better: Literal["lower", "higher"] = "higher"
     dimension: int = 0
+    config_digest: str = ""
+
+    @field_validator("config_digest", mode="wrap")
+    @classmethod
+    def _with_its_configs(cls, digest: Any, validate: ValidatorFunctionWrapHandler) -> Any:
+        return digest if isinstance(digest, _Digest) else validate(digest)
 
     @model_validator(mode="before")
     @classmethod
@@ -72,9 +115,9 @@ class FlowerApp(BaseModel):
         return {"path": value} if isinstance(value, str) else value
 
     @model_serializer(mode="wrap")
-    def _without_empty_node_config(self, serialise: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Omit an empty ``node_config`` when serialising, so that scenarios recorded by earlier releases keep their hash."""
-        return {name: value for name, value in serialise(self).items() if name != "node_config" or value}
+    def _without_empty_fields(self, serialise: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Omit the later fields if they are empty, so that scenarios recorded by earlier releases keep their hash."""
+        return {name: value for name, value in serialise(self).items() if value or name not in ("node_config", "config_digest")}
 
     def __hash__(self) -> int:
         """Hash the path, digest and metric; the config fields are not hashable."""
@@ -84,6 +127,39 @@ class FlowerApp(BaseModel):
     def reply(self) -> Literal["weights", "update"]:
         """Whether the app's clients reply with new weights or with an update."""
         return "update" if self.run_config.get("robustcomp.reply") == "update" else "weights"
+
+    def without_values(self, swept: Collection[str] = ()) -> Self:
+        """Return a copy whose configs have `HIDDEN` for their values, except for a suite's ``swept`` fields."""
+        run_config = {
+            key: value if key in DESCRIBING or f"app.run_config.{key}" in swept else HIDDEN
+            for key, value in self.run_config.items()
+        }
+        node_config = [dict.fromkeys(config, HIDDEN) for config in self.node_config]
+        return self.model_copy(update={"run_config": run_config, "node_config": node_config})
+
+    def concealed(self) -> Self:
+        """Return a copy that can run, but whose JSON has only a digest of the configs' values."""
+        hidden = self.without_values()
+        if hidden == self:
+            return self
+        configs = self.revealed().model_dump(include={"run_config", "node_config"})
+        digest = _Digest(_slow_digest(json.dumps(configs, sort_keys=True), self.path))
+        digest.configs = configs
+        return hidden.model_copy(update={"config_digest": digest})
+
+    def revealed(self) -> Self:
+        """Return a copy with the configs' values; `ConfigurationError` if the app was read from a record."""
+        configs = self.config_digest.configs if isinstance(self.config_digest, _Digest) else {}
+
+        def filled(config: dict[str, Any], values: dict[str, Any]) -> dict[str, Any]:
+            if any(value == HIDDEN and key not in values for key, value in config.items()):
+                raise ConfigurationError(VALUES_AGAIN)
+            return {key: values[key] if value == HIDDEN else value for key, value in config.items()}
+
+        by_node = dict(enumerate(configs.get("node_config", ())))
+        run_config = filled(self.run_config, configs.get("run_config", {}))
+        node_config = [filled(config, by_node.get(node, {})) for node, config in enumerate(self.node_config)]
+        return self.model_copy(update={"run_config": run_config, "node_config": node_config, "config_digest": ""})
 
     def config_of(self, partition: int) -> dict[str, str | int | float | bool]:
         """Return the node config of one node."""

@@ -466,6 +466,7 @@ def _check_components(scenario: Scenario) -> None:
 def _check_app(scenario: Scenario, app: FlowerApp) -> None:
     if not app.label:
         raise ConfigurationError(_APP_ALONE)
+    app.revealed()
     on_labels = scenario.byzantine and issubclass(_attack_type(scenario.attack), LabelAttack | BoxedBackdoor)
     require(not on_labels, "attack", scenario.attack.name, "one on updates for an app, whose labels are out of reach")
     if scenario.strategy.name == UNCHANGED:

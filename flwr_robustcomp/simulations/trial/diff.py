@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import difflib
 import re
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,6 +15,7 @@ from tomlkit.items import InlineTable, Table
 
 from flwr_robustcomp.component import beside, flatten
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.simulations.trial.hunks import config_lines, unified
 
 __all__ = ["app_diff"]
 
@@ -27,6 +27,8 @@ _MOD, _STRATEGY = "configured_mod", "configured_strategy"
 
 def app_diff(folder: Path, sources: Sequence[Path], settings: Mapping[str, Any], requirement: str | None) -> str:
     """Return a unified diff that adds the plugin to an app, for ``git apply`` or ``patch -p1`` in its folder.
+
+    It shows no line with a value of the app's run config.
 
     Parameters
     ----------
@@ -40,7 +42,7 @@ def app_diff(folder: Path, sources: Sequence[Path], settings: Mapping[str, Any],
     Raises
     ------
     ConfigurationError
-        If a place to change cannot be found.
+        If a place to change cannot be found, or has such a value.
     """
     manifest = Path("pyproject.toml")
     before = {path: (folder / path).read_bytes().decode(errors="replace") for path in (*sources, manifest)}
@@ -51,13 +53,8 @@ def app_diff(folder: Path, sources: Sequence[Path], settings: Mapping[str, Any],
         if not any(name in text for text in after.values()):
             raise ConfigurationError(f"the place where the app {place} was not found")
     after[manifest] = _edit_manifest(before[manifest], settings, requirement)
-    return "".join(_unified(path.as_posix(), before[path], after[path]) for path in before)
-
-
-def _unified(name: str, before: str, after: str) -> str:
-    old, new = (re.findall(r".*\n|.+", text) for text in (before, after))
-    lines = difflib.unified_diff(old, new, f"a/{name}", f"b/{name}", n=2)
-    return "".join(line if line.endswith("\n") else f"{line}\n\\ No newline at end of file\n" for line in lines)
+    diffs = [unified(path.as_posix(), before[path], after[path]) for path in sources]
+    return "".join(diffs) + unified(manifest.name, before[manifest], after[manifest], config_lines(before[manifest]))
 
 
 def _newline(text: str) -> str:

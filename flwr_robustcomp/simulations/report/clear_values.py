@@ -1,0 +1,69 @@
+"""Hides the values of an app's configs in a report of records before format 8, which hold them in clear text."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import Any
+
+from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.records.schema import CellLine
+from flwr_robustcomp.simulations.records.redaction import cut_command, redacted_message, redacted_round, redacted_warning
+from flwr_robustcomp.simulations.scenario.flower_app import HIDDEN, FlowerApp
+from flwr_robustcomp.simulations.scenario.suite import Suite, SuiteCell
+
+__all__ = ["ClearValues", "redacted_diff", "redacted_run", "redacted_start"]
+
+_WITHOUT_VALUES = re.compile(
+    r"@@ .*|\\ .*|\+\+\+ b/.*|.\s*(\[[\w.-]+\]\s*)?|.dependencies\b.*|"
+    r"""\+\s*("flwr-robustcomp|allow-|(config\.)?robustcomp\.).*"""
+)
+"""Matches the lines in a diff of ``pyproject.toml`` that are markers, empty, headers or dependencies, or that a trial added."""
+
+
+class ClearValues:
+    """Hides the configs of one folder. They are numbered, because a slow digest of each could stall the report."""
+
+    def __init__(self) -> None:
+        self._numbers: dict[str, int] = {}
+
+    def cell(self, cell: SuiteCell) -> SuiteCell:
+        """Return a run without the values. Its key changes too, since that is a fast hash of them."""
+        if cell.scenario.app is None:
+            return cell
+        return replace(cell, scenario=cell.scenario.model_copy(update={"app": self._app(cell.scenario.app, cell.swept)}))
+
+    def suite(self, suite: Suite) -> Suite:
+        """Return a suite without the values in its base."""
+        app = suite.cells()[0].scenario.app if "app" in suite.base else None
+        if app is None:
+            return suite
+        return suite.model_copy(update={"base": suite.base | {"app": app.without_values().model_dump()}})
+
+    def _app(self, app: FlowerApp, swept: Collection[str]) -> FlowerApp:
+        hidden = app.without_values(swept)
+        if hidden == app:
+            return app
+        number = self._numbers.setdefault(app.model_dump_json(), len(self._numbers) + 1)
+        return hidden.model_copy(update={"config_digest": f"configs {number}"})
+
+
+def redacted_run(line: CellLine | None, records: Sequence[RoundRecord]) -> tuple[CellLine | None, list[RoundRecord]]:
+    """Return the line and the rounds of an app's run without the texts of exceptions."""
+    if line is not None:
+        failure = line.failure and redacted_message(line.failure)
+        line = line.model_copy(update={"failure": failure, "warnings": [redacted_warning(text) for text in line.warnings]})
+    return line, [redacted_round(record) for record in records]
+
+
+def redacted_start(start: dict[str, Any]) -> dict[str, Any]:
+    """Return a line of ``runs.jsonl`` without values in its command."""
+    return start if HIDDEN in start["command"] else start | {"command": cut_command(start["command"])}
+
+
+def redacted_diff(diff: str) -> str:
+    """Return a trial's diff without the lines of ``pyproject.toml``, its last file, that may have a value."""
+    sources, header, manifest = diff.partition("--- a/pyproject.toml")
+    lines = [line if not line or _WITHOUT_VALUES.fullmatch(line) else line[0] + HIDDEN for line in manifest.split("\n")]
+    return sources + header + "\n".join(lines)
