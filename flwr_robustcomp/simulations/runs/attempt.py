@@ -9,6 +9,7 @@ from typing import Any
 
 from flwr_robustcomp.errors import NodeError, printable, with_place
 from flwr_robustcomp.records.record import RecordError, RoundRecord
+from flwr_robustcomp.simulations.apps.confinement import OutsideWriteError
 from flwr_robustcomp.simulations.engines.incidents import collecting_warnings, traceback_of
 from flwr_robustcomp.simulations.records.cost import Meter
 from flwr_robustcomp.simulations.records.first_round import Probe
@@ -53,7 +54,7 @@ def run_with_evidence(scenario: Scenario, observe: Callable[[RoundRecord], None]
 
 
 def attempt(run: Callable[..., Evidence], observe: Callable[[RoundRecord], None]) -> Attempt:
-    """Call ``run(observe=...)``, and return how it went. Only `RecordError` passes, since every other run would fail too."""
+    """Call ``run(observe=...)``, and return how it went. Only the errors pass that every other run would meet too."""
     meter = Meter()
 
     def metered(record: RoundRecord) -> None:
@@ -63,7 +64,7 @@ def attempt(run: Callable[..., Evidence], observe: Callable[[RoundRecord], None]
     with quiet_flower(), collecting_warnings() as warnings:
         try:
             evidence = run(observe=metered)
-        except RecordError:
+        except (RecordError, OutsideWriteError):
             raise
         except Exception as error:  # noqa: BLE001 (whatever it is, the other runs go on)
             failure = str(error) if isinstance(error, NodeError) else f"{type(error).__name__}: {error}"

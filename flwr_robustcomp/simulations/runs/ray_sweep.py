@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import torch
 
 from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.simulations.apps.confinement import OutsideWriteError
 from flwr_robustcomp.simulations.apps.folder import archive, remove_workspaces_of, workspace
 from flwr_robustcomp.simulations.engines.ray_session import gpu_share, is_cluster, ray_session
 from flwr_robustcomp.simulations.engines.ray_workers import (
@@ -112,6 +113,8 @@ def run_on_ray(
                 try:
                     result = ray.get(call)
                 except ray.exceptions.RayError as error:
+                    if isinstance(cause := getattr(error, "cause", None), OutsideWriteError):
+                        raise cause from None
                     end(key, Attempt(failure=cause_of(error)))
                     continue
                 progress.add(result.rounds)
