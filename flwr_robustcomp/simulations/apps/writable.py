@@ -45,7 +45,7 @@ def writable_folders(temporary: Path, copy: Path) -> Iterator[list[Path]]:
     for folder in (caches["XDG_CACHE_HOME"], *named):
         with suppress(OSError):  # Landlock can allow only a folder that exists
             os.makedirs(os.path.expanduser(folder), exist_ok=True)
-    folders = (temporary, copy, sockets, *_SYSTEM, *caches.values(), *named)
+    folders: list[str | Path] = [temporary, copy, sockets, *_SYSTEM, *caches.values(), *named]
     with _environment(variables), patch.object(tempfile, "tempdir", str(scratch)):
         yield [Path(os.path.realpath(os.path.expanduser(folder))) for folder in folders]
 

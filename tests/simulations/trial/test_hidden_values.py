@@ -1,6 +1,7 @@
 """No file of a trial or a suite holds a value of the app's configs."""
 
 import json
+import pickle
 import random
 import shlex
 
@@ -128,4 +129,6 @@ def test_the_digest_has_a_salt_and_tells_values_apart():
         FlowerApp(path="a", run_config={"pin": "1"}),
     ]
     assert len({app.concealed().config_digest for app in apps}) == len(apps)
-    assert [app.concealed().revealed() for app in apps] == apps
+    for app in apps:
+        sent_to_a_worker = pickle.dumps(Scenario(app=app.concealed()).model_dump())
+        assert Scenario.parse(pickle.loads(sent_to_a_worker)).app.revealed() == app
