@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import importlib.util
-import sysconfig
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+from packaging import tags
 
 _SHIPPED = (
     "LICENSE",
@@ -42,7 +42,12 @@ class KernelsHook(BuildHookInterface[Any]):
             return
         build_data["artifacts"].append(path.relative_to(self.root).as_posix())
         build_data["pure_python"] = False
-        build_data["tag"] = f"py3-none-{sysconfig.get_platform().replace('-', '_').replace('.', '_')}"
+        build_data["tag"] = f"py3-none-{_platform_tag()}"
+
+
+def _platform_tag() -> str:
+    """Return the most specific tag that installers accept here. Only auditwheel may promise that a wheel fits other Linuxes."""
+    return next(tag for tag in tags.platform_tags() if not tag.startswith(("manylinux", "musllinux")))
 
 
 def _building(root: Path) -> ModuleType:
