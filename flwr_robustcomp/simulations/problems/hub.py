@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ __all__ = ["is_hub_name", "load_hub"]
 
 _TEST_SPLITS = ("test", "validation", "valid")
 _GREY_MODES = ("1", "L", "LA")
+_SHUFFLE_SEED = 42
 
 
 def is_hub_name(data: str) -> bool:
@@ -37,7 +37,7 @@ def load_hub(
     features: tuple[str, ...] = (),
     image_size: int | None = None,
 ) -> Sites:
-    """Load a data set with flwr-datasets, which downloads and caches it.
+    """Load a data set with Hugging Face's ``datasets``, which downloads and caches it.
 
     Parameters
     ----------
@@ -85,29 +85,23 @@ def load_hub(
 
 
 def _splits(name: str, folder: str | None, subset: str | None) -> dict[str, Any]:
-    splits: dict[str, Any] = {}
-
-    def keep(whole: Any) -> Any:  # flwr-datasets has no other way to list the splits
-        splits.update(whole)
-        return whole
-
+    """Load the splits in the order that flwr-datasets gives them, but without it: its telemetry would report the source."""
     source = name if folder is None else str(user_path(folder).resolve())
     require(folder is None or Path(source).is_dir(), "problem.data_dir", folder, "a folder with a copy of the data set")
     try:
-        from flwr_datasets import FederatedDataset  # noqa: PLC0415 (optional, and slow to import)
+        from datasets import load_dataset  # noqa: PLC0415 (comes with flwr-datasets, and is slow to import)
 
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "The currently tested dataset")
-            FederatedDataset(dataset=source, subset=subset, preprocessor=keep, partitioners={}).load_split("train")
+        splits = dict(load_dataset(path=source, name=subset).shuffle(seed=_SHUFFLE_SEED))
     except MemoryError:
         raise
     except Exception as error:  # the libraries raise many kinds, and their text says which
         why = " ".join(f"{type(error).__name__}: {error}".split())
         install = ' (pip install "flwr-datasets>=0.6,<0.7")' if isinstance(error, ImportError) else ""
         raise ConfigurationError(
-            f"problem.data {name!r} must be readable by flwr-datasets{install}, from the "
+            f"problem.data {name!r} must be readable by Hugging Face's datasets{install}, from the "
             f"network or from a copy of its repository in problem.data_dir, got {why[:300]}"
         ) from error
+    require("train" in splits, "problem.data", name, f"a data set with a split 'train' beside {', '.join(splits)}")
     return splits
 
 

@@ -57,12 +57,12 @@ def test_mnist_without_folder_or_network_says_both_ways(monkeypatch: pytest.Monk
     def offline(*args: Any, **kwargs: Any) -> None:
         raise OSError("no network\nat all")
 
-    monkeypatch.setattr("flwr_datasets.FederatedDataset", offline)
+    monkeypatch.setattr("datasets.load_dataset", offline)
     sources._load.cache_clear()
     with pytest.raises(ConfigurationError) as caught:
         sources.load_images("mnist")
     line = str(caught.value)
-    assert all(word in line for word in ("--data-dir", "IDX", ".npz", "flwr-datasets", "no network at all"))
+    assert all(word in line for word in ("--data-dir", "IDX", ".npz", "no network at all"))
     assert "\n" not in line
 
 

@@ -1,7 +1,8 @@
-"""Image sets by their name on Hugging Face, read by flwr-datasets from folders in the Hub's layout."""
+"""Image sets by their name on Hugging Face, read from folders in the Hub's layout."""
 
 import datasets
 import pytest
+from flwr_datasets import FederatedDataset
 from PIL import Image
 
 from flwr_robustcomp.errors import ConfigurationError
@@ -52,6 +53,35 @@ def test_a_site_keeps_its_own_images_with_their_labels(tmp_path):
         own = sites.examples.train.take(share)
         assert (own.labels == number).all() and (own.pixels == 10 * number).all()
     assert sites.examples.shape == (1, 4, 6)
+
+
+def test_a_folder_is_read_without_telemetry_or_a_request(femnist, monkeypatch):
+    attempts = []
+
+    def refuse(*arguments, **_):
+        attempts.append(arguments)
+        raise OSError("refused")
+
+    for function in ("socket.getaddrinfo", "socket.socket.connect", "flwr_datasets.federated_dataset.event"):
+        monkeypatch.setattr(function, refuse)
+    monkeypatch.setattr("datasets.config.HF_HUB_OFFLINE", False)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+    load_hub("owner/set", femnist)
+    load_hub(femnist)
+    assert not attempts
+
+
+def test_the_examples_have_the_order_of_flwr_datasets(tmp_path):
+    write(tmp_path / "set" / "data", "train", [i % 3 for i in range(45)])
+    write(tmp_path / "set" / "data", "test", [0, 1, 2])
+    theirs = FederatedDataset(dataset=str(tmp_path / "set"), partitioners={}).load_split("train")
+    assert load_hub(str(tmp_path / "set")).examples.train.labels.tolist() == list(theirs["character"])
+
+
+def test_a_set_without_training_images_is_refused(tmp_path):
+    write(tmp_path / "set" / "data", "test", [0, 1, 2])
+    with pytest.raises(ConfigurationError, match=r"problem\.data must be .*'train'"):
+        load_hub("owner/set", str(tmp_path / "set"))
 
 
 def test_a_subset_of_mixed_images_is_resized_and_tested_on_its_labelled_split(tmp_path):

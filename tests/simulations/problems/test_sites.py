@@ -110,7 +110,7 @@ def test_a_lack_of_memory_is_no_failed_download(monkeypatch):
     def exhausted(**_):
         raise MemoryError
 
-    monkeypatch.setitem(sys.modules, "flwr_datasets", SimpleNamespace(FederatedDataset=exhausted))
+    monkeypatch.setitem(sys.modules, "datasets", SimpleNamespace(load_dataset=exhausted))
     with pytest.raises(MemoryError):
         SOURCES["mnist"]()
 

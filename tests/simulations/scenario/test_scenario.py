@@ -197,7 +197,7 @@ def test_reading_a_scenario_downloads_and_builds_nothing(monkeypatch: pytest.Mon
     def offline(**given: Any) -> None:
         raise ConnectionError("no network at all")
 
-    monkeypatch.setattr("flwr_datasets.FederatedDataset", offline)
+    monkeypatch.setattr("datasets.load_dataset", offline)
     sources._load.cache_clear()
     scenario = small(problem={"name": "classification", "data": "mnist"})
     assert small(problem={"name": "least-squares", "samples": 10**15}).nodes == 10
