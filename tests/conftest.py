@@ -11,6 +11,8 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from flwr_robustcomp._internal.local_ray import local_ray_environment
+
 gc.disable()  # until the tests are collected: imports leave little garbage, and looking for it takes seconds
 
 # Before flwr and Ray are imported, which read them.
@@ -19,16 +21,13 @@ os.environ.update(
         "FLWR_TELEMETRY_ENABLED": "0",
         "FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1",
         "FLWR_DISABLE_UPDATE_CHECK": "1",
-        "RAY_USAGE_STATS_ENABLED": "0",
-        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # despite the name: Ray binds to loopback only
         "RAY_worker_niceness": "0",  # at its default of 15, the other tests starve its workers
         "OMP_NUM_THREADS": "1",
     }
 )
 _home = tempfile.TemporaryDirectory(prefix="flwr-home-")
-os.environ.setdefault("XDG_CACHE_HOME", str(Path.home() / ".cache"))  # fonts and browsers stay where they are
-os.environ["FLWR_HOME"] = os.environ["HOME"] = os.environ["USERPROFILE"] = _home.name
-Path(_home.name, "ray_bootstrap_config.yaml").write_text("{}", "utf-8")  # without it, Ray asks the clouds' metadata servers
+# Some tests start or join a Ray without the package. test_local_ray.py checks the package's own start without these variables.
+os.environ.update(local_ray_environment(Path(_home.name)), FLWR_HOME=_home.name)
 
 import pytest  # noqa: E402
 import torch  # noqa: E402

@@ -29,6 +29,7 @@ from psutil import Process
 from benchmarks.harness.machine import free_ports
 from benchmarks.harness.processes import Family
 from benchmarks.harness.run_config import ConfigValue, run_config_toml, toml_value
+from flwr_robustcomp._internal.local_ray import local_ray_environment
 
 __all__ = ["Backend", "CompletedRun", "ConfigValue", "FlowerRunError", "LocalFlower", "flwr_run"]
 
@@ -232,6 +233,7 @@ class LocalFlower:
         }
         # `flwr` starts `flower-superlink`, and that `flower-superexec`, and so on, through PATH.
         environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), base.get("PATH", os.defpath)])
+        environ |= local_ray_environment(self._ray_dir)
         http_port, control_port = free_ports(2)
         environ |= {
             _TOKEN_VARIABLE: self._token,
@@ -245,8 +247,6 @@ class LocalFlower:
             "GRPC_ENABLE_FORK_SUPPORT": "0",  # gRPC's threads can crash a process that Ray has forked, before its exec
             "RAY_TMPDIR": str(self._ray_dir),
             "RAY_ADDRESS": "local",  # never join a Ray cluster that happens to run on this machine
-            "RAY_USAGE_STATS_ENABLED": "0",
-            "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # despite the name: Ray binds to loopback only
             "RAY_prestart_worker_first_driver": "0",  # no idle workers that the actors do not use: saves about 1 s
             "RAY_DEDUP_LOGS": "0",
             "NO_PROXY": "*",

@@ -17,6 +17,7 @@ from typing import Any
 from benchmarks.harness.machine import cores
 from benchmarks.harness.run_config import run_config_toml
 from benchmarks.harness.stock_flower import Backend, flwr_run
+from flwr_robustcomp._internal.local_ray import local_ray_environment
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.runs.run import quiet_flower
 
@@ -46,8 +47,7 @@ def scenario_of(nodes: int, rounds: int, data: Path) -> Scenario:
 def loopback_cluster() -> Iterator[str]:
     """Start a head without CPUs and a machine for each core, and yield the address. Ray contacts nothing beyond loopback."""
     with tempfile.TemporaryDirectory(prefix="ray-", dir="/tmp") as home:
-        Path(home, "ray_bootstrap_config.yaml").write_text("{}", "utf-8")  # without it, Ray asks the clouds' metadata servers
-        os.environ.update(HOME=home, RAY_TMPDIR=home, RAY_USAGE_STATS_ENABLED="0", RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0")
+        os.environ.update(local_ray_environment(Path(home)), RAY_TMPDIR=home)  # before Ray's import, which reads them
         from ray.cluster_utils import Cluster
 
         cluster = Cluster()

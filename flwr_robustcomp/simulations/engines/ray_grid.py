@@ -111,7 +111,7 @@ class RayGrid(LocalGrid):
         super().__init__(num_nodes, run_config)
         require(num_workers is None or num_workers >= 1, "num_workers", num_workers, "at least 1")
         self._stack = contextlib.ExitStack()
-        self._ray = self._stack.enter_context(ray_session(ray_address))
+        self._session = self._stack.enter_context(ray_session(ray_address))
         self._actors: list[Any] = []
         self._pending: dict[Any, list[str]] = {}  # the ids of the messages in each running call
         self._warned: set[str] = set()
@@ -126,6 +126,13 @@ class RayGrid(LocalGrid):
         except BaseException:
             self.close()
             raise
+
+    @property
+    def _ray(self) -> Any:
+        """The connected ``ray`` module. After a shutdown, any call would start a Ray that is open to the network."""
+        if not self._session.is_initialized():
+            raise WorkerError("Ray has been shut down, and this RayGrid's nodes with it. Make a new RayGrid")
+        return self._session
 
     def _start(self, asked: int | None, *, reserving: bool, gpus: bool) -> None:
         """Start as many of the ``asked`` actors as the cluster holds, which may change meanwhile. Locally, all are started."""
@@ -174,6 +181,7 @@ class RayGrid(LocalGrid):
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Send messages to the actors of their nodes; return the messages' ids at once."""
+        ray = self._ray
         ids: list[str] = []
         contents: dict[int, RecordDict] = {}
         batches: dict[int, dict[int, list[Metadata]]] = {}
@@ -186,7 +194,7 @@ class RayGrid(LocalGrid):
             batches.setdefault(id(message.content), {}).setdefault(worker, []).append(metadata)
         for key, by_worker in batches.items():
             parcel = seal(contents[key])
-            content = self._ray.put(parcel) if parcel[2] else parcel
+            content = ray.put(parcel) if parcel[2] else parcel
             for worker, batch in by_worker.items():
                 packed = pickle.dumps(batch, pickle.HIGHEST_PROTOCOL)
                 call = self._actors[worker].handle.remote(content, packed)
@@ -261,9 +269,10 @@ class RayGrid(LocalGrid):
     @contextlib.contextmanager
     def _failures(self) -> Iterator[None]:
         """Raise Ray's errors as `WorkerError`. As error replies, they would pass for faults of the simulated nodes."""
+        ray = self._ray
         try:
             yield
-        except self._ray.exceptions.RayError as error:
+        except ray.exceptions.RayError as error:
             cause = getattr(error, "cause", None)
             if isinstance(cause, NodeError):
                 raise cause from None

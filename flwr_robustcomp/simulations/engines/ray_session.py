@@ -10,11 +10,14 @@ import socket
 from collections.abc import Iterator
 from typing import Any
 
+from flwr_robustcomp._internal.local_ray import start_local_ray, with_variables
 from flwr_robustcomp.errors import ConfigurationError
 
 __all__ = ["gpu_share", "is_cluster", "ray_session"]
 
 _CONNECT_SECONDS = 3.0
+_HIDE_GPUS = "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"
+"""Ray warns that its default will change, unless this variable is set."""
 
 
 @contextlib.contextmanager
@@ -25,7 +28,7 @@ def ray_session(address: str | None = None, *, num_cpus: int | None = None) -> I
     ----------
     address : str, optional
         ``"HOST:PORT"`` or ``"ray://HOST:PORT"`` of an existing cluster, or ``"auto"``. By default Ray is started on this
-        machine, unless the caller has initialised it already.
+        machine's loopback interface, unless the caller has initialised it already.
     num_cpus : int, optional
         The number of cores for a locally started Ray; by default all.
 
@@ -34,9 +37,6 @@ def ray_session(address: str | None = None, *, num_cpus: int | None = None) -> I
     ConfigurationError
         If Ray is not installed, or nothing answers at the address.
     """
-    # Set before the import, which reads them: no usage statistics, no warning about a default that will change.
-    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-    os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     try:
         import ray  # noqa: PLC0415 (an extra, and seconds to import)
     except ImportError as error:
@@ -44,13 +44,14 @@ def ray_session(address: str | None = None, *, num_cpus: int | None = None) -> I
     if ray.is_initialized():
         yield ray
         return
-    quiet: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR, "include_dashboard": None}
+    quiet: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}
     try:
-        if address is None:
-            ray.init(address="local", num_cpus=num_cpus, **{**quiet, "include_dashboard": False})
-        else:
-            _must_answer(address)
-            ray.init(address=address, **quiet)
+        with with_variables({_HIDE_GPUS: os.environ.get(_HIDE_GPUS, "0")}):
+            if address is None or _means_new_ray(address):
+                start_local_ray(ray, num_cpus=num_cpus, **quiet)
+            else:
+                _must_answer(address)
+                ray.init(address=address, **quiet)
     except (ConnectionError, TimeoutError, RuntimeError, ValueError) as error:
         if isinstance(error, ConfigurationError):
             raise
@@ -77,9 +78,14 @@ def gpu_share(ray: Any, workers: int) -> float:
     return math.floor(1e4 / math.ceil(workers / gpus)) / 1e4 if gpus else 0.0
 
 
+def _means_new_ray(address: str) -> bool:
+    """Whether Ray would start an instance for this address, instead of joining one."""
+    return address == "local" or (address == "auto" and os.environ.get("RAY_ADDRESS") == "local")
+
+
 def _must_answer(address: str) -> None:
     """Raise `ConfigurationError` within seconds if the Ray address is unreachable; Ray itself would retry for a minute."""
-    if address in ("auto", "local"):
+    if address == "auto":
         return
     host, _, port = address.removeprefix("ray://").rpartition(":")
     if not host or not port.isdigit():

@@ -322,10 +322,6 @@ def test_at_least_one_worker() -> None:
         RayGrid(OWN, 2, num_workers=0)
 
 
-def test_the_tests_ray_stays_on_loopback(ray: Any) -> None:
-    assert {node["NodeManagerAddress"] for node in ray.nodes()} == {"127.0.0.1"}
-
-
 @pytest.mark.usefixtures("sleepless_loop")
 def test_flowers_own_loop_does_not_sleep_while_the_workers_train():
     with RayGrid(user_app.client_app, 2, num_workers=1) as grid:
