@@ -71,8 +71,10 @@ def sync_folder(path: Path) -> None:
             os.close(folder)
 
 
-def open_own(path: Path, *, append: bool = False) -> BinaryIO:
+def open_own(path: Path, *, append: bool = False, mode: int = 0o666) -> BinaryIO:
     """Open or create a regular file for unbuffered in-place reading and writing, or only for appending.
+
+    ``mode`` holds the permission bits of a new file, before the umask.
 
     Raises OSError if it cannot be opened or is a link, a pipe or a device; ``strerror`` says which.
     """
@@ -80,7 +82,7 @@ def open_own(path: Path, *, append: bool = False) -> BinaryIO:
         _check(path, path.lstat().st_mode)
     flags = (os.O_WRONLY | os.O_APPEND if append else os.O_RDWR) | os.O_CREAT
     # The flags and the check after opening guard against a link or pipe that is swapped in meanwhile.
-    return _opened(path, flags | _NO_FOLLOW, "ab" if append else "r+b")
+    return _opened(path, flags | _NO_FOLLOW, "ab" if append else "r+b", permissions=mode)
 
 
 def open_regular(path: Path) -> BinaryIO:
@@ -113,8 +115,8 @@ def _replace(source: Path, target: Path) -> None:
     source.replace(target)
 
 
-def _opened(path: Path, flags: int, mode: str, buffering: int = 0) -> BinaryIO:
-    descriptor = os.open(path, flags | _NO_WAIT | _AS_IT_IS, 0o666)
+def _opened(path: Path, flags: int, mode: str, buffering: int = 0, permissions: int = 0o666) -> BinaryIO:
+    descriptor = os.open(path, flags | _NO_WAIT | _AS_IT_IS, permissions)
     try:
         _check(path, os.fstat(descriptor).st_mode)
         return cast(BinaryIO, os.fdopen(descriptor, mode, buffering=buffering))
