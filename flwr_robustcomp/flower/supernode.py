@@ -10,7 +10,7 @@ from pathlib import Path
 from flwr_robustcomp.flower import warn_once
 from flwr_robustcomp.flower.callers import callers
 
-__all__ = ["COMMAND_MODULE", "flower_home", "supernode_address"]
+__all__ = ["COMMAND_MODULE", "flower_home", "is_deployed", "supernode_address"]
 
 COMMAND_MODULE = "flwr.supernode.cli.flwr_clientapp"
 """The module of the ``flwr-clientapp`` command, which a ClientApp process imports before it loads the app."""
@@ -19,14 +19,20 @@ _OPTIONS = ("--runtime-api-address", "--clientappio-api-address")
 """The option of ``flwr-clientapp`` that gives the SuperNode's address, in current and in older Flower versions."""
 
 
+def is_deployed() -> bool:
+    """Whether this is the ClientApp process of a SuperNode, and not a simulation."""
+    command = Path(sys.argv[0] if sys.argv else "").stem
+    return command == "flwr-clientapp" or any(callers("flwr.supernode", {"run_clientapp"}))
+
+
 def supernode_address() -> str | None:
     """Return the address of this ClientApp process's SuperNode; None in a simulation."""
-    command = Path(sys.argv[0] if sys.argv else "").stem
-    if command != "flwr-clientapp" and not any(callers("flwr.supernode", {"run_clientapp"})):
+    if not is_deployed():
         return None
     address = next((value for option, value in pairwise(sys.argv) if option in _OPTIONS), None)
     if address is None:
-        warn_once(f"{command} {_OPTIONS[0]}", "a large state is slow and may get lost, unless robustcomp.state_folder is set")
+        consequence = "a large state is slow and may get lost, unless robustcomp.state_folder is set"
+        warn_once(f"flwr-clientapp {_OPTIONS[0]}", consequence)
     return address
 
 

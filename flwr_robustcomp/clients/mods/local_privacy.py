@@ -15,11 +15,11 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
 from flwr_robustcomp.clients.node import array_records, is_training, partition_of, round_of
-from flwr_robustcomp.clients.state.folder import OPEN_FOLDER, SETTING
-from flwr_robustcomp.clients.state.privacy_ledger import ledger_path, spend
+from flwr_robustcomp.clients.state.folder import OPEN_FOLDER
+from flwr_robustcomp.clients.state.privacy_ledger import ledgers_of, spend
 from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, with_update
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.flower.supernode import is_deployed
 from flwr_robustcomp.packing.buffers import statistics_of
 from flwr_robustcomp.privacy.accountant import noise_for
 from flwr_robustcomp.randomness import generator, secret_gaussians
@@ -38,23 +38,23 @@ class LocalPrivacy(TrainingMod):
     epsilon : float
         The total privacy budget of this node, positive. Infinity clips without noise, which is not private.
     replies : int
-        The number of replies that the budget covers, at least 1. The node counts them: across runs and restarts if it has a
-        state folder, and otherwise in ``Context.state``, which lasts for one run.
+        The number of replies that the budget covers, at least 1. A deployed node counts them across runs and restarts. A
+        simulated one counts them for one run, unless it has a state folder.
     clipping_norm : float
         C, the l2 norm to which updates are clipped; positive.
     delta : float
         In (0, 1).
     seed : int, optional
-        For reproducible simulations only, since anyone who can predict the noise can remove it. By default the noise comes from
-        the operating system.
+        For reproducible simulations only, since anyone who can predict the noise can remove it: a deployed node refuses it. By
+        default the noise comes from the operating system.
     reply, key
         As for `CompressionMod`.
 
     Raises
     ------
     ConfigurationError
-        At construction for a bad parameter. In a round if the budget is spent, if the model has non-floating arrays, or if this
-        mod is listed before the compression mod.
+        At construction for a bad parameter. In a round if the budget is spent, if the ledger cannot be written, if the model
+        has non-floating arrays, or if this mod is listed before the compression mod.
 
     Notes
     -----
@@ -65,9 +65,11 @@ class LocalPrivacy(TrainingMod):
     *Further ArrayRecords* of a training reply, such as control variates, are clipped jointly with the update and get the same
     noise level. Other replies may only hold arrays that the server sent.
 
-    *The ledger* in the state folder is ``privacy-spent.txt``, or ``privacy-spent-N.txt`` for ``partition-id`` N. It records
-    what each reply has spent, over all runs and settings. A damaged ledger, or one in a newer format, stops the node's replies;
-    deleting it resets the budget.
+    *The ledger* is ``privacy-spent.txt``, or ``privacy-spent-N.txt`` for ``partition-id`` N. It lies under
+    ``robustcomp-privacy`` in Flower's home, or in the state folder if the node's config names one; then both count. SuperNodes
+    with the same folder and the same ``partition-id``, or none, share one budget. The ledger records what each reply has spent,
+    over all runs, apps and settings. A damaged ledger, or one in a newer format, stops the node's replies; deleting it resets
+    the budget.
 
     *Normalisation statistics* get noise too. A running variance that the noise would make negative stays unchanged.
 
@@ -159,14 +161,16 @@ class LocalPrivacy(TrainingMod):
             exchange.answer.content[key] = wire.to_arrays(tensors)
 
     def _spend(self, context: Context) -> None:
-        """Charge one reply to the privacy budget. Count it in `Context.state`, and in a file if a folder is configured."""
+        """Charge one reply to the privacy budget. Count it in `Context.state`, and in the node's ledger if it has one."""
         counted = self.counted(context.state)
         earlier = cast(int, counted["replies"]) - 1
-        if self.deviation and (folder := OPEN_FOLDER.get()) is not None:
-            path = ledger_path(folder, context.node_config.get("partition-id"))
-            spend(path, (self.clipping_norm / self.deviation) ** 2, self.replies, earlier=earlier)
-        elif self.deviation and not earlier and self.seed is None:
-            LOG.warning("LocalPrivacy's budget starts again with every run and restart: set %s in --node-config", SETTING)
+        if self.deviation:
+            if self.seed is not None and is_deployed():  # the message goes to the server, so it omits the seed
+                raise ConfigurationError("seed of LocalPrivacy must be None on a deployed node: seeded noise can be removed")
+            ledgers = ledgers_of(OPEN_FOLDER.get(), context.node_config.get("partition-id"))
+            if ledgers:
+                cost = (self.clipping_norm / self.deviation) ** 2
+                spend(ledgers[0], cost, self.replies, earlier=earlier, former=ledgers[1:])
         context.state[self.record] = counted
 
     def counted(self, state: RecordDict) -> ConfigRecord:

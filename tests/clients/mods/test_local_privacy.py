@@ -200,10 +200,9 @@ def test_a_damaged_ledger_is_no_new_budget(tmp_path, content):
     assert replies_given(tmp_path, private(), 1) == 0
 
 
-def test_a_first_ledger_takes_over_the_count_in_the_state(tmp_path, caplog):
+def test_a_first_ledger_takes_over_the_count_in_the_state(tmp_path):
     client, context = moved(1.0, private(replies=3)), node()
     update(client, context)
-    assert "robustcomp.state_folder" in caplog.text
     context.node_config = {"robustcomp.state_folder": str(tmp_path)}
     update(client, context)
     assert replies_given(tmp_path, private(replies=3), 9) == 1
