@@ -15,7 +15,7 @@ from flwr.clientapp.typing import ClientAppCallable
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.device import on_cpu
 from flwr_robustcomp.clients.incoming import with_arrays, with_model
-from flwr_robustcomp.clients.node import array_records, is_training, model_keys
+from flwr_robustcomp.clients.node import array_records, check_sender, is_training, model_keys
 from flwr_robustcomp.clients.state.folder import with_vectors
 from flwr_robustcomp.clients.state.huge_model import call_with_own_copy
 from flwr_robustcomp.clients.state.training import in_training, remember_model
@@ -109,6 +109,7 @@ class TrainingMod(ABC):
 
         A message of the old API, or with a compressed model, is first converted and then passed to this method again.
         """
+        check_sender(message, context)
         return with_arrays(message, lambda plain: self._with_state(plain, context, call_next))
 
     def _with_state(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:

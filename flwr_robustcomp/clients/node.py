@@ -8,12 +8,14 @@ from collections.abc import Collection
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.flower import SERVER_NODE_ID
 from flwr_robustcomp.packing.spans import DELTA_METRIC
 
 __all__ = [
     "CLIPPING_NORM",
     "LABEL_RECORD",
     "array_records",
+    "check_sender",
     "clipping_norm",
     "is_training",
     "model_keys",
@@ -33,6 +35,17 @@ _MODEL = "arrays"
 
 CLIPPING_NORM = "clipping_norm"
 """The config key under which Flower's client-side clipping strategies send the clipping norm."""
+
+
+def check_sender(message: Message, context: Context) -> None:
+    """Raise `ConfigurationError` for a request of another node. Every mod does so before it calls the app or changes any state.
+
+    From Flower 1.43 on, the SuperLink delivers such requests. A message that was built on this node, as by another mod, has the
+    node's own id as its sender, or 0 before Flower 1.38.
+    """
+    sender = message.metadata.src_node_id
+    if sender not in (SERVER_NODE_ID, context.node_id, 0):
+        raise ConfigurationError(f"a request must come from the server, got one from node {sender}")
 
 
 def is_training(message: Message) -> bool:

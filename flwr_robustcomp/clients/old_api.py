@@ -15,7 +15,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricR
 from flwr.clientapp.typing import ClientAppCallable
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.clients.node import only_arrays
+from flwr_robustcomp.clients.node import check_sender, only_arrays
 from flwr_robustcomp.compressors.coding.values import rounded
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.protocol.old_api_records import (
@@ -208,6 +208,7 @@ def old_client(message: Message, context: Context, call_next: ClientAppCallable)
     ConfigurationError
         If the client's status is not OK, or the reply does not fit the model. Flower reports it as an error of this node.
     """
+    check_sender(message, context)
     kind = message.metadata.message_type
     if kind == "train" and FIT_MODEL not in message.content:
         return _fit(message, context, call_next)

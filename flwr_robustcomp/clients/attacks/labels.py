@@ -20,7 +20,7 @@ from flwr.clientapp.typing import ClientAppCallable
 from torch import Tensor
 
 from flwr_robustcomp.clients.attacks.base import Attack, Kind
-from flwr_robustcomp.clients.node import LABEL_RECORD, partition_of, seed_of
+from flwr_robustcomp.clients.node import LABEL_RECORD, check_sender, partition_of, seed_of
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator, hashed_places
 
@@ -64,6 +64,7 @@ class LabelAttack(Attack, ABC):
 
     def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         """Attach the attack to the request on Byzantine nodes, for `training_labels` to apply, and call the app."""
+        check_sender(message, context)
         if not self.lies_to(message, context):
             return call_next(message, context)
         seed, partition = seed_of(context, self.seed), partition_of(context)
