@@ -10,10 +10,11 @@ from pathlib import Path
 
 from flwr.app import ConfigRecord, RecordDict
 
+from flwr_robustcomp.clients.state.permissions import make_private
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.supernode import flower_home, supernode_address
 
-__all__ = ["SMALLEST", "clean_up", "count_loss", "default_folder"]
+__all__ = ["SMALLEST", "clean_up", "count_loss", "default_folder", "protect"]
 
 SMALLEST = 1 << 20
 """State records of at least this many bytes are stored as files in the default folder; Flower copies smaller ones quickly."""
@@ -39,6 +40,12 @@ def default_folder(state: RecordDict) -> Path | None:
     except RuntimeError:  # a user without a home
         return None
     return home / "robustcomp-state" / hashlib.sha256(f"{platform.node()} {address}".encode()).hexdigest()[:16]
+
+
+def protect(folder: Path) -> None:
+    """Make a default folder, and the one that holds it, private if they exist."""
+    make_private(folder.parent)
+    make_private(folder)
 
 
 def count_loss(state: RecordDict, *, lost: bool) -> None:

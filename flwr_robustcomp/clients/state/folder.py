@@ -25,7 +25,7 @@ from pydantic import Field
 
 from flwr_robustcomp._internal.files import open_regular, replacing
 from flwr_robustcomp.clients.node_config import STATE_FOLDER, node_paths
-from flwr_robustcomp.clients.state.default_folder import SMALLEST, clean_up, count_loss, default_folder
+from flwr_robustcomp.clients.state.default_folder import SMALLEST, clean_up, count_loss, default_folder, protect
 from flwr_robustcomp.downlink.records import array_bytes, shares_data
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import WireError, require
@@ -241,6 +241,8 @@ def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:
         for name in set(context.state) - set(kept):
             del context.state[name]
         context.state.update(kept)
+        if named is None and folder is not None:
+            protect(folder)
         if folder is not None:
             with contextlib.suppress(OSError):  # it is there already, or the node has stored nothing
                 (folder / f"{_FORMAT_FILE}{_FORMAT}").touch(0o600, exist_ok=False)

@@ -46,6 +46,16 @@ def test_large_vectors_lie_in_private_files_and_the_replies_are_the_same(ask, tm
     assert os.name == "nt" or not any(stat.S_IMODE(one.stat().st_mode) & 0o077 for one in states(tmp_path))
 
 
+@pytest.mark.posix("reads permission bits")
+def test_the_folders_are_private_even_if_they_were_not(ask, tmp_path):
+    node = Node()
+    for seed in range(2):
+        ask(node, told(seed))
+        assert not any(path.stat().st_mode & 0o077 for path in tmp_path.rglob("*"))
+        for folder in states(tmp_path)[0].parents[:2]:
+            folder.chmod(0o755)
+
+
 def test_small_vectors_need_no_folder(ask, tmp_path):
     ask(node := Node(), told(0, 100))
     assert kept_bytes(node.saved.state) > 800 and not list(tmp_path.iterdir())
