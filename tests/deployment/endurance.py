@@ -138,7 +138,11 @@ def main() -> None:
         assert deployment.status() == "finished:completed"
     assert account["forms"] == {"replica": len(NAMES)}
     first_node, first_server = sizes[2]["steady"], sizes[2]["server"]
-    assert first_node and all(size[name] <= 1.01 * first_node for size in sizes for name in NAMES)
+    runs = 1
+    for round_, size in enumerate(sizes, 1):
+        assert first_node and all(size[name] <= 1.01 * runs * first_node for name in NAMES)
+        if EVENTS.get(round_) == "resume":  # the nodes cannot know that the first run has ended
+            runs += 1
     assert all(size["server"] <= 2 * first_server for size in sizes)  # the changes for late nodes are at most a model
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from flwr.app import ConfigRecord, RecordDict
 
+from flwr_robustcomp.clients.state.expiry import ABANDONED
 from flwr_robustcomp.clients.state.permissions import make_private
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.supernode import flower_home, supernode_address
@@ -23,9 +24,6 @@ _LOSSES = "robustcomp.folder-losses"
 """Name of the ConfigRecord that counts consecutive messages for which the node's state files were missing."""
 
 _MOST_LOSSES = 2
-
-_ABANDONED = 7 * 24 * 3600
-"""The age in seconds at which another SuperNode's state files count as abandoned and are deleted."""
 
 
 def default_folder(state: RecordDict) -> Path | None:
@@ -71,5 +69,5 @@ def clean_up(folder: Path, node_id: int) -> None:
     for path in folder.parent.glob("*/*robustcomp-*"):  # half written ones, too
         with contextlib.suppress(OSError):
             former = (path.parent == folder) != path.name.startswith(f"robustcomp-{node_id}-")
-            if former or time.time() - path.stat().st_mtime > _ABANDONED:
+            if former or time.time() - path.stat().st_mtime > ABANDONED:
                 path.unlink()

@@ -26,6 +26,7 @@ from pydantic import Field
 from flwr_robustcomp._internal.files import open_regular, replacing
 from flwr_robustcomp.clients.node_config import STATE_FOLDER, node_paths
 from flwr_robustcomp.clients.state.default_folder import SMALLEST, clean_up, count_loss, default_folder, protect
+from flwr_robustcomp.clients.state.expiry import expired
 from flwr_robustcomp.downlink.records import array_bytes, shares_data
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import WireError, require
@@ -216,9 +217,9 @@ def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:
     if folder is not None:
         _check_format(folder)
     filed = _filed_in(context.state, names)
-    begins = not any(map(_OURS.fullmatch, context.state))  # a run that lost its files, or had no space for them, goes on
+    begins = not any(map(_OURS.fullmatch, context.state))
     run = next((entry.run for entry in filed.values()), context.run_id)
-    files = _Files(folder, context.node_id, run, begins, smallest=1 if named else SMALLEST, before=filed)
+    files = _Files(folder, context.node_id, run, smallest=1 if named else SMALLEST, before=filed)
     read = {name: files.read(name, entry, context.state.get(name)) for name, entry in filed.items()}
     vectors = {name: arrays for name, arrays in read.items() if arrays is not None}
     if named is None and folder is not None:
@@ -282,8 +283,6 @@ class _Files:
     folder: Path | None
     node: int
     run: int
-    begins: bool
-    """Whether the node's state holds nothing from this package yet. If so, files of other runs can be deleted."""
     smallest: int
     """The minimum size in bytes of a record that is stored in a file."""
     before: Mapping[str, Filed]
@@ -306,7 +305,10 @@ class _Files:
                 raise ValueError(f"the node's config has no {SETTING} any more")
             if not isinstance(empty, ArrayRecord):
                 raise ValueError("the state does not say what it is")
-            record = filed.read_from(self.folder / self.name(name, filed.version), empty)
+            path = self.folder / self.name(name, filed.version)
+            with contextlib.suppress(OSError):
+                os.utime(path)  # a file that is only read is in use too
+            record = filed.read_from(path, empty)
         except (OSError, ValueError) as error:
             LOG.warning("What this node kept as %s is lost, and begins anew: %s", name, error)
             return None
@@ -356,12 +358,11 @@ class _Files:
                 (cast("Path", self.folder) / self.name(name, version)).unlink()
 
     def _clear(self, folder: Path) -> None:
-        """Delete this node's state files in ``folder``, except those of ``before``.
-
-        Files of other runs are deleted only if the node's state holds nothing from this package yet.
-        """
+        """Delete this run's state files in ``folder``, except those of ``before``, and those of the node's ended runs."""
         named = {self.name(name, filed.version) for name, filed in self.before.items()}
-        for path in folder.glob(f"robustcomp-{self.node}-*" if self.begins else f"{self._prefix}*"):
+        of_node = set(folder.glob(f"robustcomp-{self.node}-*"))
+        of_run = {path for path in of_node if path.name.startswith(self._prefix)}
+        for path in [*of_run, *expired(of_node - of_run)]:
             if path.name not in named:
                 with contextlib.suppress(OSError):  # such as one that is open in another program, on Windows
                     path.unlink()

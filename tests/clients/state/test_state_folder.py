@@ -24,7 +24,7 @@ from hypothesis import strategies as st
 from flwr_robustcomp import to_arrays
 from flwr_robustcomp.clients import PAGE, CompressionMod
 from flwr_robustcomp.clients.incoming import ARRAYS
-from flwr_robustcomp.clients.state.folder import SETTING, state_folder
+from flwr_robustcomp.clients.state.folder import SETTING, state_folder, with_vectors
 from flwr_robustcomp.compressors import Drive, RandomK, TopK
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.downlink.records import RESEND
@@ -108,40 +108,45 @@ def test_a_file_that_is_not_the_one_is_a_lost_vector(
     assert len(lines) == 1 and vector in lines[0]
 
 
-def test_nodes_share_a_folder_and_a_new_run_removes_the_files_of_the_last(tmp_path: Path) -> None:
+def age(folder: Path, hours: float) -> None:
+    for path in folder.iterdir():
+        then = path.stat().st_mtime - hours * 3600
+        os.utime(path, (then, then))
+
+
+def owners(folder: Path) -> set[tuple[int, ...]]:
+    return {tuple(map(int, name.split("-")[1:3])) for name in files(folder)}
+
+
+@pytest.mark.parametrize(("runs", "hours"), [(3, 24), (6, 0.1)], ids=["few slow runs", "many quick runs"])
+def test_runs_at_once_lose_nothing(runs: int, hours: float, tmp_path: Path) -> None:
+    pairs = [(Node(tmp_path, run=run), Node(), Server()) for run in range(1, runs + 1)]
+    for seed in range(3):
+        for filed, plain, server in pairs:
+            told = server.next(model(seed))
+            assert filed.ask(told).content == plain.ask(told).content
+            age(tmp_path, hours)
+
+
+def test_ended_runs_leave_a_bounded_number_of_files_and_other_nodes_keep_theirs(tmp_path: Path) -> None:
     told = RecordDict({"arrays": to_arrays(model(0))})
-    first, neighbour, second = Node(tmp_path), Node(tmp_path, node=70), Node(tmp_path, run=2)
-    for node in (first, neighbour, first, second, neighbour):
-        node.ask(told)
-    owners = Counter(tuple(name.split("-")[1:3]) for name in files(tmp_path))
-    assert owners == {("7", "2"): 2, ("70", "1"): 4}
+    Node(tmp_path, node=70).ask(told)
+    for run in range(1, 6):
+        age(tmp_path, 2)
+        Node(tmp_path, run=run).ask(told)
+    assert owners(tmp_path) == {(70, 1), (7, 3), (7, 4), (7, 5)}
+    age(tmp_path, 8 * 24)
+    Node(tmp_path, run=6).ask(told)
+    assert owners(tmp_path) == {(70, 1), (7, 6)}
 
 
-@pytest.mark.parametrize("packed", [True, False])
-def test_of_two_runs_at_once_the_first_loses_its_vectors_once(
-    packed: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    runs, lost = [(Node(tmp_path, run=run), Server()) for run in (1, 2)], []
-    for seed in range(5):
-        for node, server in runs:
-            caplog.clear()
-            told = server.next(model(seed)) if packed else RecordDict({"arrays": to_arrays(model(seed))})
-            if RESEND in node.ask(told).content:
-                node.ask(server.snapshot())
-            if any("is lost, and begins anew" in record.getMessage() for record in caplog.records):
-                lost.append((node.saved.run_id, seed))
-    assert lost == [(1, 1)]
-
-
-def test_a_run_without_space_leaves_the_files_of_another_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    first, second, told = Node(tmp_path, run=1), Node(tmp_path, run=2), RecordDict({"arrays": to_arrays(model(0))})
-    with monkeypatch.context() as full:
-        full.setattr(Path, "replace", _no_space)
-        first.ask(told)
-    second.ask(told)
-    before = files(tmp_path)
+def test_a_run_that_only_reads_its_files_keeps_them(tmp_path: Path) -> None:
+    first, told = Node(tmp_path), RecordDict({"arrays": to_arrays(model(0))})
     first.ask(told)
-    assert set(before) < set(files(tmp_path))
+    age(tmp_path, 8 * 24)
+    with_vectors(first.saved, lambda _: None)
+    Node(tmp_path, run=2).ask(told)
+    assert owners(tmp_path) == {(7, 1), (7, 2)}
 
 
 def test_a_run_that_inherits_the_state_goes_on_with_its_files(tmp_path: Path) -> None:
