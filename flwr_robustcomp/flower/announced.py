@@ -10,6 +10,9 @@ which is a hash. The SuperNode controls everything else, such as the object tree
 
 All of this rests on private names of Flower, so it is first tried on a sample reply. If that fails, the public Grid downloads
 the replies. No node has a part in that trial, so none can switch the limits off.
+
+The public Grid does not tell who sent a reply. There the request's id proves the sender: it is a secret (`make_id_secret`) that
+only the node that was asked receives.
 """
 
 # ruff: noqa: PLC0415 (private names are imported on use, so that a missing one fails the trial and not the import)
@@ -31,9 +34,10 @@ from flwr.serverapp import Grid
 from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import in_words
 from flwr_robustcomp.flower import LOG, SERVER_NODE_ID, error_reply, reply_to, warn_renamed
-from flwr_robustcomp.flower.grids import grids_in, is_in_memory, is_simulated
+from flwr_robustcomp.flower.grids import is_local
+from flwr_robustcomp.randomness import secret_seed
 
-__all__ = ["Announced", "Most", "announced", "offline_reply"]
+__all__ = ["Announced", "Most", "announced", "attributed", "make_id_secret", "offline_reply"]
 
 _CLIENTS = ("_client", "_grpc_stub")
 """The Grid attribute that holds the SuperLink client: its name from Flower 1.33 on, and its earlier name."""
@@ -41,7 +45,7 @@ _CLIENTS = ("_client", "_grpc_stub")
 _CALLS = ("PullMessages", "PullObject", "ConfirmMessageReceived")
 """The methods of the SuperLink client that this module calls."""
 
-_UNGUARDED = "replies are downloaded without a size limit or a sender check, and one stalled upload can hold up a round"
+_UNGUARDED = "replies are downloaded without a size limit, and one stalled upload can hold up a round"
 
 _UNAVAILABLE, _OFFLINE = 4, 5
 """Flower's error codes for an unavailable reply and an unavailable node."""
@@ -172,6 +176,20 @@ def _reply(what: RecordDict | Error, request: Metadata) -> Message:
     return error_reply(request, what) if isinstance(what, Error) else reply_to(request, what)
 
 
+def attributed(reply: Message, request: Metadata) -> Message:
+    """Return a reply that the public Grid has downloaded, with the request's node in the place of the sender that it names."""
+    return _reply(reply.error if reply.has_error() else reply.content, request)
+
+
+def make_id_secret(request: Message) -> None:
+    """Make the id of a request unpredictable, before it is pushed.
+
+    Flower's id is a hash of the message, and another node could guess all of that. The time to live is the one field that may
+    be set and that apps do not read. So it grows by a secret fraction of at most 1/128, which gives about 45 random bits.
+    """
+    request.metadata.ttl *= 1 + secret_seed() / 2**70
+
+
 def offline_reply(request: Metadata) -> Message:
     """Build the error reply that Flower gives for a node that is offline."""
     return _reply(Error(_OFFLINE, "Error: Node Unavailable"), request)
@@ -200,7 +218,7 @@ def announced(grid: Grid, requests: Mapping[str, Metadata], most: Most) -> Itera
     public Grid has downloaded. Returns None if the caller must use `Grid.pull_messages` instead: in a simulation, or if the
     Grid is not Flower's.
     """
-    if any(is_simulated(layer) or is_in_memory(layer) for layer in grids_in(grid)):
+    if is_local(grid):
         return None
     if not any(cls.__module__.startswith("flwr.") and cls not in Grid.__mro__ for cls in type(grid).__mro__):
         LOG.warning("Download limits are off behind %s: %s. Wrap strategy.begin(grid) instead", type(grid).__name__, _UNGUARDED)
@@ -246,7 +264,7 @@ class _Inbox:
                 if self._guarded:
                     yield Announced(grid, _client(grid), reply.metadata.message_id, request, most, pause)
                 else:
-                    yield _reply(reply.error if reply.has_error() else reply.content, request)
+                    yield attributed(reply, request)
 
     def _admit(self, reply: Metadata, asked: Mapping[str, Metadata]) -> bool:
         """Mark a request as answered and return True, if this is the first reply to it from its node or the SuperLink."""

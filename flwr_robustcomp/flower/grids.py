@@ -11,7 +11,7 @@ from flwr.serverapp import Grid
 
 from flwr_robustcomp.flower import Run, warn_once
 
-__all__ = ["PassingGrid", "grids_in", "is_in_memory", "is_simulated", "online_since"]
+__all__ = ["PassingGrid", "grids_in", "is_in_memory", "is_local", "is_simulated", "online_since"]
 
 
 class PassingGrid(Grid):
@@ -77,6 +77,11 @@ def is_simulated(grid: Grid) -> bool:
 def is_in_memory(grid: Grid) -> bool:
     """Whether a Grid is that of Flower's own simulation, which holds the SuperLink's state itself."""
     return type(grid).__name__ == "InMemoryGrid" or hasattr(getattr(grid, "__dict__", {}).get("state"), "nodes")
+
+
+def is_local(grid: Grid) -> bool:
+    """Whether a Grid is a simulation's or wraps one, so that no SuperNode writes its replies."""
+    return any(is_simulated(layer) or is_in_memory(layer) for layer in grids_in(grid))
 
 
 def online_since(grid: Grid) -> dict[int, float]:

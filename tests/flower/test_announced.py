@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import gc
 import json
 import threading
@@ -20,7 +21,8 @@ from flwr_robustcomp.flower import announced as downloading
 from flwr_robustcomp.flower.announced import Most, announced
 from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies.streaming.grid import Downloads, Overdue
+from flwr_robustcomp.strategies import Arrivals
+from flwr_robustcomp.strategies.streaming.grid import Downloads, GridStream, Link, Overdue
 from tests.flower.superlink import Superlink
 from tests.support.apps import app
 
@@ -299,3 +301,27 @@ def test_a_changed_function_costs_the_limits_and_no_reply(link, monkeypatch, cap
     monkeypatch.setattr(inflatable_utils, "pull_objects", changed)  # the Grid has imported the original
     assert _answered(downloads.pull(_metadata(requests))) == {"request-1": False}
     assert caplog.text.count("without a size limit") == 1
+
+
+def test_behind_a_wrapper_a_reply_counts_only_for_the_node_whose_request_it_names(link):
+    requests = _ask(3)
+    for named in ("request-1", "a guess"):  # node 1 claims to be node 2
+        envelope(stolen := with_sender(Message(RecordDict(), 2, "train")), named)
+        link.announce(Message(Error(0, "forged"), reply_to=stolen), to=requests["request-1"])
+    link.announce(_reply(requests["request-2"]))
+    came = [reply for burst in Downloads(PassingGrid(link.grid())).pull(_metadata(requests)) for reply in burst]
+    assert [(reply.metadata.src_node_id, reply.has_error()) for reply in came] == [(1, True), (2, False)]
+
+
+def test_a_node_that_knows_all_of_a_request_cannot_compute_its_id(link):
+    class Hashing(PassingGrid):
+        def push_messages(self, messages):
+            ids.extend(message.object_id for message in messages)
+            return ids
+
+    request = with_sender(Message(RecordDict(), 2, "train"))
+    ids, guess = [], request.object_id
+    copies = [copy.deepcopy(request) for _ in range(20)]
+    GridStream(Link(Hashing(link.grid()), Arrivals(), Most, list), None).push(copies)
+    assert len({guess, *ids}) == 21
+    assert all(1 <= sent.metadata.ttl / request.metadata.ttl < 1.01 for sent in copies)

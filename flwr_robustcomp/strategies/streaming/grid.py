@@ -16,8 +16,8 @@ from flwr.serverapp import Grid
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG, Metadata, envelope
-from flwr_robustcomp.flower.announced import Announced, Most, announced, offline_reply
-from flwr_robustcomp.flower.grids import grids_in, is_simulated, online_since
+from flwr_robustcomp.flower.announced import Announced, Most, announced, attributed, make_id_secret, offline_reply
+from flwr_robustcomp.flower.grids import grids_in, is_local, is_simulated, online_since
 from flwr_robustcomp.flower.loop import flowers_loop
 from flwr_robustcomp.protocol.bundling import has_bundles, unbundled
 from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
@@ -232,6 +232,8 @@ class Downloads:
         self.requests = -(-len(ids) // _AT_ONCE)
         for start in range(0, len(ids), _AT_ONCE):
             replies = list(self._grid.pull_messages(ids[start : start + _AT_ONCE]))
+            if not is_local(self._grid):
+                replies = _first_replies(replies, requests)
             for reply in replies:
                 offline.pop(reply.metadata.reply_to_message_id, None)
             yield replies
@@ -248,6 +250,14 @@ class Downloads:
                 self._slow[node].drop()
             self._slow[node] = reply
         return came
+
+
+def _first_replies(replies: Iterable[Message], requests: Mapping[str, Metadata]) -> list[Message]:
+    """Return the first reply to each of these requests, as that of the node that was asked. No other node knows its id."""
+    first: dict[str, Message] = {}
+    for reply in replies:
+        first.setdefault(reply.metadata.reply_to_message_id, reply)
+    return [attributed(reply, requests[key]) for key, reply in first.items() if key in requests]
 
 
 def _drop(replies: dict[int, Announced]) -> None:
@@ -385,6 +395,9 @@ class GridStream(Stream):
     def _send(self, messages: list[Message]) -> None:
         going = set(map(id, messages))
         self.held = [message for message in self.held if id(message) not in going]
+        if messages and not is_local(self._grid):
+            for message in messages:
+                make_id_secret(message)
         ids = list(self._grid.push_messages(self._bundle(messages))) if messages else []
         if len(ids) != len(messages):  # some were left out, and the others have their ids
             by_id = {message.metadata.message_id: message for message in messages}
