@@ -182,6 +182,10 @@ def packed_strategy(strategy: Any) -> None:
         strategy._serve(_transport(vars(strategy)))
 
 
+def compressed_strategy(strategy: Any) -> None:
+    _add(strategy, _projection_radius=vars(strategy).get("radius"))
+
+
 def robust_compressed(strategy: Any) -> None:
     state = vars(strategy)
     if "_built" in state:

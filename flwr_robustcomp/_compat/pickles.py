@@ -90,7 +90,7 @@ UPGRADES: dict[str, dict[str, _Upgrade]] = {
     "simulations.scenario.scenario": {"Scenario": _later("default_settings")},
     "simulations.scenario.suite": {"Suite": _later("default_settings"), "SuiteStrategy": _later("default_settings")},
     "strategies.aggregator.aggregator": {"Aggregator": _later("aggregator")},
-    "strategies.base": {"CompressedStrategy": _adding(radius=None)},
+    "strategies.base": {"CompressedStrategy": _later("compressed_strategy")},
     "strategies.bits.rate": {"BitRate": _later("bit_rate")},
     "strategies.decompressed": {"Decompressed": _later("decompressed")},
     "strategies.defence.catch_up": {"CatchUp": _adding(cancelling=100.0)},
