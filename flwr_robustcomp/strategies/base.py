@@ -232,7 +232,12 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         self._serve(transport)
         transport.evaluation.weight_required = self.evaluate_metrics_aggr_fn is not median_metrics  # medians use no weights
         require(radius is None or radius > 0, "radius", radius, "positive or None")
-        self.radius = radius
+        self._projection_radius = radius
+
+    @functools.cached_property
+    def radius(self) -> float | None:
+        """The option ``radius``. No round reads this attribute, so a subclass may use the name for a value of its own."""
+        return self._projection_radius
 
     @abstractmethod
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
@@ -268,7 +273,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return result.arrays, self._publish(report, screened)
 
     def _aggregation_plan(self) -> AggregationPlan:
-        return AggregationPlan(type(self).__name__, self._defend, self.trim, radius=self.radius)
+        return AggregationPlan(type(self).__name__, self._defend, self.trim, radius=self._projection_radius)
 
     def _defend(self, round_: Round) -> Outcome:
         return self.aggregate(round_, self.handed())

@@ -162,7 +162,7 @@ class ByzFL(CompressedStrategy):
         LOG.info("\t├──> ByzFL settings:")
         LOG.info("\t│\t├── Compressor: %s", self._compression)
         LOG.info("\t│\t├── Rules: %s, with f = %s", self._names(), self.trim)
-        LOG.info("\t│\t└── Step size: %g | radius: %s", self.step_size, self.radius)
+        LOG.info("\t│\t└── Step size: %g | radius: %s", self.step_size, self._projection_radius)
         super().summary()
 
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:

@@ -324,7 +324,7 @@ class RobustCompressed(CompressedStrategy):
         LOG.info("\t├──> RobustCompressed settings:")
         LOG.info("\t│\t├── Compressor: %s", self._compression)
         log_settings(self._chain, self._facts(), self.memory)
-        LOG.info("\t│\t└── Step: %s | radius: %s", self.step, self.radius)
+        LOG.info("\t│\t└── Step: %s | radius: %s", self.step, self._projection_radius)
         super().summary()
 
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:

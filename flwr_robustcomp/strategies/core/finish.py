@@ -26,10 +26,7 @@ __all__ = ["Finish", "NextModel"]
 _ROUNDING = 1.01
 """The factor by which a projected model can exceed the radius in half precision."""
 
-_OUTSIDE = (
-    "radius = %g shrinks the whole model, whose norm is %.3g. "
-    "If your own strategy means something else by its attribute radius, rename it"
-)
+_OUTSIDE = "radius = %g shrinks the whole model, whose norm is %.3g"
 
 
 @dataclass(frozen=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from typing import Any
 
@@ -17,7 +18,7 @@ from flwr.serverapp.strategy import Result
 from flwr_robustcomp import CompressionMod, from_arrays, to_arrays
 from flwr_robustcomp.compressors import L1Sign, Sign
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies import CompressedStrategy, NormThreshold, RobustCompressed, SignMajorityVote
+from flwr_robustcomp.strategies import CompressedStrategy, NormThreshold, Outcome, RobustCompressed, SignMajorityVote
 from tests.support.apps import app, minus
 from tests.support.federation import Federation
 from tests.support.rounds import MODEL, SAMPLING
@@ -111,4 +112,22 @@ def test_options_of_later_flowers_are_passed_on(monkeypatch: pytest.MonkeyPatch)
 def test_a_radius_that_shrinks_the_first_model_gets_one_warning(radius, warnings, caplog):
     federation = Federation(lambda w, *_: {"w": w["w"] + 1}, compressor="identity", strategy={"radius": radius})
     federation.run({"w": np.ones(100, np.float32)}, 12)
-    assert caplog.text.count("attribute radius") == warnings
+    assert caplog.text.count("shrinks the whole model") == warnings
+
+
+@pytest.mark.parametrize("option", [None, 2.0])
+def test_only_the_option_radius_projects_the_model_and_not_an_attribute_of_that_name(option):
+    class Own(CompressedStrategy):
+        def __init__(self, **options):
+            super().__init__(**options)
+            self.radius = 0.1
+
+        def aggregate(self, round_, state):
+            weights = [1 / len(round_)] * len(round_)
+            return Outcome(round_.sum(weights), weights)
+
+    strategy = copy.copy(Own(compressor=L1Sign(), radius=option, fraction_evaluate=0.0))
+    federation = Federation(lambda w, *_: {"w": w["w"] + 1}, mod=CompressionMod(L1Sign()))
+    model = federation.run({"w": np.zeros(100, np.float32)}, 1, strategy=strategy)
+    assert np.linalg.norm(model["w"]) == pytest.approx(option or 10.0, rel=1e-5)
+    assert strategy.radius == 0.1
