@@ -21,7 +21,7 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.aggregator.arguments import checked_nodes, checked_shapes, listed, one_for_each, plain
 from flwr_robustcomp.strategies.aggregator.form import Form
 from flwr_robustcomp.strategies.aggregator.screening import Inputs, UpdateReader, common_form, read_inputs
-from flwr_robustcomp.strategies.aggregator.whole_models import WATCHED_ROUNDS, Sample, look_like_models, sample_of
+from flwr_robustcomp.strategies.aggregator.whole_models import WATCHED_ROUNDS, are_near, look_like_models, sample_of
 from flwr_robustcomp.strategies.core.next_model import as_dense, new_buffers
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence.catch_up import CatchUp
@@ -45,8 +45,8 @@ Arrays = Vector | Sequence[Vector] | Mapping[str, Vector]
 _DENSE = Packing.of(Identity(), None, None)
 
 _WHOLE_MODELS = (
-    "The vectors look like whole models, which the defence takes for updates and hardly protects. "
-    "Pass the model that the nodes started from: aggregate(models, model=model)"
+    "The vectors look like whole models, so they are defended as changes to the last result. "
+    "To defend every round, pass the model that the nodes started from: aggregate(models, model=model)"
 )
 
 
@@ -97,8 +97,9 @@ class Aggregator:
 
     _form: Form | None = None  # of the first round's inputs
     _rejected: Mapping[Hashable, str] = {}  # why, by node, in the last round
-    _last_step: Sample | None = None  # while the inputs may still turn out to be models
+    _last_result: Mapping[str, Tensor] | None = None  # without ``model``, while the inputs may be whole models
     _has_seen_models = False
+    _model_states: Mapping[str, Any] = {}  # of the stages, in the rounds that take the last result for the model
 
     def __init__(
         self,
@@ -202,7 +203,9 @@ class Aggregator:
         inputs = read_inputs(form, given, one_for_each("sizes", sizes, len(given)))
         like = model if whole else inputs.usual
         require(like is not None, "vectors[0]", type(given[0]).__name__, f"a {form.kind} that fits, if all nodes abstain")
-        start = self._start(form.read("model", like), whole=whole)
+        has_seen_models, last_model = self._last_model(inputs)
+        whole = whole or last_model is not None
+        start = self._start(last_model or form.read("model", like), whole=whole)
 
         if nodes is None and self._ids:
             require(set(self._ids) == set(range(len(given))), "nodes", None, "given, because earlier rounds had other nodes")
@@ -214,25 +217,45 @@ class Aggregator:
         # A flat vector holds no statistics, and differences do not show them.
         reader = UpdateReader(start, whole=whole, detects_statistics=whole and form.kind != "flat vector")
         round_ = self._round(reader, inputs, [ids[node] for node in senders])
-        states = dict(self._states)
+        states = dict(self._states if last_model is None else self._model_states)
         outcome = _aggregate(self._chain, round_, states, replace(self._facts, sampled=len(given) < len(ids)))
         step = as_dense(outcome.step)
         position = round_.layout.flatten(start) - step
-        result = form.write(round_.layout.join(position if whole else step, outcome.buffers or {}), like)
+        arrays = round_.layout.join(position if whole else step, outcome.buffers or {})
+        result = form.write(arrays, like)
 
         weight_of = dict(zip(round_.nodes, outcome.weights, strict=True))
         reasons = {rejection.node_id: rejection.detail for rejection in round_.rejected}
         self.weights = {node: weight_of.get(ids[node], 0.0) for node in senders}
         self._rejected = {node: reasons[ids[node]] for node in senders if ids[node] in reasons}
-        self._states = states
+        if last_model is None:
+            self._states = states
+        else:
+            self._model_states = states
         self._form = form
         self._rounds = round_.number
         self._warning = outcome.weakened
         self._ids = ids
         if not whole:
             self._model = position
-            self._watch_for_models(round_, step)
+        self._has_seen_models = has_seen_models
+        self._last_result = None
+        if model is None and (has_seen_models or round_.number < WATCHED_ROUNDS):
+            self._last_result = {name: array.clone() for name, array in arrays.items()}  # a buffer may be a node's own
         return result
+
+    def _last_model(self, inputs: Inputs) -> tuple[bool, Mapping[str, Tensor] | None]:
+        """Return whether this run's inputs have looked like whole models, and the last result if these are changes to it."""
+        if self._last_result is None:
+            return self._has_seen_models, None
+        layout = Layout.of(self._last_result)
+        last = sample_of(layout.flatten(self._last_result))
+        samples = [sample_of(layout.flatten(arrays)) for arrays in inputs.arrays.values()]
+        samples = [sample for sample in samples if np.isfinite(sample).all()]
+        has_seen_models = self._has_seen_models or look_like_models(samples, last)
+        if has_seen_models and are_near(samples, last):
+            return True, self._last_result
+        return has_seen_models, None
 
     def _form_of(self, vectors: Sequence[Arrays], model: Arrays | None) -> Form:
         """Return the form that this round's inputs must have. The first call fixes it, and whether they are whole models."""
@@ -276,15 +299,6 @@ class Aggregator:
             absent=inputs.abstentions,
             asked=len(replies),
         )
-
-    def _watch_for_models(self, round_: Round, step: Tensor) -> None:
-        """Note whether the updates of one of the first rounds look like whole models."""
-        if self._last_step is not None:
-            samples = [sample_of(Identity().decompress(update.payloads[0])) for update in round_.updates]
-            self._has_seen_models = look_like_models(samples, self._last_step)
-        self._last_step = None
-        if round_.number < WATCHED_ROUNDS and not self._has_seen_models:
-            self._last_step = sample_of(step)
 
 
 def _aggregate(chain: StageChain, round_: Round, states: dict[str, Any], facts: RunFacts) -> Outcome:

@@ -1,4 +1,8 @@
-"""Recognises whole models that were passed to an `Aggregator` as updates."""
+"""Recognises whole models that were passed to an `Aggregator` as updates.
+
+No test can always tell them from updates that agree and change slowly, so nothing is refused. The aggregator measures such
+vectors from its last result instead of from zero, which gives a robust mean of either kind.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 from torch import Tensor
 
-__all__ = ["WATCHED_ROUNDS", "Sample", "look_like_models", "sample_of"]
+__all__ = ["WATCHED_ROUNDS", "Sample", "are_near", "look_like_models", "sample_of"]
 
 Sample = npt.NDArray[np.float64]
 
@@ -30,6 +34,13 @@ def sample_of(vector: Tensor) -> Sample:
     """Return a copy of some entries of a vector of shape (d,), at places that depend only on d."""
     places = np.arange(min(len(vector), _SAMPLE), dtype=np.int64) * _LARGE_PRIME % len(vector)
     return vector.numpy()[places].astype(np.float64)
+
+
+def are_near(samples: Sequence[Sample], last_result: Sample) -> bool:
+    """Whether most vectors are nearer to the last result than to zero, so that limits around it are the tighter ones."""
+    with np.errstate(all="ignore"):  # an attacker's values may overflow
+        nearer = sum(bool(np.linalg.norm(sample - last_result) < np.linalg.norm(sample)) for sample in samples)
+    return 2 * nearer > len(samples)
 
 
 def look_like_models(samples: Sequence[Sample], last_result: Sample) -> bool:

@@ -256,6 +256,35 @@ def test_whole_models_without_the_model_get_one_warning(attack, caplog):
     assert warnings_of(caplog) == 1
 
 
+@pytest.mark.parametrize("container", [lambda w: w, lambda w: {"w": w, "steps": np.array(3)}], ids=["flat", "state dict"])
+def test_whole_models_without_the_model_are_defended_from_the_second_round_on(container):
+    def weights(result):
+        return result["w"] if isinstance(result, dict) else result
+
+    aggregate = Aggregator(2, seed=0)
+    model = noise(0, shape=200)
+    for round_ in range(14):
+        updates = 0.01 * noise(1, round_, shape=(7, 200))
+        models = model - updates
+        if round_:
+            models[0] = np.nan
+            models[1] = model * np.where(np.arange(200) < 10, -1, 1)  # with the length and the direction of a model
+        result = weights(aggregate(list(map(container, models))))
+        assert np.linalg.norm(result - model) <= np.linalg.norm(updates, axis=1).max()
+        model = result
+        aggregate = pickle.loads(pickle.dumps(aggregate))
+
+
+def test_updates_that_a_minority_makes_look_like_models_still_give_their_mean(caplog):
+    aggregate = Aggregator(1, seed=0)
+    for round_ in range(8):
+        update = noise(0 if round_ < 5 else round_, shape=200)
+        honest = update + 1e-3 * noise(1, round_, shape=(4, 200))
+        result = aggregate([update - 0.05 * np.sign(update), *honest])
+        assert np.linalg.norm(result - update) < 0.02 * np.linalg.norm(update)
+    assert warnings_of(caplog) == 1
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("beta", "batch", "rate"), [(0, 25, 0.1), (0, 2000, 0.01), (0.9, 25, 0.1), (0.99, 500, 0.01)])
 def test_gradients_and_momenta_of_iid_nodes_get_no_warning(beta, batch, rate, caplog):
