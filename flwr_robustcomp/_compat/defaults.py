@@ -39,7 +39,7 @@ def _component(written: Any, release: Release, *, rooted: bool = False) -> dict[
         return _FIRST.get(name, {}) | table
     if name == "drive" and table.get("rotate", True):
         return {"name": "non-zeros", "values": table}
-    if name == "robust-compressed" and not rooted:
+    if name in _SCREENED and not rooted:
         table = {"filters": "loose-clipping+directions+spectral"} | table
     if name in _SCREENED and table.get("trim") in (0, "byzantine"):
         return {"length_screen": 5} | table

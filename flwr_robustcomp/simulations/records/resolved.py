@@ -27,7 +27,7 @@ from flwr_robustcomp.records.schema import CellLine
 from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.strategies.defence.recorded_chain import staged_defaults
+from flwr_robustcomp.strategies.defence.recorded_chain import limited_recipe, staged_defaults
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
 from flwr_robustcomp.strategies.robust_compressed import FORMER, FORMER_ROOTED, RECIPE, default_filters
@@ -63,8 +63,13 @@ def resolved(scenario: Scenario) -> Tables:
 def _default_filters(tables: Tables, *, rooted: bool) -> str:
     """Return the default filters' names, joined by "+", for a run's settings. A custom compressor is assumed not sparse."""
     strategy = tables["strategy"]
-    if strategy["name"] != "robust-compressed" or strategy.get("rule") != "mean":
-        return FORMER_ROOTED if rooted else RECIPE
+    mean = strategy.get("rule") == "mean"
+    if strategy["name"] != "robust-compressed" or not mean:
+        if rooted:
+            return FORMER_ROOTED
+        if strategy["name"] in ("robust-compressed", "byz-ef21", "node-momentum"):
+            return limited_recipe(mean=mean)
+        return RECIPE
     compressors = _compressors(json.dumps(tables["compressor"]))
     return default_filters(compressors or [Identity()], rooted=rooted, strict=strategy.get("strict") is True)
 
