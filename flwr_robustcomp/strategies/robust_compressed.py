@@ -168,6 +168,7 @@ class RobustCompressed(CompressedStrategy):
     memory_record: ClassVar[str] = "robustcomp.memory"
     sees_dense: ClassVar[bool] = False
     """Whether the filters and the rule work on dense vectors, even if the updates are sparse."""
+    _sees_arrays: ClassVar[bool] = True
 
     def __init__(
         self,
@@ -246,6 +247,7 @@ class RobustCompressed(CompressedStrategy):
             self.seed,
             root=self.root,
             sees_dense=self.sees_dense,
+            sees_arrays=self._sees_arrays,
             optimiser=self.step,
             plain_steps=self._server.takes_plain_steps,
             sampled=sampled,

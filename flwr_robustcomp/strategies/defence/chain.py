@@ -78,6 +78,7 @@ class RunFacts:
     remember: Callable[[Round], Callable[[], Matrix] | None] | None = None  # see `FilterChain`
     logged: set[str] = field(default_factory=set)  # the topics of the notices so far
     deviation: DeviationTally | None = None  # for the run's closing line, if it has one
+    sees_arrays: bool = True  # whether the stages get the model's arrays, in the same form each time
 
     @property
     def sparse(self) -> bool:
@@ -139,9 +140,11 @@ class StageChain:
     def _default_names(self, facts: RunFacts) -> str:
         if type(self.rule) is Mean and not facts.sees_dense:
             return recorded.default_chain(sparse=facts.sparse, rooted=facts.root is not None, strict=self.strict)
-        if facts.root is None:
+        if facts.root is not None:
+            return recorded.FORMER_ROOTED
+        if not facts.sees_arrays:
             return recorded.RECIPE
-        return recorded.FORMER_ROOTED
+        return recorded.limited_recipe(mean=type(self.rule) is Mean)
 
     def _with_members(self, specification: Chain, facts: RunFacts) -> StageChain:
         filters, stages = parse_chain(specification, self.trim)
@@ -152,7 +155,8 @@ class StageChain:
             _, changed = parse_chain(with_changes(stages, self.stage_changes), self.trim)
             chain = replace(chain, stages=changed, unchanged_stages=stages)
         names = "+".join(stage.name for stage in chain.stages)
-        require(not names or type(self.rule) is Mean, "rule", self.rule.name, f"mean with the filters {names}")
+        serves_any_rule = all(stage.serves_any_rule for stage in chain.stages)
+        require(serves_any_rule or type(self.rule) is Mean, "rule", self.rule.name, f"mean with the filters {names}")
         if self.default_weighting:
             chain = replace(chain, weighting="vouched" if chain._is_made_for_sizes else "equal")
         return chain
@@ -321,7 +325,7 @@ class StageChain:
                 facts.log_once(Notice(*notice))
         ignores_sizes = self.default_weighting and self.weighting == "equal" and not facts.roster.smallest
         is_part_of_default = any(stage.name in DEFENCE.split("+") for stage in self.stages)
-        if ignores_sizes and is_part_of_default and len(set(survivors.claimed_sizes)) > 1:
+        if ignores_sizes and is_part_of_default and not self.default_filters and len(set(survivors.claimed_sizes)) > 1:
             facts.log_once(Notice("equal weights", _EQUAL_WEIGHTS))
 
     def norm_bound(self, facts: RunFacts, nodes: int) -> float:
@@ -361,6 +365,8 @@ class StageChain:
             names = recorded.recorded_chain(records, sparse=facts.sparse, rooted=facts.root is not None)
             if type(self.rule) is not Mean or facts.sees_dense or self.strict:
                 names = self._default_names(facts)
+            if names.startswith(recorded.RECIPE) and recorded.had_plain_recipe(records):
+                names = recorded.RECIPE
             chain = chain._with_members(names, facts)
             if names == recorded.FORMER_ROOTED or (self.auto_screen and not chain._needs_screen):
                 chain = replace(chain, length_screen=None)

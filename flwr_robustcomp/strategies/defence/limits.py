@@ -132,6 +132,7 @@ class ArrayLimit(Stage):
     small_model_margin: float = tuned(20.0, least=1)
 
     name: ClassVar[str] = "array-limit"
+    serves_any_rule: ClassVar[bool] = True
     is_limit: ClassVar[bool] = True
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:

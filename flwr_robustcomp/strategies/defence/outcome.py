@@ -19,7 +19,7 @@ from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence.filter_chain import reported_vectors
 from flwr_robustcomp.strategies.defence.notes import ExcusedDrops, LoneArrays
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.summation import clipped_sum, clipped_terms
+from flwr_robustcomp.strategies.defence.summation import clipped_sum, clipped_terms, ruled_sum
 from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.report import Verdict
@@ -55,7 +55,9 @@ def compute_step(
     is_plain = type(optimiser) is Plain and reference is None
     rule_shares = np.ones(len(survivors.combinations))
     total: Tensor | SumByArray
-    if survivors.is_clipped:
+    if not is_mean and (survivors.is_clipped or LoneArrays in survivors.notes):  # also where the limit cut nothing
+        total, rule_shares = ruled_sum(survivors, rule, survivors.budget.left(trim))
+    elif survivors.is_clipped:
         total = clipped_sum(survivors).step if is_plain else clipped_sum(survivors).total
     elif is_mean and is_plain:  # a weighted sum, which can be computed array by array
         observe(survivors, None)

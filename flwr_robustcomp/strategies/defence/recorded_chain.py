@@ -8,7 +8,7 @@ from flwr.app import ConfigRecord, RecordDict
 
 from flwr_robustcomp.strategies.defence.default import LEARNT, WITNESS, default_defence
 from flwr_robustcomp.strategies.defence.leniency import Leniency
-from flwr_robustcomp.strategies.defence.limits import CoordinateLimit
+from flwr_robustcomp.strategies.defence.limits import ArrayLimit, CoordinateLimit
 from flwr_robustcomp.strategies.defence.stage import Stage
 
 __all__ = [
@@ -24,20 +24,22 @@ __all__ = [
     "default_chain",
     "former_stages",
     "had_former_leniency",
+    "had_plain_recipe",
     "is_strict",
+    "limited_recipe",
     "recorded_chain",
     "staged_defaults",
     "with_former_leniency",
 ]
 
 RECIPE = "loose-clipping+directions+spectral"
-"""The default filters when the aggregation rule is not the mean, or when a strategy filters dense vectors."""
+"""The filters before a rule other than the mean, and of a strategy that filters dense vectors. See `limited_recipe`."""
 
 FORMER = "loose-clipping+profile+opposition+groups+array-clipping+coordinate-clipping"
 """The default filters of release 0.3.0."""
 
 FORMER_ROOTED = "fl-trust"
-"""The default filter with a root up to release 0.4.0, and still where `RECIPE` is the default without one."""
+"""The default filter with a root up to release 0.4.0, and still where `RECIPE` runs without one."""
 
 CHAIN_OF_0_5 = "opposition+length-clipping+array-clipping+coordinate-clipping+excess+extrapolation"
 """The default of release 0.5.0. That of 0.4.0 lacks the last stage."""
@@ -75,6 +77,14 @@ def chain_of_0_6(*, sparse: bool, rooted: bool) -> str:
 def default_chain(*, sparse: bool, rooted: bool, strict: bool = False) -> str:
     """Return today's default for sparse or dense updates, with or without a root."""
     return _adapted([stage.name for stage in default_defence(strict=strict)], sparse=sparse, rooted=rooted)
+
+
+def limited_recipe(*, mean: bool) -> str:
+    """Return `RECIPE` with the limits on arrays and coordinates. A rule other than the mean is itself the latter limit."""
+    names = [RECIPE, ArrayLimit.name]
+    if mean:
+        names.append(CoordinateLimit.name)
+    return "+".join(names)
 
 
 def _adapted(names: list[str], *, sparse: bool, rooted: bool) -> str:
@@ -126,6 +136,11 @@ def had_former_leniency(state: RecordDict) -> bool:
     """Whether a checkpoint's run began with the leniency of release 0.7.0."""
     record = state.config_records.get(_RECORD, ConfigRecord())
     return bool(record.get("former_leniency", Leniency.name in str(record.get("names"))))
+
+
+def had_plain_recipe(state: RecordDict) -> bool:
+    """Whether a checkpoint's run, if its default is the `limited_recipe`, began without those limits."""
+    return _RECORD not in state or state[_RECORD].get("names") == RECIPE
 
 
 def recorded_chain(state: RecordDict, *, sparse: bool, rooted: bool) -> str:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import functools
+import math
+import operator
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import cast
@@ -12,9 +15,12 @@ import torch
 from flwr_robustcomp.compressors.array_sum import ArraySum
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, unmasked_norms
 from flwr_robustcomp.compressors.coding.masks import Floats
-from flwr_robustcomp.compressors.payload import working_name
+from flwr_robustcomp.compressors.identity import Identity
+from flwr_robustcomp.compressors.ops.columns import decoded_rows
+from flwr_robustcomp.compressors.payload import Payload, working_name
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
+from flwr_robustcomp.rules import Rule
 from flwr_robustcomp.strategies.core.next_model import SumByArray
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.terms import Ranges, Terms
@@ -23,7 +29,7 @@ from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Clipped, Survivors
 from flwr_robustcomp.strategies.replies.common import Update
 
-__all__ = ["clip_arrays", "clipped_sum", "clipped_terms", "masked", "with_momentum"]
+__all__ = ["clip_arrays", "clipped_sum", "clipped_terms", "masked", "ruled_sum", "with_momentum"]
 
 
 def clip_arrays(
@@ -81,6 +87,34 @@ def clipped_sum(survivors: Survivors) -> Clipped:
     if not survivors.summed:
         survivors.summed.append(_compute_sum(survivors, with_terms=survivors.round_.needs_terms))
     return survivors.summed[0]
+
+
+def ruled_sum(survivors: Survivors, rule: Rule, trim: int) -> tuple[torch.Tensor, Matrix]:
+    """Return what `Round.combine` does, for updates that are decoded and whose arrays are scaled.
+
+    A coordinate-wise rule then works in the model's basis, so that it limits each weight even if the compressor rotates.
+    """
+    round_ = survivors.round_
+    total = torch.zeros(round_.layout.dim, dtype=round_.layout.working_dtype, device="cpu")
+    combinations = np.asarray(survivors.combinations)
+    masses = []
+    for packed, coordinates, arrays in _packed_spans(round_, round_.updates):
+        payloads = _scaled_payloads(packed, survivors.factors[:, arrays], total.dtype)
+        masses.append(rule.combine(total[coordinates], Identity(), payloads, combinations, trim))
+    return total, functools.reduce(operator.add, masses).shares
+
+
+def _scaled_payloads(packed: PackedArrays, factors: Matrix, dtype: torch.dtype) -> list[Payload]:
+    """Return the updates as `Identity` payloads, times ``factors`` (m, arrays). Large ones lie in a temporary file."""
+    factors_of = {id(payload): row for payload, row in zip(packed.payloads, factors.tolist(), strict=True)}
+    sizes = [math.prod(shape) for shape in packed.shapes]
+
+    def decode(payload: Payload) -> torch.Tensor:
+        arrays = packed.compressor.decompress(payload).reshape(-1).to(dtype).split(sizes)
+        return torch.cat([array * factor for array, factor in zip(arrays, factors_of[id(payload)], strict=True)])
+
+    rows = decoded_rows(decode, packed.payloads)
+    return [Payload(row.shape, dtype, (), cast("bytes", row.data.cast("B"))) for row in rows]
 
 
 def _compute_sum(survivors: Survivors, *, with_terms: bool) -> Clipped:

@@ -6,7 +6,7 @@ import math
 import statistics
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -72,6 +72,8 @@ class FedNL(ByzEF21):
     >>> FedNL(compressor=LowRank(1), granularity="array", trim=0.2, curvature=0.03).shift
     0.5
     """
+
+    _sees_arrays: ClassVar[bool] = False  # the defence runs twice in a round: on a flat gradient, and on a flat Hessian
 
     def __init__(self, *, curvature: float = 1e-3, shift: float = 0.5, **options: Any) -> None:
         require(0 < curvature < math.inf, "curvature", curvature, "positive and finite")
