@@ -110,7 +110,7 @@ def _scaled_payloads(packed: PackedArrays, factors: Matrix, dtype: torch.dtype) 
     sizes = [math.prod(shape) for shape in packed.shapes]
 
     def decode(payload: Payload) -> torch.Tensor:
-        arrays = packed.compressor.decompress(payload).reshape(-1).to(dtype).split(sizes)
+        arrays = torch.split(packed.compressor.decompress(payload).reshape(-1).to(dtype), sizes)
         return torch.cat([array * factor for array, factor in zip(arrays, factors_of[id(payload)], strict=True)])
 
     rows = decoded_rows(decode, packed.payloads)
