@@ -168,6 +168,7 @@ class RobustCompressed(CompressedStrategy):
     memory_record: ClassVar[str] = "robustcomp.memory"
     sees_dense: ClassVar[bool] = False
     """Whether the filters and the rule work on dense vectors, even if the updates are sparse."""
+    _sees_arrays: ClassVar[bool] = True
 
     def __init__(
         self,
@@ -246,6 +247,7 @@ class RobustCompressed(CompressedStrategy):
             self.seed,
             root=self.root,
             sees_dense=self.sees_dense,
+            sees_arrays=self._sees_arrays,
             optimiser=self.step,
             plain_steps=self._server.takes_plain_steps,
             sampled=sampled,
@@ -324,7 +326,7 @@ class RobustCompressed(CompressedStrategy):
         LOG.info("\t├──> RobustCompressed settings:")
         LOG.info("\t│\t├── Compressor: %s", self._compression)
         log_settings(self._chain, self._facts(), self.memory)
-        LOG.info("\t│\t└── Step: %s | radius: %s", self.step, self.radius)
+        LOG.info("\t│\t└── Step: %s | radius: %s", self.step, self._projection_radius)
         super().summary()
 
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:

@@ -46,19 +46,29 @@ def test_large_vectors_lie_in_private_files_and_the_replies_are_the_same(ask, tm
     assert os.name == "nt" or not any(stat.S_IMODE(one.stat().st_mode) & 0o077 for one in states(tmp_path))
 
 
+@pytest.mark.posix("reads permission bits")
+def test_the_folders_are_private_even_if_they_were_not(ask, tmp_path):
+    node = Node()
+    for seed in range(2):
+        ask(node, told(seed))
+        assert not any(path.stat().st_mode & 0o077 for path in tmp_path.rglob("*"))
+        for folder in states(tmp_path)[0].parents[:2]:
+            folder.chmod(0o755)
+
+
 def test_small_vectors_need_no_folder(ask, tmp_path):
     ask(node := Node(), told(0, 100))
     assert kept_bytes(node.saved.state) > 800 and not list(tmp_path.iterdir())
 
 
-def test_restarts_and_new_runs_leave_nothing_behind_and_spare_other_supernodes(ask, tmp_path):
+def test_restarts_leave_nothing_behind_and_spare_other_supernodes(ask, tmp_path):
     ask(Node(node=1), told(0), port=1)
     for path in states(tmp_path):
         os.utime(path, (0, 0))
     ask(Node(node=2), told(0), port=2)
     for node, run in [(3, 1), (4, 1), (4, 2)]:
         ask(Node(node=node, run=run), told(0))
-    assert {tuple(path.name.split("-")[1:3]) for path in states(tmp_path)} == {("2", "1"), ("4", "2")}
+    assert {tuple(path.name.split("-")[1:3]) for path in states(tmp_path)} == {("2", "1"), ("4", "1"), ("4", "2")}
 
 
 def test_a_node_that_restarts_at_another_address_leaves_nothing_behind(ask, tmp_path):
