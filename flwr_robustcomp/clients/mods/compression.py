@@ -17,7 +17,7 @@ from flwr_robustcomp._compat.overrides import grown_method
 from flwr_robustcomp._internal.heap import trim_heap
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
-from flwr_robustcomp.clients.mods.flower_privacy import check_mod_order, within_clip
+from flwr_robustcomp.clients.mods.flower_privacy import check_local_noise, check_mod_order, within_clip
 from flwr_robustcomp.clients.node import clipping_norm, is_training, partition_of, report_delta, round_of, seed_of
 from flwr_robustcomp.clients.state.residual import RESIDUAL, compress_with_feedback, feedback_helps, hold_back
 from flwr_robustcomp.clients.trained import Trained
@@ -153,12 +153,13 @@ class CompressionMod(TrainingMod):
         return super().__call__(message, context, call_next)
 
     def concerns(self, message: Message, context: Context) -> bool:
-        """Whether a message is a training request. Once per run, also raise if a Flower privacy mod precedes this mod."""
+        """Whether a message is a training request. Raise if a Flower privacy mod would not protect the reply."""
         if not is_training(message):
             return False
         if self._checked_run != context.run_id:
             check_mod_order()
             self._checked_run = context.run_id
+        check_local_noise(message.content)
         return True
 
     def for_message(self, message: Message) -> tuple[Packing, bool]:
