@@ -20,6 +20,7 @@ __all__ = [
     "PRIVATE_FOLDER",
     "files_below",
     "foreign_link",
+    "make_private",
     "open_own",
     "open_regular",
     "replace_file",
@@ -75,6 +76,14 @@ def files_below(top: Path, *, skip_beside: str = "") -> Iterator[Path]:
         visited.add(os.path.realpath(folder))
         below[:] = sorted(name for name in below if not name.startswith("."))
         yield from filter(os.path.isfile, (Path(folder, name) for name in sorted(names) if not name.startswith(".")))
+
+
+def make_private(path: Path) -> None:
+    """Take all permissions from the group and from others. A link, and what it leads to, is the operator's and stays."""
+    with contextlib.suppress(OSError):  # nothing is there yet, or the file system has no permissions
+        mode = path.lstat().st_mode
+        if mode & 0o077 and not stat.S_ISLNK(mode):
+            path.chmod(mode & 0o700)
 
 
 def sync_folder(path: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import itertools
 import json
@@ -15,7 +14,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
-from flwr_robustcomp._internal.files import PRIVATE_FILE
+from flwr_robustcomp._internal.files import make_private
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints.abandoned import copy_aside
 from flwr_robustcomp.checkpoints.app_variables import AppVariables
@@ -286,9 +285,7 @@ class Checkpointed(Strategy):
         folder = self.path.parent
         kept = KeptRounds(folder)
         for path in (self.path, folder / HISTORY_FILE, ledger_path(folder), *map(kept.path, kept.rounds())):
-            with contextlib.suppress(OSError):  # no such file, or a file system without permissions
-                if not path.is_symlink():
-                    path.chmod(PRIVATE_FILE)
+            make_private(path)
         later = [kept.path(round_) for round_ in kept.after(self._done)]
         if later and rollback.abandoned is None:  # else a rollback has copied them, and was cut short
             aside = copy_aside(folder, later[-1], [*later[:-1], ledger_path(folder)])

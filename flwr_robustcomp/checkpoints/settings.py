@@ -33,7 +33,7 @@ def settings_of(strategy: Strategy) -> dict[str, Any]:
         names = {name for cls in classes for name in signature_of(vars(cls)["__init__"]).parameters}
         held = dict(vars(layer))
         if isinstance(layer, PackedStrategy):
-            held |= {"arrivals": layer.arrivals, "policy": layer.history.policy}
+            held |= {"arrivals": layer.arrivals, "policy": layer.history.policy, "radius": held.get("_projection_radius")}
         options = {name: _as_json(value) for name, value in held.items() if name in names.difference(_NOT_COMPARED)}
         registered = [name for cls in classes for name in OURS if OURS[name] is cls]
         if registered:

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from flwr.app import ConfigRecord, RecordDict
 
+from flwr_robustcomp._internal.files import make_private
 from flwr_robustcomp.clients.state.expiry import ABANDONED
-from flwr_robustcomp.clients.state.permissions import make_private
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.supernode import flower_home, supernode_address
 

@@ -10,9 +10,8 @@ from pathlib import Path
 from typing import BinaryIO
 from urllib.parse import quote
 
-from flwr_robustcomp._internal.files import open_own, open_regular
+from flwr_robustcomp._internal.files import PRIVATE_FILE, make_private, open_own, open_regular
 from flwr_robustcomp.clients.node_config import STATE_FOLDER
-from flwr_robustcomp.clients.state.permissions import make_private
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower.supernode import flower_home, is_deployed
 
@@ -81,7 +80,7 @@ def spend(path: Path, cost: float, replies: int, *, earlier: int = 0, former: Se
                 with open_regular(other) as reader:
                     budget -= _total(reader, other.name)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with open_own(path, append=True, mode=0o600) as writer, open_regular(path) as reader:
+        with open_own(path, append=True, mode=PRIVATE_FILE) as writer, open_regular(path) as reader:
             make_private(path)
             if (spent := _total(reader, path.name)) + cost <= budget:
                 lines = f"{cost!r}\n".encode() * (1 if spent else 1 + earlier)
