@@ -175,6 +175,9 @@ release-check: $(DOCS_READY) docs test-releases test-mixed test-wine test-arm ##
 	$(INSTALL) '.[release]'
 	@$(BIN)/python -m scripts.release --out $(OUT)/dist
 
+guard: $(READY) ## Compare the models, messages and reports of the working tree, or of the commit OTHER, with those of HEAD or BASE, bit for bit
+	@$(BIN)/python -m scripts.guard $(or $(BASE),HEAD) $(OTHER) $(if $(ROWS),--rows $(ROWS)) $(if $(SHOW),--show $(SHOW))
+
 test-machines: $(READY) ## Run the numerical tests under other threads, vector widths and last bits
 	@$(BIN)/python -m scripts.machines
 
