@@ -39,7 +39,7 @@ def differences(before: Rounds, after: Rounds) -> dict[str, list[Difference]]:
         for kind in KINDS:
             old = before.get(number, {}).get(kind, {})
             new = after.get(number, {}).get(kind, {})
-            for item in sorted(old | new):
+            for item in old | new:
                 if old.get(item) != new.get(item):
                     difference = Difference(int(number), kind, item, old.get(item, "absent"), new.get(item, "absent"))
                     by_kind.setdefault(kind, []).append(difference)

@@ -38,7 +38,8 @@ class Trace:
         else:
             for name, record in message.content.items():
                 if isinstance(record, ArrayRecord):
-                    self._add(self._round, f"{direction} arrays", label, {name: record})
+                    serialised = _hash(record.deflate())  # differs if the same arrays travel as one bundle
+                    self._add(self._round, f"{direction} arrays", label, {name: record, f"{name} (serialised)": serialised})
                 else:
                     headers[name] = record
         self._add(self._round, f"{direction} headers", label, headers)
@@ -68,10 +69,10 @@ def _fields(value: Any) -> dict[str, Any]:
 
 def _leaves(value: Any, *path: str) -> Iterator[tuple[str, str]]:
     """Yield the path and the text of each part of a value. No class name enters, so a class may be renamed."""
-    if isinstance(value, ArrayRecord):
-        yield "/".join((*path, "(order)")), " ".join(value)
     if isinstance(value, Array):
         yield "/".join(path), f"{_hash(value.data)} {value.stype} {value.dtype} {list(value.shape)}"
+    elif isinstance(value, ArrayRecord):
+        yield from _leaves({**value, "(order)": " ".join(value)}, *path)
     elif isinstance(value, bytes):
         yield "/".join(path), _hash(value)
     elif isinstance(value, str):
