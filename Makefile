@@ -78,12 +78,8 @@ pictures: $(READY) demo ## Photograph the demo's report and the live page for th
 looks: demo docs ## Photograph the report, the live page and the site into out/looks, and look for what some people could not use (needs Chromium)
 	@$(BIN)/python -m tests.looks --out $(OUT)
 
-test-fast: test
-
 test-slow: $(READY) ## Run the slow tests, or only those in TESTS
 	@$(BIN)/python -m pytest $(SPREAD) -m "slow and not deployment" $(TESTS)
-
-test-rest: test-slow
 
 test-ulps: $(READY) ## Run a few numerical tests with the last bits of another processor; `make test-machines` runs all
 	@ULPS_SEED=5 $(BIN)/python -m pytest tests/machines/test_ulps.py tests/compressors/test_golden.py tests/rules/test_rule_reach.py \

@@ -71,10 +71,6 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-# The logs of earlier releases name these pages, which only lead to the present ones.
-not_in_nav: |
-  /*.md
-
 nav:  # docs/site/hooks.py adds the pages that are outside docs/
   - Home: index.md
   - Guide:

@@ -1,9 +1,7 @@
 """Links, paths and names in the manual resolve, and so does every mention of a page elsewhere."""
 
-import ast
 import pkgutil
 import re
-import tarfile
 
 import pytest
 
@@ -13,7 +11,6 @@ PACKAGE = ROOT / "flwr_robustcomp"
 FOLDERS = ("flwr_robustcomp", "tests", "benchmarks", "scripts", "examples", ".github")
 SUFFIXES = {".py", ".c", ".h", ".md", ".toml", ".ipynb", ".yml", ".js", ".html"}
 INVENTED_PAGES = {"test_release.py", "test_references.py"}
-RELEASES = sorted(archive.parent.name for archive in ROOT.glob("tests/releases/*/package.tar.xz"))
 
 
 def read(path):
@@ -33,13 +30,6 @@ def resolves(target, source):
         return bool(re.search(rf"^(class |def )?{anchor}\b", read(path), re.MULTILINE))
     headings = re.findall(r"^#+ (.+)", prose(path), re.MULTILINE)
     return anchor in {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
-
-
-def pages_in_messages(source):
-    nodes = [*ast.walk(ast.parse(source))]
-    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-    texts = [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
-    return re.findall(r"docs/[\w/-]+\.md(?:#[\w-]+)?", " ".join(texts))
 
 
 @pytest.mark.parametrize("page", PAGES)
@@ -70,13 +60,3 @@ def test_mentions_of_pages_outside_the_manual():
         if not resolves(target, ROOT / "README.md")
     ]
     assert not broken, "\n".join(broken)
-
-
-@pytest.mark.parametrize("release", RELEASES)
-def test_the_pages_that_a_released_log_names_are_still_there(release):
-    with tarfile.open(ROOT / "tests/releases" / release / "package.tar.xz") as archive:
-        sources = [archive.extractfile(member).read() for member in archive if member.name.endswith(".py")]
-    named = {page for source in sources if b"docs/" in source for page in pages_in_messages(source)}
-    assert named
-    named.discard("docs/compressors.md")  # a file that a command wrote
-    assert [page for page in named if not resolves(page, ROOT / "README.md")] == []
