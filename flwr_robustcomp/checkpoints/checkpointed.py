@@ -170,10 +170,9 @@ class Checkpointed(Strategy):
         """
         engine = next((layer for layer in grids_in(grid) if isinstance(layer, KeepsNodeStates)), grid)
         more = start_options(None if should_stop is None else self._stops(engine, should_stop))
-        configs = {
-            "train_config": ConfigRecord() if train_config is None else train_config,
-            "evaluate_config": ConfigRecord() if evaluate_config is None else evaluate_config,
-        }
+        train_config = ConfigRecord() if train_config is None else train_config
+        evaluate_config = ConfigRecord() if evaluate_config is None else evaluate_config
+        configs = {"train_config": train_config, "evaluate_config": evaluate_config}
         with locked(self.path.parent), self._opened_ledger(engine) as ledger:
             resumption = find_resumption(self.path, run=self.run, initial=initial_arrays, num_rounds=num_rounds)
             rollback = Rollback() if resumption is None else Rollback.of(resumption.snapshot, self.path)
@@ -204,7 +203,7 @@ class Checkpointed(Strategy):
                 )
             hook = self._hook(engine, num_rounds, evaluate_fn, evaluated=resumption is not None)
             rounds = functools.partial(
-                super().start, streaming, self._result.arrays, left, timeout, *configs.values(), hook, **more
+                super().start, streaming, self._result.arrays, left, timeout, train_config, evaluate_config, hook, **more
             )
             history = self._history
             if history is None:

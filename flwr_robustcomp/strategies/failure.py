@@ -10,15 +10,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-from flwr.app import ArrayRecord
+from flwr.app import Array, ArrayRecord
 from flwr.serverapp.strategy import Result
 
+from flwr_robustcomp import wire
 from flwr_robustcomp._internal.files import PRIVATE_FOLDER
 from flwr_robustcomp.errors import ConfigurationError, QuorumError
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.callers import local_of
 from flwr_robustcomp.flower.supernode import flower_home
-from flwr_robustcomp.strategies.hosting.widening import widened
 
 __all__ = ["HandOver"]
 
@@ -130,9 +130,16 @@ def _save(model: ArrayRecord) -> Path:
     descriptor, name = tempfile.mkstemp(".npz", time.strftime("%Y-%m-%d-%H%M%S-"), folder)
     try:
         with open(descriptor, "wb") as file, zipfile.ZipFile(file, "w") as archive:
-            for key, array in widened(model).items():
-                archive.writestr(f"{key}.npy", array.data)
+            for key, array in model.items():
+                archive.writestr(f"{key}.npy", _npy(array))
     except OSError:
         Path(name).unlink()
         raise
     return Path(name)
+
+
+def _npy(array: Array) -> bytes:
+    """Return an array's bytes. NumPy lacks bfloat16, which becomes float32 exactly."""
+    if array.dtype == "bfloat16":
+        return wire.to_array(wire.view_dense(array).float()).data
+    return array.data

@@ -146,9 +146,11 @@ class Confinement:
 
 def _settle(outcome: Future[None], function: Callable[[], None]) -> None:
     try:
-        outcome.set_result(function())
+        function()
     except BaseException as error:  # noqa: BLE001 (the thread that waits raises it)
         outcome.set_exception(error)
+    else:
+        outcome.set_result(None)
 
 
 @functools.cache

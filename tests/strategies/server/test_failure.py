@@ -2,11 +2,13 @@
 
 import numpy as np
 import pytest
+import torch
 from flwr.app import ConfigRecord, MetricRecord
 from flwr.serverapp.strategy import FedAvg, Strategy
 
-from flwr_robustcomp import Checkpointed, QuorumError, configured_strategy
+from flwr_robustcomp import Checkpointed, QuorumError, configured_strategy, to_arrays
 from flwr_robustcomp.checkpoints import read_snapshot
+from flwr_robustcomp.strategies.failure import HandOver
 from tests.support.federation import Federation, record, values
 
 START = {"w": np.zeros(8, np.float32)}
@@ -52,6 +54,15 @@ def test_nodes_that_fail_for_good_leave_the_model_in_the_error_and_in_one_privat
     assert values(caught.value.result.arrays)["w"] == pytest.approx(3)
     with np.load(path) as saved:
         assert saved["w"] == pytest.approx(3)
+
+
+def test_a_bfloat16_model_is_saved_so_that_numpy_reads_it():
+    hand_over = HandOver()
+    hand_over.begin(after_round=1)
+    with pytest.raises(KeyError) as caught, hand_over.step(lambda result: result, to_arrays({"w": torch.ones(3).bfloat16()})):
+        raise KeyError
+    with np.load(caught.value.model_file) as saved:
+        assert saved["w"].tolist() == [1, 1, 1]
 
 
 @pytest.mark.posix("permission bits")
