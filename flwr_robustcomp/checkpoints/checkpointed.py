@@ -14,9 +14,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
-from flwr_robustcomp._internal.files import make_private
 from flwr_robustcomp._internal.user_files import user_path
-from flwr_robustcomp.checkpoints.abandoned import copy_aside
 from flwr_robustcomp.checkpoints.app_variables import AppVariables
 from flwr_robustcomp.checkpoints.experiment import STRUCTURE, Experiment, differing, experiment_of, refusal
 from flwr_robustcomp.checkpoints.history import HISTORIES, HISTORY_FILE, Entry, Mark, append_history
@@ -24,10 +22,10 @@ from flwr_robustcomp.checkpoints.kept import KeptRounds, latest_by, link_file, m
 from flwr_robustcomp.checkpoints.lock import locked
 from flwr_robustcomp.checkpoints.recovery import command_line
 from flwr_robustcomp.checkpoints.resumption import KeepsNodeStates, Resumption, find_resumption, name_of
-from flwr_robustcomp.checkpoints.rollback import Rollback, amend
+from flwr_robustcomp.checkpoints.rollback import Rollback, amend, tidy_up
 from flwr_robustcomp.checkpoints.settings import changes_since, settings_of, warn_of_defaults
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, write_snapshot
-from flwr_robustcomp.checkpoints.spending import PrivacyLedger, ledger_path, open_ledger
+from flwr_robustcomp.checkpoints.spending import PrivacyLedger, open_ledger
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.flower import LOG, start_options
 from flwr_robustcomp.flower.grids import grids_in
@@ -177,14 +175,17 @@ class Checkpointed(Strategy):
             resumption = find_resumption(self.path, run=self.run, initial=initial_arrays, num_rounds=num_rounds)
             rollback = Rollback() if resumption is None else Rollback.of(resumption.snapshot, self.path)
             self._describe(initial_arrays, num_rounds, configs)
+            changed = [] if resumption is None else self._changes_from(resumption.snapshot)
+            if changed and resumption is not None and resumption.snapshot.round_ == 0 and not rollback.branch:
+                resumption, rollback = None, Rollback()  # that start failed before it had trained anything
             if resumption is not None:
-                resumption = self._resume(resumption, engine, initial_arrays, num_rounds)
+                resumption = self._resume(resumption, changed, engine, initial_arrays, num_rounds)
             ledger.restore()
             self._begin(initial_arrays)
             self._sampler = detach_sampler() if resumption is None else restored_sampler(resumption.snapshot.random)
             if resumption is not None:
                 self._go_on(resumption)
-                self._tidy_up(rollback)
+                tidy_up(self.path.parent, self._done, rollback)
             self._follow(rollback, engine)
             streaming = grid
             for layer in layers_of(self.strategy):
@@ -236,14 +237,16 @@ class Checkpointed(Strategy):
     def _run_config(self) -> Mapping[str, Any] | None:
         return None if self._history is None else self._history.run_config
 
-    def _resume(self, resumption: Resumption, grid: Grid, initial: ArrayRecord, num_rounds: int) -> Resumption:
-        """Put a checkpoint's state in place, if it is this run's; return the checkpoint as the strategy has taken it."""
+    def _resume(
+        self, resumption: Resumption, changed: Collection[str], grid: Grid, initial: ArrayRecord, num_rounds: int
+    ) -> Resumption:
+        """Put a checkpoint's state in place if the ``changed`` settings are accepted; return it as the strategy took it."""
         snapshot = resumption.snapshot
-        saved_variables = snapshot.records.get("variables", RecordDict())
-        changed = self._accepted_changes(snapshot.experiment, AppVariables.names_in(saved_variables))
+        if not set(changed).issubset(self.accept):
+            raise refusal(changed, snapshot.experiment, self._experiment, self.path.parent)
         resumption = resumption.fitted(self.strategy, initial, [name for name in changed if name in STRUCTURE])
         variables = cast(AppVariables, self._variables)
-        variables.restore(saved_variables, replaced=changed, dispensable=self.accept)
+        variables.restore(snapshot.records.get("variables", RecordDict()), replaced=changed, dispensable=self.accept)
         with variables.disregarding():
             resumption.put_in_place(self.strategy, grid, self.app_state)
         self._settings |= settings_of(self.strategy)  # a run keeps the forms and filters that it began with
@@ -261,35 +264,21 @@ class Checkpointed(Strategy):
             LOG.warning("The run resumes with other settings than its checkpoint's: %s", ", ".join(shown.values()))
         return resumption
 
-    def _accepted_changes(self, stored: Experiment, variables: Collection[str]) -> list[str]:
-        """Return the settings that differ from the checkpoint's; `ConfigurationError` unless all are accepted."""
+    def _changes_from(self, snapshot: Snapshot) -> list[str]:
+        """Return the names of the settings in which this start differs from a checkpoint's run."""
+        stored = snapshot.experiment
         if not stored or not self._compares_settings:
             return []
         if self._run_config is None:  # as in a strategy that was pickled
             self._experiment |= {name: value for name, value in stored.items() if name.startswith("run_config.")}
         # What the run itself has added to a config or changed in these objects is state, and no setting.
         moved = cast(AppVariables, self._variables).changed()
-        for name in variables:
+        for name in AppVariables.names_in(snapshot.records.get("variables", RecordDict())):
             if name not in stored:
                 self._experiment.pop(name, None)
             elif name in moved:
                 self._experiment[name] = stored[name]
-        changed = differing(stored, self._experiment)
-        if not set(changed).issubset(self.accept):
-            raise refusal(changed, stored, self._experiment, self.path.parent)
-        return changed
-
-    def _tidy_up(self, rollback: Rollback) -> None:
-        """Close the files that were written for all to read, and move kept rounds that lie ahead out of the run's way."""
-        folder = self.path.parent
-        kept = KeptRounds(folder)
-        for path in (self.path, folder / HISTORY_FILE, ledger_path(folder), *map(kept.path, kept.rounds())):
-            make_private(path)
-        later = [kept.path(round_) for round_ in kept.after(self._done)]
-        if later and rollback.abandoned is None:  # else a rollback has copied them, and was cut short
-            aside = copy_aside(folder, later[-1], [*later[:-1], ledger_path(folder)])
-            LOG.warning("The kept rounds after round %d have moved to %s", self._done, aside)
-        kept.delete_after(self._done)
+        return differing(stored, self._experiment)
 
     @contextmanager
     def _opened_ledger(self, grid: Grid) -> Iterator[PrivacyLedger]:

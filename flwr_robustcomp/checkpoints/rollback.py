@@ -12,6 +12,7 @@ from typing import Annotated, NamedTuple
 from flwr.app import ConfigRecord, RecordDict
 from pydantic import BaseModel, Field, NonNegativeInt
 
+from flwr_robustcomp._internal.files import make_private
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints.abandoned import copy_aside
 from flwr_robustcomp.checkpoints.fields import damaged
@@ -22,12 +23,13 @@ from flwr_robustcomp.checkpoints.recovery import newest_whole, read_latest
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, read_snapshot, write_snapshot
 from flwr_robustcomp.checkpoints.spending import carry_spending, ledger_path
 from flwr_robustcomp.errors import ConfigurationError, printable, require
+from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.roster import node_key
 from flwr_robustcomp.strategies.nodes.exclusion import KnownNodes
 from flwr_robustcomp.strategies.report import listed
 
-__all__ = ["Position", "Rollback", "amend", "roll_back"]
+__all__ = ["Position", "Rollback", "amend", "roll_back", "tidy_up"]
 
 _RECORD = "rollback"
 _MOST_LISTED = 50
@@ -156,6 +158,18 @@ def _branched(rollback: Rollback, last_round: int) -> Rollback:
     identity = f"{rollback.origin}.{rollback.branch}" if rollback.origin else ""
     changes = {"abandoned": rollback.abandoned or last_round, "identity": identity, "former_identity": former}
     return rollback.model_copy(update=changes)
+
+
+def tidy_up(folder: Path, round_: int, rollback: Rollback) -> None:
+    """Prepare a folder whose run goes on after a round: make its files private, and move later kept rounds out of the way."""
+    kept = KeptRounds(folder)
+    for path in (folder / CHECKPOINT_FILE, folder / HISTORY_FILE, ledger_path(folder), *map(kept.path, kept.rounds())):
+        make_private(path)
+    later = [kept.path(number) for number in kept.after(round_)]
+    if later and rollback.abandoned is None:  # else a rollback has copied them, and was cut short
+        aside = copy_aside(folder, later[-1], [*later[:-1], ledger_path(folder)])
+        LOG.warning("The kept rounds after round %d have moved to %s", round_, aside)
+    kept.delete_after(round_)
 
 
 def amend(path: Path, rollback: Rollback) -> None:

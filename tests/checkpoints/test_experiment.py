@@ -60,6 +60,12 @@ def test_a_change_is_refused_by_its_name_and_the_advice_goes_on_from_the_model(n
     assert start(tmp_path, 4, **second) == further  # the folder is now that of the new settings
 
 
+def test_a_start_that_failed_before_training_does_not_claim_the_folder(tmp_path):
+    with pytest.raises(ConfigurationError):
+        start(tmp_path, 2, lr="fast")
+    assert start(tmp_path, 2, lr=2.0) == pytest.approx(4)
+
+
 def test_accepting_one_change_accepts_no_other(tmp_path):
     start(tmp_path, 1)
     with pytest.raises(ConfigurationError, match="strategy was FedAvg"):
