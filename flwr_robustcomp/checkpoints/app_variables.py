@@ -6,6 +6,7 @@ import contextlib
 import dis
 import functools
 import inspect
+import io
 import json
 import pickle
 from collections.abc import Collection, Hashable, Iterator, Mapping, MutableMapping
@@ -181,6 +182,8 @@ class _Hasher(pickle.Pickler):
 
 def _fingerprint(value: object) -> Hashable:
     """Return a value that changes when ``value`` does. What cannot be pickled, such as an open file, counts by its identity."""
+    if isinstance(value, Iterator) and not isinstance(value, io.IOBase):
+        return object()  # nothing shows how far it has been read
     hasher = _Hasher()
     with contextlib.suppress(Exception):  # a foreign class may raise anything
         hasher.dump(value)

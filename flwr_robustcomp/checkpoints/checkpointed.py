@@ -87,8 +87,9 @@ class Checkpointed(Strategy):
 
     The attributes of your strategy and the entries of its configs that change during the run are saved: numbers, texts, paths,
     arrays, tensors, Flower's records, containers of these, and objects that have ``state_dict`` or are of your own classes.
-    Resuming is refused if any other has changed, such as a random generator. A strategy with ``state()`` and ``restore(state)``
-    saves its attributes itself. Globals and class attributes are not saved; use ``app_state``.
+    Resuming is refused if any other has changed, such as a random generator or an iterator. An object with ``state_dict`` must
+    exist when ``start`` is called. A strategy with ``state()`` and ``restore(state)`` saves its attributes itself. Globals,
+    closures and class attributes are not saved; use ``app_state``.
 
     ``checkpoint.npz`` has the latest arrays and a ``manifest.json``, and no pickles. ``checkpoint.jsonl`` has the history, and
     grows at each save. ``checkpoint.lock`` keeps a second run out, and is harmless after a crash. A file system without locks

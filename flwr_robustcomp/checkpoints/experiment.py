@@ -47,7 +47,7 @@ def experiment_of(
     experiment: Experiment = {
         _ROUNDS: num_rounds,
         "strategy": " of ".join(type(layer).__name__ for layer in layers.values()),
-        "dtype": ", ".join(f"{dtype} ({count})" for dtype, count in sorted(dtypes.items())),
+        "dtype": " and ".join(f"{dtype} in {count} arrays" for dtype, count in sorted(dtypes.items())),
     }
     for server in map(server_of, layers_of(strategy)):
         if _is_ours(type(server)):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import base64
+import functools
 import inspect
+import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -15,17 +17,17 @@ import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.strategies.flower.variables import is_of_the_app
 
 __all__ = ["decode", "encode", "is_stateless"]
 
-_MAPPINGS = {
-    kind.__name__: kind
-    for kind in (dict, OrderedDict, Counter, defaultdict, ArrayRecord, ConfigRecord, MetricRecord, RecordDict)
-}
-_COLLECTIONS = {kind.__name__: kind for kind in (list, deque, set, tuple, frozenset)}
+_MAPPINGS = {kind.__name__: kind for kind in (dict, OrderedDict, Counter, ArrayRecord, ConfigRecord, MetricRecord, RecordDict)}
+_COLLECTIONS = {kind.__name__: kind for kind in (list, set, tuple, frozenset)}
+_FACTORIES = {kind.__name__: kind for kind in (int, float, list, dict, set)}
 
 
 def is_stateless(value: object) -> bool:
@@ -56,17 +58,33 @@ def encode(value: Any, add: Callable[[Array], str]) -> Any:
         return [kind.__name__, [[encode(key, add), encode(item, add)] for key, item in value.items()]]
     if kind in _COLLECTIONS.values():
         return [kind.__name__, [encode(item, add) for item in value]]
+    if kind is deque:
+        return ["deque", [value.maxlen, encode(list(value), add)]]
+    if kind is defaultdict:
+        factory = value.default_factory.__name__ if value.default_factory in _FACTORIES.values() else None
+        return ["defaultdict", [factory, encode(dict(value), add)]]
     if is_stateless(value):
         return ["stateless", None]
     if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
-        return ["state_dict", [kind.__name__, encode(value.state_dict(), add)]]
-    if kind is SimpleNamespace or _is_plain_class(kind):
-        return ["object", [kind.__name__, encode(vars(value), add)]]
+        return ["state_dict", [kind.__name__, encode(value.state_dict(), add), encode(_driven_by(value), add)]]
+    if _is_plain_class(kind):
+        return ["object", [kind.__module__, kind.__qualname__, encode(vars(value), add)]]
     raise TypeError(f"a checkpoint cannot hold a {kind.__name__}")
+
+
+def _driven_by(value: object) -> list[Any]:
+    """Return what an object changes without having it in its ``state_dict``."""
+    if isinstance(value, LRScheduler):
+        return [value.optimizer]
+    if isinstance(value, Optimizer):
+        return [parameter for group in value.param_groups for parameter in group["params"]]
+    return []
 
 
 def _is_plain_class(kind: type) -> bool:
     """Whether a class and its bases are the app's own, and keep all state in ``__dict__``."""
+    if kind is SimpleNamespace:
+        return True
     return kind is not object and all(is_of_the_app(base) and "__slots__" not in vars(base) for base in kind.__mro__[:-1])
 
 
@@ -79,7 +97,7 @@ def decode(encoded: Any, current: Any, arrays: Mapping[str, Array]) -> Any:
         return encoded
     kind, content = encoded
     if kind in _MAPPINGS:
-        return _mapping(_MAPPINGS[kind], content, current, arrays)
+        return _mapping(current if type(current) is _MAPPINGS[kind] else _MAPPINGS[kind](), content, arrays)
     if kind in _COLLECTIONS:
         return _collection(_COLLECTIONS[kind], content, current, arrays)
     match kind:
@@ -96,41 +114,74 @@ def decode(encoded: Any, current: Any, arrays: Mapping[str, Array]) -> Any:
         case "tensor":
             name, device = content
             return _tensor(wire.read_dense(arrays[name]).to(device), current)
+        case "deque":
+            maxlen, items = content
+            return _refilled(current, deque(decode(items, None, arrays), maxlen))
+        case "defaultdict":
+            factory, items = content
+            return _default_dict(factory, items, current, arrays)
+        case "state_dict":
+            name, state, driven = content
+            return _loaded(name, state, driven, current, arrays)
+        case "object":
+            module, name, attributes = content
+            instance = current if type(current).__qualname__ == name else _blank(module, name)
+            decode(attributes, vars(instance), arrays)
+            return instance
         case "stateless":
             return current
-    class_name, state = content
-    if type(current).__name__ != class_name:
-        raise TypeError(f"a checkpoint cannot construct a {class_name}")
-    if kind == "state_dict":
-        current.load_state_dict(decode(state, None, arrays))
-    else:
-        decode(state, vars(current), arrays)
-    return current
+    raise TypeError(f"a checkpoint cannot hold a {kind}")
 
 
-def _mapping(kind: type[Any], pairs: list[Any], current: Any, arrays: Mapping[str, Array]) -> Any:
-    if kind is defaultdict and type(current) is not defaultdict:
-        raise TypeError("a checkpoint cannot construct a defaultdict")
-    mapping = current if type(current) is kind else kind()
+def _mapping(mapping: Any, pairs: list[Any], arrays: Mapping[str, Array]) -> Any:
     items = {}
     for encoded_key, encoded_item in pairs:
         key = decode(encoded_key, None, arrays)
-        items[key] = decode(encoded_item, mapping[key] if kind is defaultdict else mapping.get(key), arrays)
+        current = mapping[key] if isinstance(mapping, defaultdict) else mapping.get(key)
+        items[key] = decode(encoded_item, current, arrays)
     mapping.clear()
     mapping.update(items)
     return mapping
 
 
+def _default_dict(factory: str | None, items: list[Any], current: Any, arrays: Mapping[str, Array]) -> Any:
+    if type(current) is not defaultdict:
+        if factory is None:
+            raise TypeError("a checkpoint cannot construct a defaultdict with that factory")
+        current = defaultdict(_FACTORIES[factory])
+    return _mapping(current, items[1], arrays)
+
+
 def _collection(kind: type[Any], content: list[Any], current: Any, arrays: Mapping[str, Array]) -> Any:
-    former = dict(enumerate(current)) if type(current) is kind and kind not in (set, frozenset) else {}
-    items = [decode(item, former.get(index), arrays) for index, item in enumerate(content)]
-    if type(current) is kind and kind in (list, deque):
-        current.clear()
-        current.extend(items)
-        return current
-    if kind is deque:  # its maxlen is the app's to choose
-        raise TypeError("a checkpoint cannot construct a deque")
-    return kind(items)
+    former = dict(enumerate(current)) if isinstance(current, list | tuple) else {}
+    return _refilled(current, kind(decode(item, former.get(index), arrays) for index, item in enumerate(content)))
+
+
+def _refilled(current: Any, saved: Any) -> Any:
+    if type(current) is not type(saved) or not isinstance(saved, list | deque):
+        return saved
+    current.clear()
+    current.extend(saved)
+    return current
+
+
+@torch.no_grad()
+def _loaded(name: str, state: Any, driven: Any, current: Any, arrays: Mapping[str, Array]) -> Any:
+    if type(current).__name__ != name:
+        raise TypeError(f"a checkpoint cannot construct a {name}")
+    current.load_state_dict(decode(state, None, arrays))
+    for part, saved in zip(_driven_by(current), decode(driven, _driven_by(current), arrays), strict=True):
+        if isinstance(part, torch.Tensor):
+            part.copy_(saved)
+    return current
+
+
+def _blank(module: str, name: str) -> object:
+    """Return an empty instance of a plain class that the app has imported. None of its code runs."""
+    kind: Any = functools.reduce(lambda owner, part: getattr(owner, part, None), name.split("."), sys.modules.get(module))
+    if not isinstance(kind, type) or not _is_plain_class(kind):
+        raise TypeError(f"a checkpoint cannot construct a {name}")
+    return SimpleNamespace() if kind is SimpleNamespace else object.__new__(kind)
 
 
 @torch.no_grad()

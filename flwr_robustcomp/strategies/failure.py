@@ -107,8 +107,11 @@ class HandOver:
     def _keep(self, error: Exception, result: Result) -> str:
         """See to it that a file holds the result's model; return a sentence that names it."""
         subject = f"The model of round {getattr(result, 'best_round', None) or self.trained_round}"
+        vars(error)["model_file"] = None
+        if self.checkpoint is not None:
+            return f"{subject} is in this exception's result, and in the checkpoint {self.checkpoint.absolute()}"
         try:
-            path = self.checkpoint or _save(result.arrays)
+            path = _save(result.arrays)
         except OSError as failure:
             return f"{subject} is only in this exception's result, because it could not be saved: {failure}"
         vars(error)["model_file"] = path

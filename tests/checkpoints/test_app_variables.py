@@ -1,6 +1,7 @@
 """What the app's strategy keeps between rounds resumes, or the resume is refused."""
 
 import collections
+import dataclasses
 import json
 import threading
 from pathlib import Path
@@ -27,9 +28,16 @@ class Tracker:
         self.rate = lambda: 1 / len(self.seen)
 
 
+@dataclasses.dataclass(frozen=True)
+class Row:
+    number: int
+    window: collections.deque
+    counts: dict
+
+
 def scheduled():
     optimiser = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1.0)
-    return {"optimiser": optimiser, "scheduler": torch.optim.lr_scheduler.ExponentialLR(optimiser, 0.5)}
+    return {"scheduler": torch.optim.lr_scheduler.ExponentialLR(optimiser, 0.5)}
 
 
 def by_config(self, config):
@@ -67,9 +75,16 @@ def by_object(self, config):
 
 
 def by_scheduler(self, config):
-    self.optimiser.step()
+    (weight,) = self.scheduler.optimizer.param_groups[0]["params"]
+    weight.grad = -torch.ones(1)
+    self.scheduler.optimizer.step()
     self.scheduler.step()
-    config["lr"] = self.optimiser.param_groups[0]["lr"]
+    config["lr"] = weight.item()
+
+
+def by_rows(self, config):
+    self.rows.append(Row(len(self.rows), collections.deque([1], maxlen=2), collections.defaultdict(int, a=1)))
+    config["lr"] = float(sum(row.number + row.window.maxlen + row.counts["b"] for row in self.rows))
 
 
 def by_deletion(self, config):
@@ -89,6 +104,7 @@ RULES = {
     by_window: lambda: {"window": collections.deque(maxlen=3)},
     by_object: lambda: {"tracker": Tracker()},
     by_scheduler: scheduled,
+    by_rows: lambda: {"rows": []},
     by_deletion: lambda: {"warm_up": 5.0},
 }
 
@@ -155,6 +171,13 @@ def test_a_generator_is_refused_until_the_user_gives_it_up(tmp_path):
     with pytest.raises(ConfigurationError, match=r"strategy\.rng.*Generator"):
         start(tmp_path, 3, stock=own)
     assert start(tmp_path, 3, stock=own, accept=["strategy.rng"]) > trained
+
+
+def test_an_iterator_is_refused(tmp_path):
+    own = subclass(lambda self, config: config.update(lr=next(self.rates)), lambda: {"rates": (0.5**n for n in range(9))})
+    start(tmp_path, 1, stock=own)
+    with pytest.raises(ConfigurationError, match=r"strategy\.rates"):
+        start(tmp_path, 2, stock=own)
 
 
 def test_a_change_that_was_accepted_once_does_not_reset_the_variable_again(tmp_path):

@@ -121,7 +121,7 @@ def _check_around(wrapper: Any, strategy: Any) -> None:
     if not (isinstance(wrapper, DifferentialPrivacyClientSideFixedClipping) and is_threshold):
         raise ConfigurationError(
             f"{name} must stand inside to keep its privacy guarantee, as in configured_strategy({name}(FedAvg(), ...), "
-            f"run_config), got it around {type(wrapper.strategy).__name__}"
+            "run_config), got it outside"
         )
     if is_overridden(strategy, "aggregate", "aggregate_train"):
         raise ConfigurationError(

@@ -21,7 +21,7 @@ __all__ = ["ends_run", "is_own_error"]
 
 T = TypeVar("T")
 
-_OWN_ERROR = "No node has caused this: it was raised again when one node's reply stood for all, whichever node that was."
+_OWN_ERROR = "No faulty node has caused this error: the code also raises it on the replies of other nodes."
 
 _ALWAYS = (ConfigurationError, getattr(flower_exceptions, "PrivacyBudgetExhausted", ConfigurationError))  # not in older Flowers
 

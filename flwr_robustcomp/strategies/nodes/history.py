@@ -149,13 +149,19 @@ class RunHistory:
 
     def check_trained(self, reports: Sequence[RoundReport]) -> None:
         """Raise `QuorumError` if all these rounds have failed, so that a short run does not return its initial model."""
-        if reports and self.policy.patience is not None and not any(report.quorum for report in reports):
+        if not reports or reports[-1].quorum:
+            return
+        if self.policy.patience is not None and not any(report.quorum for report in reports):
             raise self._no_quorum(f"None of the {len(reports)} rounds had a quorum")
+        LOG.warning("The last rounds had no quorum, so training ended with the model of round %d", self.hand_over.trained_round)
 
     def _no_quorum(self, summary: str) -> QuorumError:
         last = self.reports[-1]
         rejected = self.ledger.total() or "nobody"
-        return QuorumError(f"{summary}, the last was round {last.round_}: {last.skipped}; rejected so far: {rejected}")
+        text = f"{summary}, the last was round {last.round_}: {last.skipped}; rejected so far: {rejected}"
+        if last.rejected:
+            text += f"; the last fault of node {self.label(last.rejected[0].node_id)}: {last.rejected[0].detail}"
+        return QuorumError(text)
 
     def _forget_effects(self) -> None:
         """Forget what the plugin has done to an earlier run."""

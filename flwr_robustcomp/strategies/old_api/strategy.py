@@ -155,9 +155,10 @@ class OldStrategy(OldApiStrategy):
     def evaluate(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
         """Evaluate on the server, if there is a function for it. The last round's evaluation is that of the best model."""
         history = self._packed.history
-        evaluation = self._evaluated(server_round, parameters)
+        model = model_of(parameters) if server_round or history.policy.keep_best else None
+        with history.guarding(model):
+            evaluation = self._evaluated(server_round, parameters)
         if evaluation is not None:
-            model = model_of(parameters) if history.policy.keep_best else None
             history.evaluated(server_round, {"loss": evaluation[0], **evaluation[1]}, model=model)
         best = history.progress.best
         if best is not None and server_round == old_servers_rounds():

@@ -4,10 +4,16 @@ import numpy as np
 import pytest
 import torch
 from flwr.app import ConfigRecord, MetricRecord
+from flwr.client import NumPyClient
+from flwr.clientapp import ClientApp
+from flwr.common import ndarrays_to_parameters
+from flwr.server import ServerApp, ServerAppComponents, ServerConfig
+from flwr.server.strategy import FedAvg as OldFedAvg
 from flwr.serverapp.strategy import FedAvg, Strategy
 
-from flwr_robustcomp import Checkpointed, QuorumError, configured_strategy, to_arrays
+from flwr_robustcomp import Checkpointed, QuorumError, configured_mod, configured_strategy, to_arrays
 from flwr_robustcomp.checkpoints import read_snapshot
+from flwr_robustcomp.simulations import InProcessGrid, run_server_app
 from flwr_robustcomp.strategies.failure import HandOver
 from tests.support.federation import Federation, record, values
 
@@ -79,7 +85,7 @@ def test_a_checkpoint_that_holds_the_model_is_named_instead(every, is_held, home
     checkpointed = Checkpointed(strategy, tmp_path / "run", every=every)
     with pytest.raises(QuorumError) as caught:
         checkpointed.start(grid, record(START), 9)
-    assert (caught.value.model_file == checkpointed.path) is is_held and home.exists() is not is_held
+    assert (str(checkpointed.path) in str(caught.value)) == (caught.value.model_file is None) == (not home.exists()) == is_held
     assert values(read_snapshot(checkpointed.path).records["model"]["arrays"])["w"] == pytest.approx(3 * is_held)
     assert values(caught.value.result.arrays)["w"] == pytest.approx(3)
 
@@ -102,6 +108,37 @@ def test_a_short_run_without_any_quorum_fails_and_saves_nothing(home):
     with pytest.raises(QuorumError, match="None of the 3 rounds"):
         federation.run(START, 3)
     assert not home.exists()
+
+
+def test_the_error_quotes_a_node():
+    grid, strategy = failing_after(1)
+    with pytest.raises(QuorumError, match="the data cannot be read"):
+        strategy.start(grid, record(START), 9)
+
+
+def test_a_run_whose_last_rounds_failed_says_which_model_it_returns(caplog):
+    grid, strategy = failing_after(3)
+    assert values(strategy.start(grid, record(START), 4).arrays)["w"] == pytest.approx(3)
+    assert "model of round 3" in caplog.text
+
+
+def test_an_error_in_the_old_apis_evaluation_hands_over_the_model():
+    class Client(NumPyClient):
+        def fit(self, parameters, config):
+            return [parameters[0] + 1], 1, {}
+
+    def evaluate(server_round, weights, config):
+        return [1.0, 0.5][server_round], {}
+
+    initial = ndarrays_to_parameters([START["w"]])
+    stock = OldFedAvg(min_fit_clients=5, fraction_evaluate=0.0, initial_parameters=initial, evaluate_fn=evaluate)
+    components = ServerAppComponents(strategy=configured_strategy(stock, {}), config=ServerConfig(num_rounds=3))
+    client = ClientApp(lambda context: Client().to_client(), mods=[configured_mod])
+    with InProcessGrid(client, 5) as grid, pytest.raises(IndexError) as caught:
+        run_server_app(ServerApp(server_fn=lambda context: components), grid)
+    assert caught.value.result.arrays.to_numpy_ndarrays()[0] == pytest.approx(2)
+    with np.load(caught.value.model_file) as saved:
+        assert saved["0"] == pytest.approx(2)
 
 
 def test_a_home_that_cannot_be_written_does_not_hide_the_error(home):
