@@ -16,9 +16,9 @@ from __future__ import annotations
 
 import math
 import threading
-from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 
+import cachetools
 import numpy as np
 import numpy.typing as npt
 
@@ -41,6 +41,9 @@ Read = Callable[[bytes, int, int, Coding], Positions]
 _ALL, _NONE, _SOME = 0, 1, 2
 _FORM_BITS = 2
 _HOLED = 16
+
+_MASKS = cachetools.LRUCache[object, Mask](2**26, getsizeof=lambda mask: mask.nbytes + 400)
+"""Up to 64 MiB of decoded masks. Their keys are not counted: an encoding takes bits where its mask takes bytes."""
 
 
 def write_support(mask: Mask, shapes: Sequence[Shape]) -> bytes:
@@ -72,54 +75,19 @@ def largest_support(shapes: Sequence[Shape]) -> int:
     return packed_size(len(shapes), _FORM_BITS) + sum(map(_largest_gone, (sides, rows, d))) + 2 * _number(d) + 2
 
 
+@cachetools.cached(_MASKS, lock=threading.Lock())
 def read_support(data: bytes, shapes: tuple[Shape, ...]) -> Mask:
     """Decode an update's support as a read-only mask of its non-zero entries, shape (d,).
 
     Recent results are cached, since each payload is read several times and many nodes send the same support. Raises `WireError`
     unless the encoding is canonical. Allocates at most O(d) memory.
     """
-    key = (data, shapes)
-    if (mask := _MEMORY.get(key)) is None:
-        _MEMORY.put(key, mask := _read(data, shapes, read_positions))
-    return mask
+    return _read(data, shapes, read_positions)
 
 
 def read_older_support(data: bytes, shapes: tuple[Shape, ...]) -> Mask:
     """Decode a support mask like `read_support`, but with its indices in the legacy position format."""
     return _read(data, shapes, read_older_positions)
-
-
-class _Memory:
-    """A thread-safe LRU cache, limited to 64 MiB, of the decoded masks that mark an update's non-zero entries."""
-
-    _BYTES = 1 << 26
-
-    def __init__(self) -> None:
-        self._masks: OrderedDict[tuple[bytes, tuple[Shape, ...]], Mask] = OrderedDict()
-        self._size = 0
-        self._lock = threading.Lock()
-
-    def get(self, key: tuple[bytes, tuple[Shape, ...]]) -> Mask | None:
-        with self._lock:
-            if key in self._masks:
-                self._masks.move_to_end(key)
-            return self._masks.get(key)
-
-    def put(self, key: tuple[bytes, tuple[Shape, ...]], mask: Mask) -> None:
-        with self._lock:
-            if key not in self._masks:
-                self._masks[key] = mask
-                self._size += _footprint(key, mask)
-            while self._size > self._BYTES:
-                self._size -= _footprint(*self._masks.popitem(last=False))
-
-
-def _footprint(key: tuple[bytes, tuple[Shape, ...]], mask: Mask) -> int:
-    """Estimate the bytes that a cached mask and its key take. The key's array shapes are shared, and so are not counted."""
-    return len(key[0]) + mask.nbytes + 400
-
-
-_MEMORY = _Memory()
 
 
 def _read(data: bytes, shapes: tuple[Shape, ...], positions: Read) -> Mask:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import weakref
 
 import numpy as np
 import pytest
@@ -109,14 +110,13 @@ def test_more_zeros_than_entries_are_refused_before_they_are_read() -> None:
         read_support(bytes(data), ((3,),))
 
 
-def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    memory = support._Memory()
-    monkeypatch.setattr(support, "_MEMORY", memory)
-    monkeypatch.setattr(support._Memory, "_BYTES", 100)
-    masks = [np.arange(30) % k == 0 for k in range(2, 12)]
-    for mask in [*masks, *masks]:
-        assert np.array_equal(read_support(write_support(mask, ((30,),)), ((30,),)), mask)
-        assert sum(one.nbytes for one in memory._masks.values()) == memory._size <= 100
+def test_recent_masks_are_cached_and_the_cache_is_bounded() -> None:
+    shapes = ((2**20,),)
+    encodings = [write_support(np.arange(2**20) != zero, shapes) for zero in range(65)]
+    masks = [weakref.ref(read_support(data, shapes)) for data in encodings]
+    assert sum(mask().nbytes for mask in masks if mask() is not None) <= 2**26
+    assert read_support(encodings[-1], shapes) is masks[-1]()
+    assert np.flatnonzero(~read_support(encodings[0], shapes)).tolist() == [0]
 
 
 def test_rows_without_a_column_are_refused() -> None:
