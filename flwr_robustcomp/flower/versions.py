@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import re
 from importlib.metadata import PackageNotFoundError, version
 
 __all__ = ["TESTED", "flower_version", "is_newer_than_tested"]
@@ -25,9 +24,6 @@ def flower_version() -> str:
 
 def is_newer_than_tested(installed: str) -> bool:
     """Whether a version of Flower came after all tested ones. A release comes after its nightly builds."""
-    return _order(installed) > _order(TESTED[-1])
+    from packaging.version import Version  # noqa: PLC0415 - clients never compare versions
 
-
-def _order(text: str) -> tuple[list[int], bool, str]:
-    release, _, date = text.partition(".dev")
-    return [int(number) for number in re.findall(r"\d+", release)], not date, date
+    return installed != "unknown" and Version(installed) > Version(TESTED[-1])

@@ -30,7 +30,11 @@ def test_what_is_not_installed_names_its_extra(monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.mark.parametrize(
     ("installed", "verdict"),
-    [("1.42.0", " ("), ("1.9.0", ", untested"), *((new, ", newer") for new in ("1.43.0.dev20261027", "1.43.0", "1.100.0"))],
+    [
+        ("1.42.0", " ("),
+        *((old, ", untested") for old in ("1.9.0", "1.43.0.dev9", "unknown")),
+        *((new, ", newer") for new in ("1.43.0.dev20261027", "1.43.0", "1.100.0")),
+    ],
 )
 def test_it_says_whether_this_flower_was_tested(monkeypatch: pytest.MonkeyPatch, installed: str, verdict: str) -> None:
     monkeypatch.setattr(versions, "TESTED", ("1.42.0", "1.43.0.dev20261026"))
