@@ -8,6 +8,8 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
+from rich import filesize
+
 from flwr_robustcomp.records.findings import findings_in
 from flwr_robustcomp.records.record import RoundRecord, format_metric, node_names
 from flwr_robustcomp.records.traffic import volume
@@ -124,9 +126,10 @@ def _saved(records: Sequence[RoundRecord]) -> Answer:
     question = "How much traffic is saved?"
     sent = volume(records)
     if not sent.total or sent.dense is None:
-        return Answer(question, f"Unknown; the replies had {_bytes(sent.up)}.")
-    ways = f"{_bytes(sent.up)} up, {_bytes(sent.down or 0)} down"
-    return Answer(question, f"{_bytes(sent.dense - sent.total)}: {sent.dense / sent.total:.3g} times less than dense ({ways}).")
+        return Answer(question, f"Unknown; the replies had {filesize.decimal(sent.up)}.")
+    ways = f"{filesize.decimal(sent.up)} up, {filesize.decimal(sent.down or 0)} down"
+    saved = filesize.decimal(sent.dense - sent.total)
+    return Answer(question, f"{saved}: {sent.dense / sent.total:.3g} times less than dense ({ways}).")
 
 
 def _late(records: Sequence[RoundRecord]) -> Answer:
@@ -186,16 +189,6 @@ def _listed(named: Sequence[str], count: int) -> str:
     """Join node names with commas. If the total, ``count``, is larger than their number, append ", and N more"."""
     more = f", and {count - len(named)} more" if count > len(named) else ""
     return ", ".join(named) + more
-
-
-def _bytes(count: int) -> str:
-    """Format a number of bytes with a decimal unit, such as kB or MB."""
-    value, unit = float(count), "bytes"
-    for larger in ("kB", "MB", "GB", "TB"):
-        if round(value) < 1000:
-            break
-        value, unit = value / 1000, larger
-    return f"{value:.3g} {unit}"
 
 
 def _seconds(value: float) -> str:

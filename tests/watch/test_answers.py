@@ -45,7 +45,7 @@ def test_a_deployment_answers(tmp_path: Path) -> None:
     assert [answer.text for answer in _view(tmp_path).answers] == [
         "9 (its norm is 20 times the threshold), 10 (sent what no honest client sends)",
         "Probably not: every trimmed node stands out.",
-        "360 kB: 10 times less than dense (4 kB up, 36 kB down).",
+        "360.0 kB: 10 times less than dense (4.0 kB up, 36.0 kB down).",
         "11 (in 2 of 4 rounds)",
         "41.2 s: replies 41.0 s, aggregation 250 ms. The slowest node is 11: late in 2 of 2 rounds.",
         "Nobody.",

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from pydantic import BaseModel, Field
+from rich import filesize
 
 from flwr_robustcomp.simulations.report.cards import Card
 from flwr_robustcomp.simulations.report.clear_values import redacted_diff
@@ -329,8 +330,7 @@ def _links(trade: Saving) -> str:
 
 
 def _size(size: float) -> str:
-    scale, unit = next((pair for pair in ((1e9, "GB"), (1e6, "MB")) if size >= pair[0]), (1e3, "kB"))
-    return f"{rounded(size / scale)} {unit}"
+    return filesize.decimal(round(size))
 
 
 def _signed(seconds: float) -> str:
