@@ -71,3 +71,25 @@ def test_labels_that_look_alike_are_one_class(dtype):
     labels = np.array([text if dtype is str else text.encode() for text in [*ALIKE, "Unité B"]])
     pixels = np.zeros((len(labels), 4, 4), np.uint8)
     assert images_from_arrays(pixels, labels, pixels, labels).train.labels.tolist() == [0] * len(ALIKE) + [1]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [["node_id", "name"], ["1", "Köln"], ["2", "Bonn"]],
+        [["cost", "price"], ["£37,59", "€61,54"], ["£83,96", "€46,22"]],
+        [["âge", "°C", "€"], ["97.4", "20.4", "47.4"], ["4.7", "83.8", "91.7"]],
+    ],
+    ids=["accents", "currencies", "units"],
+)
+def test_accents_and_symbols_are_read_as_written(tmp_path, rows, encoding):
+    table = table_of(tmp_path, "".join(";".join(row) + "\n" for row in rows), encoding)
+    assert [table.columns, *table.rows] == rows
+
+
+@pytest.mark.parametrize(
+    ("text", "columns"), [("Node Id\n11\n12\n13\n", ["Node Id"]), ("Node Id\n11 1\n12 2\n13 3\n", ["Node", "Id"])]
+)
+def test_a_space_separates_columns_only_if_the_rows_have_it_too(tmp_path, text, columns):
+    assert table_of(tmp_path, text).columns == columns
