@@ -89,7 +89,6 @@ UPGRADES: dict[str, dict[str, _Upgrade]] = {
     "simulations.scenario.flower_app": {"FlowerApp": _later("default_settings")},
     "simulations.scenario.scenario": {"Scenario": _later("default_settings")},
     "simulations.scenario.suite": {"Suite": _later("default_settings"), "SuiteStrategy": _later("default_settings")},
-    "strategies.aggregator.aggregator": {"Aggregator": _later("aggregator")},
     "strategies.base": {"CompressedStrategy": _later("compressed_strategy")},
     "strategies.bits.rate": {"BitRate": _later("bit_rate")},
     "strategies.decompressed": {"Decompressed": _later("decompressed")},

@@ -7,7 +7,7 @@ allocate memory for it.
 
 from __future__ import annotations
 
-from flwr_robustcomp.wire import app_dtypes, bundle, exact, npy, offer, padding, reference, release, rounded
+from flwr_robustcomp.wire import app_dtypes, bundle, exact, npy, offer, padding, plain, reference, release, rounded
 from flwr_robustcomp.wire.dense import (
     LazyArray,
     dense_values,
@@ -59,6 +59,7 @@ __all__ = [
     "pack",
     "packed_fields",
     "padding",
+    "plain",
     "read_dense",
     "read_packed",
     "reference",

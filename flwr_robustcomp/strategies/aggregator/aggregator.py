@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import pkgutil
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -16,10 +17,12 @@ from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import check_trim
 from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.migrations.aggregator import upgraded_pickle_state
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.aggregator.arguments import checked_nodes, checked_shapes, listed, one_for_each, plain
 from flwr_robustcomp.strategies.aggregator.form import Form
+from flwr_robustcomp.strategies.aggregator.parts import describe, rebuild
 from flwr_robustcomp.strategies.aggregator.screening import Inputs, UpdateReader, common_form, read_inputs
 from flwr_robustcomp.strategies.aggregator.whole_models import WATCHED_ROUNDS, are_near, look_like_models, sample_of
 from flwr_robustcomp.strategies.core.next_model import as_dense, new_buffers
@@ -35,6 +38,7 @@ from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.report import Reason, Rejection
 from flwr_robustcomp.strategies.root.trusted_root import checked_root
+from flwr_robustcomp.wire.plain import from_plain, to_plain
 
 __all__ = ["Aggregator"]
 
@@ -43,6 +47,9 @@ Arrays = Vector | Sequence[Vector] | Mapping[str, Vector]
 """A model or an update: a flat vector, a list of arrays or a state dict."""
 
 _DENSE = Packing.of(Identity(), None, None)
+
+_VERSION = 1
+"""The version of the state dict. `migrations` converts earlier ones."""
 
 _WHOLE_MODELS = (
     "The vectors look like whole models, so they are defended as changes to the last result. "
@@ -54,7 +61,8 @@ class Aggregator:
     """The default defence without a Flower run: it takes a round's updates or models, and returns their robust mean.
 
     It runs the stages of `RobustCompressed`, which remember earlier rounds. So make one for each run, and call it once a round.
-    With whole models, also pass the ``model`` that they were trained from. To resume a run, pickle the object.
+    With whole models, also pass the ``model`` that they were trained from. To resume a run, keep its `state_dict`, or
+    pickle it.
 
     Parameters
     ----------
@@ -95,12 +103,6 @@ class Aggregator:
     {'w': array([4.])}
     """
 
-    _form: Form | None = None  # of the first round's inputs
-    _rejected: Mapping[Hashable, str] = {}  # why, by node, in the last round
-    _last_result: Mapping[str, Tensor] | None = None  # without ``model``, while the inputs may be whole models
-    _has_seen_models = False
-    _model_states: Mapping[str, Any] = {}  # of the stages, in the rounds that take the last result for the model
-
     def __init__(
         self,
         trim: int | float = 0.2,
@@ -132,6 +134,11 @@ class Aggregator:
         self._warning: str | None = None  # why the last round had a weaker defence, or no step
         self._ids: dict[Hashable, int] = {}  # the stages know a node by an integer
         self._model: Tensor | None = None  # (d,): where the steps have led from zero; None if the calls pass a model
+        self._form: Form | None = None  # of the first round's inputs
+        self._rejected: Mapping[Hashable, str] = {}  # why, by node, in the last round
+        self._last_result: Mapping[str, Tensor] | None = None  # without ``model``, while the inputs may be whole models
+        self._has_seen_models = False
+        self._model_states: Mapping[str, Any] = {}  # of the stages, in the rounds that take the last result for the model
 
     def __call__(
         self,
@@ -188,6 +195,121 @@ class Aggregator:
     ) -> Any:
         """Return what a call would return, and remember nothing. An adaptive attack tries its vectors with this."""
         return copied(self)._advance(vectors, model, sizes, nodes)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the settings, the secret seed and all that the stages have learnt, for `load_state_dict`.
+
+        It holds only built-in values and tensors, besides the nodes' ids and any filter or stage of your own. Such a stage
+        stores its state by `Stage.save`.
+        """
+        chain = self._chain
+        unchanged_stages = None
+        if chain.unchanged_stages is not None:
+            unchanged_stages = [describe(stage) for stage in chain.unchanged_stages]
+        return {
+            "version": _VERSION,
+            "trim": chain.trim,
+            "seed": self._facts.seed,
+            "shapes": self._shapes,
+            "filters": [describe(filter_) for filter_ in chain.filters],
+            "stages": [describe(stage) for stage in chain.stages],
+            "unchanged_stages": unchanged_stages,
+            "weighting": chain.weighting,
+            "length_screen": chain.length_screen,
+            "logged": sorted(self._facts.logged),
+            "rounds": self._rounds,
+            "ids": dict(self._ids),
+            "weights": {node: float(weight) for node, weight in self.weights.items()},
+            "rejected": dict(self._rejected),
+            "warning": self._warning,
+            "form": None if self._form is None else self._form.to_dict(),
+            "model": self._model,
+            "last_result": self._last_result,
+            "has_seen_models": self._has_seen_models,
+            "states": to_plain(chain.save_states(self._states, self._facts)),
+            "model_states": to_plain(chain.save_states(self._model_states, self._facts)),
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Go on from a `state_dict`. As in a torch optimiser, its settings replace this object's; the log names any change.
+
+        Raises
+        ------
+        ConfigurationError
+            If ``state`` is no such dict, or comes from a later release. The call then changes nothing.
+        """
+        before = copied(self)
+        self._restore(state)
+        settings = {
+            "trim": (before._chain.trim, self._chain.trim),
+            "filters": (before._chain.filters, self._chain.filters),
+            "stages": (before._chain.stages, self._chain.stages),
+        }
+        changed = [name for name, (given, stored) in settings.items() if repr(given) != repr(stored)]
+        if changed:
+            LOG.warning("The Aggregator takes its %s from the state dict, in place of those given", " and ".join(changed))
+
+    def _restore(self, state: Mapping[str, Any]) -> None:
+        require(isinstance(state, Mapping), "state", type(state).__name__, "the result of Aggregator.state_dict")
+        version = state.get("version")
+        require(version == _VERSION, "the state dict's version", version, f"{_VERSION}; a higher one needs a later release")
+        missing = sorted(Aggregator().state_dict().keys() - state.keys())
+        require(not missing, "the keys that the state dict lacks", missing, "none")
+
+        facts = RunFacts(_DENSE.compressors, state["seed"], logged=set(state["logged"]))
+        unchanged_stages = None
+        if state["unchanged_stages"] is not None:
+            unchanged_stages = tuple(map(rebuild, state["unchanged_stages"]))
+        chain = StageChain(
+            state["trim"],
+            filters=tuple(map(rebuild, state["filters"])),
+            stages=tuple(map(rebuild, state["stages"])),
+            weighting=state["weighting"],
+            length_screen=state["length_screen"],
+            default_weighting=True,
+            auto_screen=True,
+            unchanged_stages=unchanged_stages,
+        )
+        states = chain.load_states(from_plain(state["states"]), facts)
+        model_states = chain.load_states(from_plain(state["model_states"]), facts)
+        form = None if state["form"] is None else Form.from_dict(state["form"])
+
+        self._facts = facts
+        self._chain = chain
+        self._states = states
+        self._model_states = model_states
+        self._form = form
+        self._shapes = state["shapes"]
+        self._rounds = state["rounds"]
+        self._ids = dict(state["ids"])
+        self.weights = dict(state["weights"])
+        self._rejected = dict(state["rejected"])
+        self._warning = state["warning"]
+        self._model = state["model"]
+        self._last_result = state["last_result"]
+        self._has_seen_models = state["has_seen_models"]
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state dict, with the ``attributes`` that a subclass or the user has added."""
+        ours = vars(Aggregator())
+        attributes = {name: value for name, value in vars(self).items() if name not in ours}
+        return {**Aggregator.state_dict(self), "attributes": attributes}
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        state = upgraded_pickle_state(state)
+        self._restore(state)
+        vars(self).update(state["attributes"])
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        if type(self) is Aggregator:
+            return _PublicClass(), (), self.__getstate__()
+        return super().__reduce_ex__(protocol)
+
+    def __copy__(self) -> Self:
+        """Share the attributes. Every call makes such a copy, for which a state dict would be too slow."""
+        copy = object.__new__(type(self))
+        vars(copy).update(vars(self))
+        return copy
 
     def _advance(
         self, vectors: Iterable[Arrays], model: Arrays | None, sizes: Iterable[float] | None, nodes: Iterable[Hashable] | None
@@ -299,6 +421,16 @@ class Aggregator:
             absent=inputs.abstentions,
             asked=len(replies),
         )
+
+
+class _PublicClass:
+    """Stands for `Aggregator` in a pickle, under its public name, so that the pickle outlives a move of this module."""
+
+    def __call__(self) -> Aggregator:
+        return Aggregator()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pkgutil.resolve_name, ("flwr_robustcomp:Aggregator",)
 
 
 def _aggregate(chain: StageChain, round_: Round, states: dict[str, Any], facts: RunFacts) -> Outcome:

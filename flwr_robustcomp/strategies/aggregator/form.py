@@ -51,6 +51,20 @@ class Form:
         require(bool(floating), f"the number of floating arrays in {label}", 0, "at least 1")
         return cls(kind, {name: tuple(array.shape) for name, array in arrays.items()}, floating, complex_names)
 
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields as built-in values."""
+        return {
+            "kind": self.kind,
+            "shapes": dict(self.shapes),
+            "floating": sorted(self.floating),
+            "complex": sorted(self.complex),
+        }
+
+    @classmethod
+    def from_dict(cls, fields: Mapping[str, Any]) -> Form:
+        """Return the form that `to_dict` describes."""
+        return cls(fields["kind"], dict(fields["shapes"]), frozenset(fields["floating"]), frozenset(fields["complex"]))
+
     def with_shapes(self, shapes: Sequence[tuple[int, ...]] | None) -> Form:
         """Apply the setting ``shapes``. It splits a flat vector, and must agree with any other form."""
         if shapes is None:

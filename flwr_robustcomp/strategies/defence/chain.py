@@ -352,6 +352,12 @@ class StageChain:
         records = recorded.chain_record(self.names, former_leniency=self.former_leniency)
         if self.former_stages:
             records[recorded.FORMER_RECORD] = ConfigRecord()
+        records.update(self.save_states(states, facts))
+        return records
+
+    def save_states(self, states: Mapping[str, Any], facts: RunFacts) -> RecordDict:
+        """Return the records of the stages' ``states``."""
+        records = RecordDict()
         for stage in self._all_stages(facts, self._context(facts), {}):
             records.update(stage.save(_state_of(stage, states)))
         return records
@@ -370,8 +376,11 @@ class StageChain:
             chain = chain._with_members(names, facts)
             if names == recorded.FORMER_ROOTED or (self.auto_screen and not chain._needs_screen):
                 chain = replace(chain, length_screen=None)
-        stages = chain._all_stages(facts, chain._context(facts), {})
-        return chain, {stage.name: stage.load(records) for stage in stages}
+        return chain, chain.load_states(records, facts)
+
+    def load_states(self, records: RecordDict, facts: RunFacts) -> dict[str, Any]:
+        """Return the stages' states from their records, or raise `ConfigurationError`."""
+        return {stage.name: stage.load(records) for stage in self._all_stages(facts, self._context(facts), {})}
 
 
 def _state_of(stage: Stage, states: Mapping[str, Any]) -> Any:

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from flwr_robustcomp import Aggregator, ConfigurationError, Identity, RobustCompressed
+from flwr_robustcomp import Aggregator, ConfigurationError
 from tests.support.federation import Federation, noise
 
 NODES = 7
@@ -207,18 +207,6 @@ def test_a_sampled_run_is_defended_and_resumes_from_a_pickle(strict):
         assert_close(foreseen, model, 0)
         assert plain.weights.get("site 0", 0) == 0
     assert model["0.weight"] == pytest.approx(first_model()["0.weight"] + 6 * 0.02 * noise(1, 0, shape=(12, 20)), abs=0.04)
-
-
-def test_a_pickle_without_the_newer_attributes_goes_on():
-    plain = Aggregator(1, shapes=[(4, 10), (10,)], momentum=True, seed=0)
-    plain(noise(0, shape=(5, 50)))
-    older = copy.copy(plain)
-    released = ("weights", "_shapes", "_rounds", "_warning", "_ids", "_model")
-    older.__dict__ = {name: vars(plain)[name] for name in released}
-    older._strategy = RobustCompressed(compressor=Identity(), trim=1, filters=plain._chain.stages, seed=0)
-    older._strategy._states = plain._states
-    older = pickle.loads(pickle.dumps(older))
-    assert older(noise(1, shape=(5, 50))).tolist() == plain(noise(1, shape=(5, 50))).tolist()
 
 
 @pytest.mark.parametrize(("first", "second"), [(None, np.zeros(4)), (np.zeros(4), None)])
