@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from flwr_robustcomp._compat import moved as _moved
 from flwr_robustcomp._internal.lazy import lazy_exports
 from flwr_robustcomp._internal.version import __version__ as __version__
 
@@ -115,5 +114,3 @@ __all__ = [
     "to_arrays",
     "training_labels",
 ]
-
-_moved.install()

@@ -58,9 +58,8 @@ def _parameters(factory: Callable[..., Any], parameters: Iterable[inspect.Parame
     """Yield name, default and meaning of each parameter; ``instead`` has defaults that differ from the constructor's."""
     meanings = descriptions(factory)
     for item in parameters_of(factory) if parameters is None else parameters:
-        if not meanings[item.name].startswith("Deprecated"):
-            default = _toml(instead.get(item.name, _default(factory, item)))
-            yield f"`{item.name}`", default, _with_choices(meanings[item.name], item.annotation)
+        default = _toml(instead.get(item.name, _default(factory, item)))
+        yield f"`{item.name}`", default, _with_choices(meanings[item.name], item.annotation)
 
 
 def _with_choices(meaning: str, hint: Any) -> str:
@@ -96,10 +95,8 @@ def _fields(model: type[BaseModel]) -> Rows:
 def _index(registry: Mapping[str, Callable[..., Any]], *hidden: str) -> Rows:
     """Yield each member of a registry with its docstring's first line, and its parameters but the ``hidden`` ones."""
     for name, factory in sorted(registry.items()):
-        meanings = descriptions(factory)
         parameters = [item for item in parameters_of(factory) if item.name not in hidden]
-        current = [item for item in parameters if "Deprecated" not in meanings.get(item.name, "")]
-        defaults = [f"`{item.name}` = {_toml(_default(factory, item))}" for item in current]
+        defaults = [f"`{item.name}` = {_toml(_default(factory, item))}" for item in parameters]
         yield _linked(name, factory), _cell(inspect.getdoc(factory).partition("\n")[0]), ", ".join(defaults)
 
 

@@ -125,7 +125,6 @@ def test_mathematics_does_not_import_flwr() -> None:
             assert [name for name in _imports(file) if _inside(name, ("flwr",))] == [], file
             own = {name.split(".")[1] for name in _imports(file) if _inside(name, ("flwr_robustcomp",))}
             assert own <= {
-                "_compat",
                 "_internal",
                 "component",
                 "compressors",

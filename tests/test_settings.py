@@ -165,8 +165,8 @@ def test_trim_as_a_keyword_is_the_same_as_in_the_table(stock: FedAvg) -> None:
 
 def test_the_recipe_can_expect_more_than_a_quarter() -> None:
     strategy = Settings.from_run_config({"robustcomp.strategy.trim": 0.3}).make_strategy()
-    assert isinstance(strategy, RobustCompressed) and {stage.trim for stage in strategy.clipping} == {0.3}
-    assert strategy.reach(20) == 2.5  # clipping drops nobody, so the others can have 0.3 of the nodes
+    assert isinstance(strategy, RobustCompressed) and {stage.trim for stage in strategy.defence_stages} == {0.3}
+    assert strategy.norm_bound(20) == 2.5  # clipping drops nobody, so the others can have 0.3 of the nodes
 
 
 @pytest.mark.parametrize("filters", ["fl-trust", "zeno", "norm-clipping+zeno"])
@@ -363,14 +363,14 @@ def test_the_default_is_the_recipe(config: dict[str, Any]) -> None:
     assert isinstance(strategy, RobustCompressed)
     assert not strategy.filters
     stages = [stage.name for stage in default_defence()]
-    assert [stage.name for stage in strategy.clipping] == stages
+    assert [stage.name for stage in strategy.defence_stages] == stages
     assert (strategy.trim, strategy.length_screen, strategy.weighting) == (0.2, 5.0, "vouched")
 
 
 def test_a_parameter_alone_changes_the_recipe() -> None:
     strategy = read(strategy__name=None, strategy__trim=2).make_strategy()
     assert isinstance(strategy, RobustCompressed)
-    assert (strategy.trim, strategy.length_screen, {stage.trim for stage in strategy.clipping}) == (2, 5.0, {2})
+    assert (strategy.trim, strategy.length_screen, {stage.trim for stage in strategy.defence_stages}) == (2, 5.0, {2})
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Import paths and names of earlier releases. New code uses nothing from here."""
+"""Defaults and aggregation of the records and checkpoints of earlier releases. New code uses nothing from here."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from flwr_robustcomp.flower import LOG
 __all__ = ["as_released", "combining_record"]
 
 _RECORD = "robustcomp.combining"
-_CHOSEN = ("trim", "filters", "clipping", "length_screen", "step")
+_CHOSEN = ("trim", "filters", "defence_stages", "length_screen", "step")
 """The attributes of a robust strategy that may be overridden to make a resumed run aggregate as its original release did."""
 
 
@@ -60,7 +60,7 @@ def _had_the_mean(protected: Any, state: RecordDict) -> bool:
         return record.get("former_mean") is True
     defence = protected.defence
     lacks_offer = defence.packing.fallback is not defence.packing and "robustcomp.offers" not in state
-    lacks_agreement = "robustcomp.agreement" not in state and (bool(getattr(defence, "clipping", ())) or lacks_offer)
+    lacks_agreement = "robustcomp.agreement" not in state and (bool(getattr(defence, "defence_stages", ())) or lacks_offer)
     return lacks_agreement and _ours("settings.configured_strategy:is_stock_rule")(protected.strategy) is True
 
 

@@ -106,7 +106,6 @@ class Checkpointed(Strategy):
     """
 
     _sampler: Sampler | None  # None until `start`
-    keep = 0  # for pickles of earlier releases, like the following
     _saved: int | None = None  # the round of the checkpoint on disk
     _exclusion = Exclusion()
     _rollback = Rollback()  # as in the checkpoint on disk
@@ -115,7 +114,6 @@ class Checkpointed(Strategy):
     _counts_replies = True  # whether simulated nodes spend privacy again in a round that is repeated
     _compares_settings = True  # whether ``run`` alone does not tell one run from another
     _variables: AppVariables | None = None  # from the first `start` on
-    accept: Collection[str] = ()
 
     def __init__(
         self,

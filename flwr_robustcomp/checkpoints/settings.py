@@ -40,9 +40,9 @@ def settings_of(strategy: Strategy) -> dict[str, Any]:
             options["name"] = registered[0]
         if "filters" in options:
             filters = held["filters"]
-            options["filters"] = "+".join(stage.name for stage in (*filters, *held.get("clipping", ())))
+            options["filters"] = "+".join(stage.name for stage in (*filters, *held.get("defence_stages", ())))
             settings["filters"] = {stage.name: _as_json(stage) for stage in filters}
-            settings["stages"] = {stage.name: _parameters_of(stage) for stage in held.get("clipping", ())}
+            settings["stages"] = {stage.name: _parameters_of(stage) for stage in held.get("defence_stages", ())}
         if isinstance(layer, PackedStrategy):
             settings |= _as_json(layer.packing) | {"downlink": _as_json(layer.outgoing.downlink)}
         settings["strategy"] |= options

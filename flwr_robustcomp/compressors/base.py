@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp._compat.compressors import adapt_underscored, compressor_aliases
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite
 from flwr_robustcomp.compressors.ops.columns import Columns, Reader
@@ -38,7 +37,6 @@ _LARGE = (2**12, 2**12)
 _FLOATING_NAMES = f"one of {', '.join(DTYPE_NAMES)}"
 
 
-@compressor_aliases
 class Compressor(ABC):
     """Base class of compressors: an immutable, stateless operator Q that approximates a vector, and its payload format.
 
@@ -108,7 +106,8 @@ class Compressor(ABC):
 
     def __init_subclass__(cls, **options: object) -> None:
         super().__init_subclass__(**options)
-        adapt_underscored(cls)
+        if "compress" in vars(cls) and "compress_rows" not in vars(cls) and not cls.__module__.startswith("flwr_robustcomp."):
+            cls.compress_rows = Compressor.compress_rows  # type: ignore[method-assign]  # an inherited one would bypass it
         if vars(cls).keys() & {"decode", "decompress"} and "reader" not in vars(cls):  # an inherited one would not match
             cls.reader = Compressor.reader  # type: ignore[method-assign]
 

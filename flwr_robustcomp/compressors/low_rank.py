@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal, cast, get_args
 
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp._compat.compressors import delegates_vectors
-from flwr_robustcomp._compat.deprecation import warn
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.compressors.base import Compressor, Scalars, ShapeAware
+from flwr_robustcomp.compressors.base import Scalars, ShapeAware
 from flwr_robustcomp.compressors.choice import is_matrix
 from flwr_robustcomp.compressors.coding.values import as_numpy, values_from_bytes, values_to_bytes
 from flwr_robustcomp.compressors.ops.columns import Reader, aligned
@@ -136,7 +134,6 @@ _METHODS: tuple[Method, ...] = get_args(Method)
 _STACKED = 2**22  # entries of the factors that `accumulate` stacks at a time: 16 MB of float32
 
 
-@delegates_vectors(is_matrix)
 @dataclass(frozen=True)
 class LowRank(ShapeAware):
     """Compress each matrix to a rank-r product P Q^T, and send the two factors.
@@ -150,8 +147,6 @@ class LowRank(ShapeAware):
         random subspace refined by ``iterations`` (Vogels et al. 2019), which is far cheaper than an SVD.
     iterations : int
         Power iterations, in [1, 255].
-    vectors : Compressor, optional
-        Deprecated: use `ByShape`.
 
     Notes
     -----
@@ -185,7 +180,6 @@ class LowRank(ShapeAware):
     rank: int
     method: Method = "svd"
     iterations: int = 1
-    vectors: Compressor | None = field(default=None, repr=False)
 
     name: ClassVar[str] = "low-rank"
     version: ClassVar[int] = 2
@@ -198,10 +192,6 @@ class LowRank(ShapeAware):
         require(self.method in _METHODS, "method", self.method, f"one of {', '.join(_METHODS)}")
         count = self.iterations
         require(isinstance(count, int) and 1 <= count <= 255, "iterations", count, "an integer in [1, 255]")
-        if self.vectors is not None:
-            fits = isinstance(self.vectors, Compressor) and not self.vectors.wants_matrices
-            require(fits, "vectors", self.vectors, "a Compressor of vectors")
-            warn("LowRank(vectors=...)", "ByShape(matrices=LowRank(...), vectors=...)")
 
     @property
     def randomized(self) -> bool:  # type: ignore[override]

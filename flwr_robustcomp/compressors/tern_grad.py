@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, ClassVar, cast
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp._compat.compressors import reads_unbucketed
 from flwr_robustcomp._internal.lazy import torch
+from flwr_robustcomp.compressors._unbucketed import reads_unbucketed
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.legacy import read_older_levels
 from flwr_robustcomp.compressors.coding.levels import Bitmaps, LevelForm, PackedLevels, unpacked

@@ -10,7 +10,6 @@ from typing import ClassVar
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.selection import selection
 from flwr_robustcomp.filters.vectors import Matrix, Vectors
@@ -18,7 +17,6 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors
 __all__ = ["Filter", "all_but", "check_trim", "kept_rows", "least_suspect", "shortening", "trim_of"]
 
 
-@renamed_method("reach", "norm_bound")
 @dataclass(frozen=True)
 class Filter(ABC):
     """Base class of the stateless, immutable robust aggregation rules that work on inner products.

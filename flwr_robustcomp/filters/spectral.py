@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import math
-import warnings
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp._compat.overrides import grown_method
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import Filter, kept_rows
 from flwr_robustcomp.filters.chains import walk
@@ -29,8 +27,7 @@ _STEPS = 8
 """`Spectral` drops outliers in about this many batches. One at a time is slower, and was no better on a regression task."""
 
 
-@grown_method("is_quiet", "d")
-@dataclass(frozen=True, init=False)
+@dataclass(frozen=True)
 class Spectral(Filter):
     """Drop the outliers along the top principal direction, while the scatter matrix's top eigenvalue is unusually large.
 
@@ -40,11 +37,9 @@ class Spectral(Filter):
         t, the number of Byzantine vectors to expect: the most that is dropped, a few at a time.
     slack : float or None
         kappa > 1: drop only if the top eigenvalue exceeds kappa times the (t + 2)-th. None always drops t.
-    resume_slack : float, optional
-        Above 1, and 1.5 by default: once dropping has begun, it goes on until that ratio of eigenvalues is at most
+    resume_slack : float
+        Above 1: once dropping has begun, it goes on until that ratio of eigenvalues is at most
         ``resume_slack``, or kappa if that is less.
-    calm : float, optional
-        The old name of ``resume_slack``. Deprecated.
 
     Notes
     -----
@@ -107,35 +102,10 @@ class Spectral(Filter):
     name: ClassVar[str] = "spectral"
     shares: ClassVar[bool] = True
 
-    def __init__(
-        self,
-        trim: int | float = 0,
-        slack: float | None = 3.0,
-        resume_slack: float | None = None,
-        *,
-        calm: float | None = None,
-    ) -> None:
-        if calm is not None:
-            # `dataclasses.replace` gives both; it has the default of the one that nobody set.
-            unset = resume_slack in (None, type(self).resume_slack)
-            require(unset, "calm", calm, "left out where resume_slack, its new name, is given")
-            _warn_of_calm()
-            resume_slack = calm
-        object.__setattr__(self, "trim", trim)
-        object.__setattr__(self, "slack", slack)
-        object.__setattr__(self, "resume_slack", type(self).resume_slack if resume_slack is None else resume_slack)
-        self.__post_init__()
-
     def __post_init__(self) -> None:
         super().__post_init__()
         require(self.slack is None or 1 < self.slack < math.inf, "slack", self.slack, "above 1 and finite, or None")
         require(1 < self.resume_slack < math.inf, "resume_slack", self.resume_slack, "above 1 and finite")
-
-    @property
-    def calm(self) -> float:
-        """The deprecated name of ``resume_slack``: once the filter drops vectors, it goes on down to this eigenvalue ratio."""
-        _warn_of_calm()
-        return self.resume_slack
 
     def least(self, trim: int) -> int:
         """Return the minimum number of input vectors: 2 trim + 3, or 2 trim + 1 if trim <= 1.
@@ -190,11 +160,6 @@ class Spectral(Filter):
         """
         values: Matrix = np.asarray(np.linalg.eigvalsh(centred(gram)), np.float64)
         return self.slack is not None and _is_met(gram, values, trim, self.slack, d)
-
-
-def _warn_of_calm() -> None:
-    message = "calm of Spectral is now resume_slack"
-    warnings.warn(message, DeprecationWarning, stacklevel=3)
 
 
 def _is_met(gram: Matrix, values: npt.NDArray[np.floating[Any]], trim: int, slack: float, d: float) -> bool:

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, Self, cast, get_args
 
 from flwr_robustcomp import compressors
-from flwr_robustcomp._compat.compressors import call_check_shapes
 from flwr_robustcomp._internal.lazy import is_instance
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.component import Component, build
@@ -114,10 +113,6 @@ class Packing:
     def choice(self) -> Compressor | Choice:
         """The effective compressor or per-array rule: ``compressor``, wrapped in `ByShape` if it handles only matrices."""
         compressor = self.compressor
-        if is_instance(compressor, "LowRank"):
-            low_rank = cast("compressors.LowRank", compressor)
-            if low_rank.vectors is not None:
-                return ByShape(replaced(low_rank, vectors=None), low_rank.vectors)
         if isinstance(compressor, Compressor) and compressor.wants_matrices:
             return ByShape(matrices=compressor)
         return compressor
@@ -231,9 +226,7 @@ class Packing:
 
     def check(self, layout: Layout) -> None:
         """Raise `ConfigurationError` if a compressor does not fit its arrays, or a matrix compressor finds no matrix."""
-        spans = self.spans(layout)
-        call_check_shapes(self.compressor, [span.shape for span in spans])
-        for span in spans:
+        for span in self.spans(layout):
             try:
                 span.compressor.check_shape(span.shape)
             except ConfigurationError as error:

@@ -11,7 +11,6 @@ from typing import ClassVar
 import numpy as np
 from torch import Tensor
 
-from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.filters import Bounds, Matrix
 from flwr_robustcomp.filters.selection import Selection
@@ -82,7 +81,6 @@ def surviving_shares(coefficients: Matrix, uncut: Matrix) -> Matrix:
     return sums * (np.count_nonzero(coefficients.any(axis=0)) / len(coefficients))
 
 
-@renamed_method("reach", "norm_bound")
 @dataclass(frozen=True)
 class Rule(ABC):
     """Base class of aggregation rules, which reduce the filtered updates to one vector. Rules are immutable and stateless.

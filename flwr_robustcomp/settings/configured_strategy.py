@@ -43,9 +43,6 @@ if TYPE_CHECKING:
 
 __all__ = ["check_stock", "configured_strategy", "is_stock_rule", "optimiser_of"]
 
-_Adagrad = Adagrad  # pickles of earlier releases have these names
-_Yogi = Yogi
-
 _MEANS = ("FedAvg", "FedProx", "FedAvgM", "FedAdam", "FedYogi", "FedAdagrad")
 """Flower's strategies, in both APIs, that average the replies."""
 

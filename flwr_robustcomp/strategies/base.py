@@ -16,7 +16,6 @@ from flwr.serverapp.strategy import FedAvg
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp._compat.strategies import adapt_aggregate_train, own_ending, strategy_aliases
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.construction import copied
@@ -126,7 +125,6 @@ def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) ->
     return configure_and_track
 
 
-@strategy_aliases
 class CompressedStrategy(PackedStrategy, FedAvg):
     """Base class of strategies that aggregate compressed updates. Sampling, evaluation and callbacks work as in `FedAvg`.
 
@@ -196,7 +194,6 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     def __init_subclass__(cls, **options: Any) -> None:
         """Wrap overridden ``configure_*`` methods, so that a subclass can build or edit messages as with `FedAvg`."""
         super().__init_subclass__(**options)
-        adapt_aggregate_train(cls)
         for name in ("configure_train", "configure_evaluate"):
             method = getattr(cls, name)
             if not str(method.__module__).startswith("flwr_robustcomp."):
@@ -261,15 +258,11 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         report = result.report
         screened = result.screened
         if result.arrays is None or result.outcome is None:
-            arrays, metrics = self._skip(report, screened, report.skipped or "", quorum=report.quorum)
-            return arrays, MetricRecord({**result.metrics, **metrics}) if result.metrics else metrics
+            metrics = self.history.publish(replace(report, kept=(), skipped=report.skipped or ""), screened)
+            return None, MetricRecord({**result.metrics, **metrics}) if result.metrics else metrics
         self.carried = result.outcome.state  # a skipped round keeps the previous state
         if result.metrics is not None:
             return result.arrays, MetricRecord({**result.metrics, **self.history.publish(report, screened)})
-        conclude = own_ending(self, "conclude")
-        if conclude is not None:
-            kept = [(update, w) for update, w in zip(screened.accepted, result.outcome.weights, strict=True) if w > 0]
-            return conclude(report, screened, wire.from_arrays(result.arrays), [u for u, _ in kept], [w for _, w in kept])
         return result.arrays, self._publish(report, screened)
 
     def _aggregation_plan(self) -> AggregationPlan:
@@ -292,16 +285,6 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             bound.log("aggregate_train")
         metrics.update(round_metrics)
         return metrics
-
-    def _skip(self, report: RoundReport, screened: Screened, why: str, *, quorum: bool = True) -> tuple[None, MetricRecord]:
-        """Log and store the report of a round skipped because of ``why``; return no model, and the report's metrics.
-
-        ``quorum`` is false if the round counts towards the limit of consecutive failures that aborts the run.
-        """
-        skip = own_ending(self, "skip")
-        if skip is not None:
-            return skip(report, screened, why, quorum=quorum)
-        return None, self.history.publish(replace(report, kept=(), skipped=why, quorum=quorum), screened)
 
     def draw_from(self, seed: int) -> None:
         """Set the random seed. Does nothing if the strategy uses no randomness."""

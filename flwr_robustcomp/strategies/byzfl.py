@@ -15,7 +15,6 @@ from typing import Any, ClassVar, Unpack
 import torch
 from torch import Tensor
 
-from flwr_robustcomp._compat.strategies import byzfl_aliases
 from flwr_robustcomp._internal.device import on_cpu
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.component import Component, build
@@ -61,7 +60,6 @@ class _Part:
         return build(self.field, self.registry, self.component, reserved=("f",), **given)
 
 
-@byzfl_aliases
 class ByzFL(CompressedStrategy):
     """Decompress the updates and aggregate them with a robust rule of the ByzFL library (Gonzalez et al. 2025).
 

@@ -11,7 +11,6 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
-from flwr_robustcomp._compat.strategies import decompressed_aliases
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import require
@@ -35,7 +34,6 @@ from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 __all__ = ["Decompressed"]
 
 
-@decompressed_aliases
 class Decompressed(StandsFor, PackedStrategy):
     """Wrap a Flower strategy so that it works with compressed updates, which are validated and decompressed for it.
 

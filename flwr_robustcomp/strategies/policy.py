@@ -6,7 +6,6 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from flwr_robustcomp._compat.overrides import grown_method
 from flwr_robustcomp._internal.metric_names import with_sign
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.errors import require
@@ -16,7 +15,6 @@ from flwr_robustcomp.strategies.report import NO_GARBAGE, Rejection
 __all__ = ["Policy"]
 
 
-@grown_method("left_to_trim", "left_out", "short")
 @dataclass(frozen=True, kw_only=True)
 class Policy:
     """The quorum, when to quarantine a node, when the run ends, and which model it returns.

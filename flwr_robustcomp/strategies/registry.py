@@ -10,7 +10,6 @@ from typing import Any
 
 from flwr.serverapp.strategy import FedAvg
 
-from flwr_robustcomp._compat.strategies import takes_compressor
 from flwr_robustcomp._internal.lazy import Registry
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.component import Component, build, parameters_of, resolve
@@ -90,7 +89,6 @@ def settable(name: str) -> list[inspect.Parameter]:
     return parameters if name in OURS else parameters + shared
 
 
-@takes_compressor
 def build_strategy(
     field: str,
     component: Component,

@@ -13,8 +13,6 @@ from flwr.serverapp import Grid
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp._compat.renamed import renamed_method
-from flwr_robustcomp._compat.strategies import robust_aliases
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.compressors.by_array import has_ranges
@@ -63,8 +61,6 @@ def default_filters(compressors: Iterable[Compressor], *, rooted: bool = False, 
     return default_chain(sparse=not any(map(has_ranges, compressors)), rooted=rooted, strict=strict)
 
 
-@renamed_method("reach", "norm_bound")
-@robust_aliases
 class RobustCompressed(CompressedStrategy):
     """The default Byzantine-robust strategy: it filters, clips and aggregates compressed updates, then takes a server step.
 
@@ -155,7 +151,7 @@ class RobustCompressed(CompressedStrategy):
     trim: int | float
     strict: bool = False
     filters: tuple[Filter, ...]
-    clipping: tuple[Stage, ...] = ()  # the `defence_stages`, under the name that released programs and pickles use
+    defence_stages: tuple[Stage, ...] = ()  # those that a user can add or remove
     rule: Rule
     weighting: Weighting
     length_screen: float | None
@@ -216,15 +212,6 @@ class RobustCompressed(CompressedStrategy):
         check_filters(self.filters, self.shows())
         if self.weighting != "equal" or any(site.trusted or site.examples for site in self.roster.sites.values()):
             require(isinstance(self.rule, Mean), "rule", self.rule.name, "mean where nodes are weighted or trusted")
-
-    @property
-    def defence_stages(self) -> tuple[Stage, ...]:
-        """The stages that a user can add or remove."""
-        return self.clipping
-
-    @defence_stages.setter
-    def defence_stages(self, stages: tuple[Stage, ...]) -> None:
-        self.clipping = stages
 
     @property
     def _chain(self) -> StageChain:

@@ -6,7 +6,6 @@ import math
 from dataclasses import dataclass
 from typing import get_args
 
-from flwr_robustcomp._compat.arguments import optional_measured
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.errors import require
@@ -17,7 +16,6 @@ from flwr_robustcomp.theory.trimmed_feedback import delta_for_feedback
 __all__ = ["Adversary", "Coverage", "cover", "deciding_form", "delta_to_measure", "shortfall"]
 
 
-@optional_measured
 @dataclass(frozen=True)
 class Coverage:
     """The contraction factor delta that a convergence theorem requires of the compressor, and whether a configuration meets it.

@@ -7,11 +7,9 @@ from flwr_robustcomp.compressors import CHOICES, COMPRESSORS
 from flwr_robustcomp.downlink import DOWNLINKS
 from flwr_robustcomp.strategies import Arrivals, Policy
 from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, settable
-from scripts.settings_tables import descriptions
 
 _FACTORIES = {**COMPRESSORS, **CHOICES, **DOWNLINKS, **STEPS, "policy": Policy, "arrivals": Arrivals}
 PARAMETERS = {name: settable(name) for name in STRATEGIES} | {
-    name: [item for item in parameters_of(factory) if not descriptions(factory)[item.name].startswith("Deprecated")]
-    for name, factory in _FACTORIES.items()
+    name: list(parameters_of(factory)) for name, factory in _FACTORIES.items()
 }
 """The parameters that a run config can set, by the name of their component."""

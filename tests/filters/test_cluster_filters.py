@@ -214,4 +214,4 @@ def test_bounds_out_of_range_are_refused(options: dict[str, Any], told: str) -> 
 def test_both_promise_what_clipping_does_and_nothing_for_half_of_the_vectors() -> None:
     for rule in (Flame(4), SignGuard(4)):
         assert reach_of([rule], 9) == 1.0
-        assert rule.reach(8, 4) == math.inf
+        assert rule.norm_bound(8, 4) == math.inf

@@ -1,4 +1,4 @@
-"""What `Filter.reach` promises, against colluders that were made to break it."""
+"""What `Filter.norm_bound` promises, against colluders that were made to break it."""
 
 from __future__ import annotations
 
@@ -109,9 +109,9 @@ def test_the_promise_of_a_chain_is_the_tightest_that_its_parts_allow() -> None:
     assert reach_of([Norm(3), NearestNeighborMixing(3), Bucketing(3)], 30) == 1.0  # no later filter makes a vector longer
     assert reach_of([NormClipping(3)], 30) == 1.0
     assert reach_of([Length(3), NearestNeighborMixing(3)], 30) == 100.0
-    inner = GeometricMedian(3).reach(30, 3)
+    inner = GeometricMedian(3).norm_bound(30, 3)
     assert reach_of([NearestNeighborMixing(3), GeometricMedian(3)], 30) == 3 * inner
-    assert reach_of([Bucketing(3), GeometricMedian(3)], 30) == GeometricMedian(3).reach(15, 3)
+    assert reach_of([Bucketing(3), GeometricMedian(3)], 30) == GeometricMedian(3).norm_bound(15, 3)
     assert reach_of([Spectral(0)], 30) == 1.0  # nobody is Byzantine
 
 
@@ -125,11 +125,11 @@ def test_filters_that_promise_nothing_say_so(rule: Filter) -> None:
 @pytest.mark.parametrize("name", sorted(FILTERS))
 def test_a_promise_grows_with_the_colluders_and_shrinks_with_the_crowd(name: str) -> None:
     rule = FILTERS[name]()
-    promises = [rule.reach(60, trim) for trim in (1, 3, 9, 18)]
+    promises = [rule.norm_bound(60, trim) for trim in (1, 3, 9, 18)]
     assert promises == sorted(promises)
-    assert rule.reach(60, 9) >= rule.reach(120, 9)
+    assert rule.norm_bound(60, 9) >= rule.norm_bound(120, 9)
 
 
 def test_a_chain_that_may_be_left_with_too_few_promises_what_holds_when_it_is_not() -> None:
-    assert reach_of([Length(4), Spectral(4)], 12) == Spectral(4).reach(11, 4)
+    assert reach_of([Length(4), Spectral(4)], 12) == Spectral(4).norm_bound(11, 4)
     assert reach_of([Length(16), NearestNeighborMixing(16)], 40) == 100.0

@@ -117,8 +117,8 @@ def test_one_pass_of_dnc_sees_one_of_two_giants_and_as_many_passes_as_giants_see
 def test_dnc_promises_something_where_every_pass_can_find_one() -> None:
     assert 1 < reach_of([DnC(1)], 20) < reach_of([DnC(2, iterations=2)], 20) < reach_of([DnC(3, iterations=3)], 20) < math.inf
     assert reach_of([DnC(3, iterations=2)], 20) == math.inf
-    assert DnC(iterations=3).reach(13, 3) < math.inf
-    assert DnC(iterations=3).reach(12, 3) == math.inf  # three are left, and all of them may be Byzantine
+    assert DnC(iterations=3).norm_bound(13, 3) < math.inf
+    assert DnC(iterations=3).norm_bound(12, 3) == math.inf  # three are left, and all of them may be Byzantine
 
 
 def test_dnc_drops_nobody_where_all_are_the_same_or_nobody_is_expected_to_lie() -> None:
@@ -128,7 +128,7 @@ def test_dnc_drops_nobody_where_all_are_the_same_or_nobody_is_expected_to_lie() 
 
 def test_caf_promises_a_bound_below_half() -> None:
     assert reach_of([CAF(4)], 20) == pytest.approx(1 + math.sqrt(32 / 12) * (0.5 + math.sqrt(20 / 12)))
-    assert CAF().reach(8, 4) == math.inf
+    assert CAF().norm_bound(8, 4) == math.inf
 
 
 @pytest.mark.parametrize(

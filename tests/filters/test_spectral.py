@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
-from dataclasses import replace
-
 import numpy as np
 import pytest
 
-from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.filters import FILTERS, Norm, Spectral, chain
+from flwr_robustcomp.filters import Norm, Spectral, chain
 from tests.filters.samples import of, vectors
 
 
@@ -109,36 +105,7 @@ def test_bad_lower_thresholds_are_refused(resume_slack: float) -> None:
         Spectral(trim=1, resume_slack=resume_slack)
 
 
-def test_the_old_name_of_the_lower_threshold_works_and_says_the_new_one() -> None:
-    with pytest.warns(DeprecationWarning, match="calm of Spectral is now resume_slack") as caught:
-        spectral = Spectral(trim=2, calm=2.0)
-    assert caught[0].filename == __file__
-    assert spectral == Spectral(trim=2, resume_slack=2.0)
-    assert replace(spectral, trim=3) == Spectral(3, 3.0, 2.0)
-    assert "calm" not in repr(spectral)
-    with pytest.warns(DeprecationWarning, match="calm of Spectral is now resume_slack"):
-        assert spectral.calm == 2.0
-
-
-def test_the_old_name_of_the_lower_threshold_works_in_a_configuration() -> None:
-    with pytest.warns(DeprecationWarning, match="calm of Spectral is now resume_slack"):
-        spectral = build("filter", FILTERS, Component.model_validate({"name": "spectral", "trim": 2, "calm": 2.0}))
-    assert spectral == Spectral(trim=2, resume_slack=2.0)
-    with pytest.raises(ConfigurationError, match=r"filter 'spectral': calm must be left out where resume_slack"):
-        build("filter", FILTERS, Component.model_validate({"name": "spectral", "calm": 2.0, "resume_slack": 2.0}))
-
-
-def test_both_names_of_the_lower_threshold_are_refused_in_one_line() -> None:
-    with pytest.raises(ConfigurationError, match=r"^calm must be left out where resume_slack, .* is given, got 1\.5$"):
-        Spectral(trim=1, calm=1.5, resume_slack=2.0)
-
-
 @pytest.mark.parametrize("slack", [1.0, 0.0, -2.0, float("inf"), float("nan")])
 def test_bad_slack_is_refused(slack: float) -> None:
     with pytest.raises(ConfigurationError, match="slack must be above 1 and finite, or None"):
         Spectral(trim=1, slack=slack)
-
-
-def test_replace_takes_the_old_name() -> None:
-    with pytest.warns(DeprecationWarning, match="calm of Spectral is now resume_slack"):
-        assert dataclasses.replace(Spectral(trim=2), calm=1.2).resume_slack == 1.2  # type: ignore[call-arg]

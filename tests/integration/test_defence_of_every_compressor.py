@@ -20,7 +20,7 @@ from tests.support.uneven_arrays import MODEL, PLACES, honest
 
 
 def stages(strategy):
-    return "+".join(stage.name for stage in (*strategy.filters, *strategy.clipping))
+    return "+".join(stage.name for stage in (*strategy.filters, *strategy.defence_stages))
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,6 @@ import gzip
 import importlib
 import json
 import os
-import pickle
 import random
 import sys
 import tempfile
@@ -203,15 +202,6 @@ def old_api_metrics(*, from_all=False):
 
     strategy = _train_old(Summing, "strategy.trim = 0", fit, SMALL, 1)
     return strategy.loss, len(strategy.reports[0].rejected)
-
-
-def pickle_updates(path):
-    class Keeping(ours.NormThreshold):
-        def aggregate(self, round_, state):
-            Path(path).write_bytes(pickle.dumps(list(round_.updates)))
-            return super().aggregate(round_, state)
-
-    Keeping(compressor=ours.Identity()).start(_grid(MEAN), _record(SMALL), 1)
 
 
 def claimed_counts(*, function=True):

@@ -1,4 +1,4 @@
-"""Upgrade steps, checkpoints and pickles give the model that the release's own code gives on the `uneven` federation."""
+"""Upgrade steps and checkpoints give the model that the release's own code gives on the `uneven` federation."""
 
 import shutil
 
@@ -232,10 +232,3 @@ def test_0_9_0_goes_on_from_the_copy_of_a_checkpoint_that_we_have_resumed(runnin
     copy = shutil.copytree(tmp_path / "run", tmp_path / "copy")
     now([], rounds=2, checkpoint=tmp_path / "run")
     assert distance(then(running(V9), [], rounds=3, checkpoint=str(copy)), then(running(V9), [], rounds=3)) < SAME
-
-
-@pytest.mark.parametrize("name", sample_since(V3))
-def test_a_pickled_strategy_keeps_its_stages(running, name, tmp_path):
-    options = {"strategy": "FedAvg", "pickled": str(tmp_path / "strategy")}
-    former = then(running(name), [DENSE], **options)
-    assert distance(now([DENSE], **options), former) < SAME

@@ -1,8 +1,6 @@
-"""Every way to build a server gives the models and reports that a release gave, also from its pickles and checkpoints."""
+"""Every way to build a server gives the models and reports that a release gave, also from its checkpoints."""
 
 import json
-import pickle
-import sys
 
 import pytest
 
@@ -56,15 +54,6 @@ def test_a_new_run_gives_what_a_release_gave_with_its_stages(release, chain, nam
     assert entries.run(name, strategy, entries.LARGE) == pytest.approx(expected["large"], **COMPRESSION)
     assert entries.counts(strategy) == expected["counts"]
     assert entries.run(name, entries.build(name, entries.SMALL), entries.SMALL) == pytest.approx(expected["small"], **ROUNDING)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", entries.ENTRIES)
-def test_a_pickled_strategy_trains_as_it_did(release, name, monkeypatch):
-    expected = noted(release, name, f"{name}.pickle")
-    monkeypatch.setitem(sys.modules, "entries", entries)
-    strategy = pickle.loads((release[0] / f"{name}.pickle").read_bytes())
-    assert entries.run(name, strategy, entries.SMALL) == pytest.approx(expected["small"], **ROUNDING)
 
 
 @pytest.mark.slow

@@ -1,15 +1,13 @@
-"""Payloads, checkpoints and pickles that a release wrote below one bit still open, and their runs go on below one bit."""
+"""Payloads and checkpoints that a release wrote below one bit still open, and their runs go on below one bit."""
 
 import json
-import pickle
 
 import pytest
 import torch
 
 from flwr_robustcomp import Checkpointed, wire
-from flwr_robustcomp.strategies.bits.rate import BitRate
 from tests.releases import folded, stored
-from tests.releases.conftest import V8, V9, since, unpack
+from tests.releases.conftest import V8, since, unpack
 
 ALL_STEPS = pytest.approx([folded.ROUNDS] * len(folded.SHAPES), abs=0.5)
 """Other signs give other noise, so a run need not repeat the release's model."""
@@ -45,19 +43,3 @@ def test_a_checkpoint_trains_on_even_if_it_stops_again(expected, tmp_path):
         assert [report.round_ for report in strategy.reports] == [rounds]
         check_folded_rounds(strategy)
     assert result["steps"] == ALL_STEPS
-
-
-@pytest.mark.slow
-def test_pickled_strategies_train(expected, tmp_path):
-    for name in ("new", "used"):
-        strategy = pickle.loads((tmp_path / f"{name}.pickle").read_bytes())
-        assert folded.run(strategy, folded.ROUNDS)["steps"] == ALL_STEPS, name
-        check_folded_rounds(strategy)
-
-
-def test_a_pickled_strategy_keeps_what_it_has_measured(tmp_path):
-    unpack(V9, "folded", tmp_path)
-    strategy = pickle.loads((tmp_path / "used.pickle").read_bytes())
-    rate = BitRate.restored(strategy.state())
-    assert set(rate.traces) == {"tall", "wide"}
-    assert len(rate.norms) == stored.NODES

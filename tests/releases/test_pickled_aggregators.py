@@ -79,7 +79,7 @@ def test_it_takes_the_step_that_its_release_took(release, frozen):
 @pytest.mark.parametrize("release", OLD)
 def test_plain_unpickling_fails(release, frozen):
     for path in (frozen / release).glob("*.pickle"):
-        with pytest.raises((ConfigurationError, ImportError, AttributeError, DeprecationWarning)):
+        with pytest.raises((ConfigurationError, ImportError, AttributeError)):
             pickle.loads(path.read_bytes())
 
 

@@ -1,7 +1,5 @@
 """With its upgrade step, a program sees what it saw under the release's own code. Without the step it does not."""
 
-import dataclasses
-import pickle
 import shutil
 
 import pytest
@@ -143,13 +141,6 @@ def test_a_constructed_strategy_sends_the_dense_model_until_it_is_given_the_down
     options = {"constructed": True}
     assert running(V2_TRIAL).call("run_program", "dense_model", options) is programs.run("dense_model", options) is True
     assert programs.run("dense_model", options | {"downlink": True}) is False
-
-
-@pytest.mark.parametrize("name", sample_since(V2))
-def test_updates_that_a_subclass_pickled_have_every_field(running, name, tmp_path):
-    running(name).call("run_program", "pickle_updates", {"path": str(path := tmp_path / "updates")})
-    update = dataclasses.replace(pickle.loads(path.read_bytes())[0])
-    assert (update.metrics["accuracy"], update.key, update.padding) == (0.5, "arrays", {})
 
 
 @pytest.mark.parametrize("name", sample_since(V3))

@@ -47,7 +47,7 @@ def test_no_rule_makes_more_of_what_filters_leave_than_it_promises(
         return
     cut = own.cut(len(left), trim)
     outcome = np.sort(left, axis=0)[cut : len(left) - cut].mean(axis=0)
-    promise, longest = own.reach(bounds_of(filters, m), trim), np.linalg.norm(rows[: m - trim], axis=1).max()
+    promise, longest = own.norm_bound(bounds_of(filters, m), trim), np.linalg.norm(rows[: m - trim], axis=1).max()
     assert np.linalg.norm(outcome) <= promise * longest * (1 + 1e-9)
 
 
@@ -56,4 +56,4 @@ def test_a_median_of_three_is_longer_than_they_are() -> None:
     filters = [FILTERS["sign-guard"](1)]
     assert len(chain_rows(filters, Vectors.of_rows(rows))) == 3
     length = float(np.linalg.norm(np.median(rows, axis=0)))
-    assert 1.2 < length <= RULES["median"]().reach(bounds_of(filters, 3), 1) == math.sqrt(2)
+    assert 1.2 < length <= RULES["median"]().norm_bound(bounds_of(filters, 3), 1) == math.sqrt(2)

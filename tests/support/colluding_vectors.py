@@ -1,4 +1,4 @@
-"""Honest vectors, and Byzantine ones made to break a bound: what the oracle of `Filter.reach` searches among."""
+"""Honest vectors, and Byzantine ones made to break a bound: what the oracle of `Filter.norm_bound` searches among."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ def _ours(
     common = {"compressor": compressor, "granularity": granularity, "policy": _POLICY, **_SAMPLING}
     made = kind(**common, **options)
     if isinstance(made, RobustCompressed) and promise is not None:
-        promise = made.reach(NODES - 2)
+        promise = made.norm_bound(NODES - 2)
     return Subject(lambda: kind(**common, **options), compressor, granularity, dtype, promise)
 
 
@@ -124,7 +124,7 @@ if importlib.util.find_spec("byzfl") is not None:
 def _registered(sample: Sample) -> Subject:
     common = {"policy": _POLICY, **_SAMPLING}
     made: Any = sample.make(TRIM, **common)
-    promise = made.reach(NODES - 2) if hasattr(made, "reach") else None
+    promise = made.norm_bound(NODES - 2) if hasattr(made, "norm_bound") else None
     return Subject(lambda: sample.make(TRIM, **common), sample.compressor, promise=promise)
 
 

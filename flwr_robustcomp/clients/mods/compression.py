@@ -12,8 +12,6 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, RecordD
 from flwr.clientapp.typing import ClientAppCallable
 
 from flwr_robustcomp import wire
-from flwr_robustcomp._compat.compressors import mod_aliases
-from flwr_robustcomp._compat.overrides import grown_method
 from flwr_robustcomp._internal.heap import trim_heap
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
@@ -56,8 +54,6 @@ _OUR_KEYS = {RARELY_SAMPLED, offer.BITS, offer.FOLDS, offer.READS, wire.release.
 count_packed_arrays()  # on import, because Flower's mod sees the first message before ours does
 
 
-@grown_method("pack", "consume")
-@mod_aliases
 class CompressionMod(TrainingMod):
     """A client mod that compresses the update in a training reply; it works with any ``@app.train()`` unchanged.
 

@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from flwr_robustcomp._compat.overrides import grown_method
 from flwr_robustcomp._internal.logits import logits_of
 from flwr_robustcomp.clients.attacks.edge_case import EdgeCaseBackdoor
 from flwr_robustcomp.clients.attacks.labels import with_trigger
@@ -41,7 +40,6 @@ LossName = Literal["cross-entropy", "logit-adjusted"]
 _EVALUATED_AT_ONCE = 1000
 
 
-@grown_method("backdoor", "pattern")
 class Classification:
     """Train a network to classify images or the rows of CSV files, with cross-entropy loss.
 

@@ -8,7 +8,6 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from flwr_robustcomp._compat.overrides import grown_method
 from flwr_robustcomp.clients.attacks.labels import with_trigger
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
@@ -20,7 +19,6 @@ __all__ = ["Digits"]
 _CLASSES = 10
 
 
-@grown_method("backdoor", "pattern")
 class Digits(FullBatch):
     """Classify scikit-learn's 8 x 8 digits with a float32 network of one hidden layer, on equal IID partitions.
 

@@ -16,7 +16,6 @@ from torch.func import functional_call, grad, vmap
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from flwr_robustcomp._compat.overrides import grown_method
 from flwr_robustcomp._internal.logits import logits_of
 from flwr_robustcomp.clients import cubic_weights, newton_weights
 from flwr_robustcomp.clients.label_skew import Loss
@@ -141,7 +140,6 @@ def local_weights(
     return {name: tensor.detach().clone() for name, tensor in state_of(module).items()}
 
 
-@grown_method("weights", "loss")
 @dataclass(frozen=True, kw_only=True)
 class SecondOrderStep:
     """Settings of one full-batch second-order step on a node, computed with Hessian-vector products of its loss.

@@ -21,7 +21,6 @@ from pydantic import (
     model_validator,
 )
 
-from flwr_robustcomp._compat.arguments import coerced
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp._internal.user_files import decode_text, parse_toml, user_path
@@ -170,7 +169,7 @@ class Scenario(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _with_implied_fields(cls, fields: Any) -> Any:
-        return with_own_compressor(with_app_table(coerced(fields)))
+        return with_own_compressor(with_app_table(fields))
 
     @field_validator("error_feedback", mode="before")
     @classmethod

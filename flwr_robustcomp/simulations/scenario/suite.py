@@ -23,7 +23,6 @@ from pydantic import (
     model_validator,
 )
 
-from flwr_robustcomp._compat.arguments import coerced
 from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp.clients.mods.configured import TABLE
 from flwr_robustcomp.component import Component, flatten, one_line
@@ -193,7 +192,7 @@ class Suite(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _axes_of_the_base(cls, data: Any) -> Any:
-        return _with_axes(coerced(data))
+        return _with_axes(data)
 
     @classmethod
     def from_toml(cls, path: str | Path, changes: Mapping[str, Any] = MappingProxyType({})) -> Self:

@@ -13,7 +13,6 @@ import torch
 from flwr.app import ArrayRecord
 from torch import Tensor
 
-from flwr_robustcomp._compat.renamed import renamed_field
 from flwr_robustcomp.compressors.arraywise.folding import Folding
 from flwr_robustcomp.compressors.by_array import array_norms
 from flwr_robustcomp.compressors.ops.norms import vector_norm
@@ -285,7 +284,6 @@ class NextModel:
     step: float | None
 
 
-@renamed_field("aside", "buffers")
 @dataclass(frozen=True)
 class Outcome:
     """The result of `CompressedStrategy.aggregate`. The next model is w_{t+1} = w_t - step_size * step.

@@ -10,7 +10,6 @@ from typing import Any, ClassVar
 import numpy as np
 from flwr.app import RecordDict
 
-from flwr_robustcomp._compat.renamed import renamed_field
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.filters.length import length_limit
 from flwr_robustcomp.filters.weights import relative_sizes
@@ -41,7 +40,6 @@ class _NewSites:
     nodes: frozenset[int] = frozenset()
 
 
-@renamed_field("lenient", "before_clipping")
 @dataclass(frozen=True)
 class LengthScreen(Stage):
     """Drop updates whose norm exceeds ``factor`` times the median; without a factor, only those that would overflow.

@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from flwr_robustcomp._compat.renamed import renamed_field
 from flwr_robustcomp.filters.cosines import Cosines
 
 __all__ = ["Directions", "ExcusedDrops", "LoneArrays", "OutsideScores", "OwnArrays", "RelaxedLimits"]
 
 
-@renamed_field("heterogeneity", "dispersion")
 @dataclass(frozen=True)
 class Directions:
     """The cosines of a round's updates with each other, and with the last round's."""

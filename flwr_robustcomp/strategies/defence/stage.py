@@ -13,7 +13,6 @@ from flwr.app import Array, ArrayRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.filters.base import check_trim
 from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
@@ -39,7 +38,6 @@ class Notice(NamedTuple):
     level: int = logging.WARNING
 
 
-@renamed_method("learns", "uses_root")
 @dataclass(frozen=True)
 class Stage(ABC):
     """Base class for a step of the `RobustCompressed` defence, which drops updates or scales their arrays.

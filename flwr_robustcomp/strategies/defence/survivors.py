@@ -12,7 +12,6 @@ import numpy as np
 import numpy.typing as npt
 from torch import Tensor
 
-from flwr_robustcomp._compat.survivors import released_fields
 from flwr_robustcomp.compressors.by_array import Clipping, Shapes
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix, Vectors
@@ -84,7 +83,6 @@ class Filtered:
         return replace(self, vectors=self.vectors and self.vectors.subset(kept), rows=rows)
 
 
-@released_fields
 @dataclass(frozen=True)
 class Survivors:
     """The input and output of every `Stage`: a round's m remaining updates, with the weights and clipping chosen so far.

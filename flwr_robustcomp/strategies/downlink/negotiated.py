@@ -13,7 +13,7 @@ import math
 import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import compress
-from typing import Annotated, Any, Literal, cast
+from typing import Annotated, Literal, cast
 
 import numpy as np
 import xxhash
@@ -112,11 +112,6 @@ class NegotiatedRing(Ring):
     _uncoded: Mapping[str, Replaced] = {}  # the initial arrays, by label, that no node has needed so far
     _serves_older = False  # whether some node verifies only the slow digest
     _has_unfolded = False  # whether a change has not fitted into the subspace
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """Restore a pickle, with defaults for the fields that its release lacked."""
-        vars(self).update(state)
-        self._checksums = _Checksums(**vars(self._checksums))
 
     def _note(self, **fields: object) -> None:
         self._checksums = self._checksums.model_copy(update=fields)

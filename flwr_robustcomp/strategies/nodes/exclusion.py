@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterable, Mapping
-from types import MappingProxyType
 
 from flwr.app import Message
 from flwr.serverapp import Grid
@@ -36,13 +35,11 @@ class Exclusion:
     Sampling still sees these nodes, or else a strategy that waits for all sites would wait for ever.
     """
 
-    known: KnownNodes = MappingProxyType({})  # the defaults are for pickles of release 0.6.0
-    count = 0  # how many sites are left out, connected or not
-    _warned_of: frozenset[int] = frozenset()
-
     def __init__(self, keys: Iterable[int | str] = (), known: KnownNodes | None = None) -> None:
         self.roster: Roster = load_roster({key: {} for key in keys})
-        self.known = dict(known or {})
+        self.known: KnownNodes = dict(known or {})
+        self.count = 0  # how many sites are left out, connected or not
+        self._warned_of: frozenset[int] = frozenset()
         self._checked = False
 
     def __bool__(self) -> bool:

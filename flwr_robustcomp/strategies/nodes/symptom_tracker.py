@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, KeysView
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from pydantic import BaseModel
 
@@ -84,14 +84,6 @@ class SymptomTracker(BaseModel):
         kinds = {kind for streak in self.streaks.values() for _, kind in streak}
         if self.calm.keys() - self.latest.keys() or kinds - KINDS.keys():
             raise ValueError("a count belongs to no finding or symptom")
-
-    def __setstate__(self, state: dict[Any, Any]) -> None:
-        """Load a pickle. One of 0.5.0 has no onsets, and one of 0.7.0 knows of no node that is held back."""
-        super().__setstate__(state)
-        vars(self).setdefault("onsets", {})
-        vars(self).setdefault("held", {})
-        vars(self).setdefault("told_held", set())
-        vars(self).setdefault("harmed", {})
 
     @property
     def open_nodes(self) -> KeysView[int]:

@@ -18,7 +18,6 @@ from typing import Any, TypeVar
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from torch import Tensor
 
-from flwr_robustcomp._compat.renamed import renamed_field
 from flwr_robustcomp.compressors import Payload
 from flwr_robustcomp.errors import WireError, in_words, where
 from flwr_robustcomp.flower import LOG, SERVER_NODE_ID, Metadata
@@ -319,7 +318,6 @@ def _scalar_bytes(value: object) -> int:
     return max(8, value.bit_length() // 8) if isinstance(value, int) else 8
 
 
-@renamed_field("aside", "buffers")
 @dataclass(frozen=True, slots=True)
 class Update:
     """A client's training reply that passed screening, with its update still compressed.

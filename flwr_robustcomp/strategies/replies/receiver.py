@@ -11,7 +11,6 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import kernels, wire
-from flwr_robustcomp._compat.strategies import receiver_aliases
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import as_numpy
@@ -70,7 +69,6 @@ def with_round(message: Message, server_round: int, *, override: bool) -> Messag
     return addressed(RecordDict(records), message.metadata)
 
 
-@receiver_aliases
 class UpdateReceiver:
     """Records a round's training requests, and validates the replies against them. The options are those of `RoundRequest`.
 

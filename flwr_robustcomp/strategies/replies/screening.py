@@ -15,7 +15,6 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp._compat.strategies import request_aliases
 from flwr_robustcomp.compressors import Arraywise, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import is_finite
@@ -47,7 +46,6 @@ from flwr_robustcomp.strategies.report import Reason, Rejection
 __all__ = ["RoundRequest", "Screened", "screen"]
 
 
-@request_aliases
 @dataclass(frozen=True)
 class RoundRequest:
     """A training round's request: the model, layout and limits against which replies are validated."""

@@ -133,7 +133,7 @@ def test_a_suite_gives_each_strategy_its_own_root() -> None:
     cells = Suite.model_validate({"title": "", "base": {"nodes": 10}, "strategies": strategies}).cells()
     assert [cell.scenario.root_samples for cell in cells] == [0, 20]
     strategy = make_strategy(cells[1].scenario)
-    assert isinstance(strategy, RobustCompressed) and strategy.clipping[0].name == "root-witness"
+    assert isinstance(strategy, RobustCompressed) and strategy.defence_stages[0].name == "root-witness"
 
 
 @pytest.mark.parametrize(("stored", "first"), [({"filters": None}, "fl-trust"), ({}, "root-witness")], ids=["0.4.0", "today"])
@@ -143,4 +143,4 @@ def test_a_resumed_sweep_keeps_the_filter_that_it_began_with(stored, first, tmp_
     line = SimpleNamespace(cell="old", scenario=scenario.model_dump(), settings=settings)
     for resumed in as_recorded({"old": scenario, "new": scenario.varied(seed=1)}, [line], tmp_path).values():
         strategy = make_strategy(resumed)
-        assert (*strategy.filters, *strategy.clipping)[0].name == first
+        assert (*strategy.filters, *strategy.defence_stages)[0].name == first

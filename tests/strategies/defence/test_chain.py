@@ -15,7 +15,7 @@ def test_a_copy_keeps_its_chain_when_the_original_changes():
     strategy = RobustCompressed(compressor=Identity(), trim=1)
     other = copy.copy(strategy)
     strategy.trim = 2
-    strategy.clipping = (NormLimit(2),)
+    strategy.defence_stages = (NormLimit(2),)
     assert strategy.defence_stages == (NormLimit(2),)
     assert (other.trim, other.defence_stages[0]) == (1, NormLimit(1))
 
@@ -34,7 +34,7 @@ def test_an_attribute_that_changes_between_rounds_counts_from_the_next(kind):
     assert run.play(rows)[0] > 0
 
 
-@pytest.mark.parametrize(("name", "value"), [("trim", 0), ("clipping", ()), ("weighting", "equal")])
+@pytest.mark.parametrize(("name", "value"), [("trim", 0), ("defence_stages", ()), ("weighting", "equal")])
 def test_a_users_test_can_patch_an_attribute(name, value):
     strategy = RobustCompressed(compressor=Identity())
     chain = strategy._chain

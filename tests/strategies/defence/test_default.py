@@ -334,7 +334,7 @@ def test_a_checkpoint_cannot_name_code_to_run():
     state = strategy.state()
     state["robustcomp.chain"]["names"] = "tests.support.own_stage:Thaw"
     strategy.restore(state)
-    assert "+".join(stage.name for stage in strategy.clipping) == DEFENCE
+    assert "+".join(stage.name for stage in strategy.defence_stages) == DEFENCE
 
 
 def test_a_group_that_is_too_large_to_be_the_attackers_keeps_its_weight():

@@ -56,7 +56,7 @@ def test_no_update_beyond_the_screen_moves_the_model(filters: str) -> None:
         step, longest = round_of(strategy, compressor, 10.0**exponent, lengths, seed)
         assert step <= 5 * longest * (1 + 1e-9)
         if 1e-140 < longest < 1e140:
-            assert step <= strategy.reach(HONEST + LIARS) * longest * (1 + 1e-9)
+            assert step <= strategy.norm_bound(HONEST + LIARS) * longest * (1 + 1e-9)
 
     search()
 
@@ -114,7 +114,7 @@ def test_it_can_be_switched_off_and_then_a_plain_mean_falls() -> None:
     strategy = RobustCompressed(compressor=Identity(), trim=LIARS, filters=[Bucketing(LIARS)], length_screen=None, **SAMPLING)
     step, longest = round_of(strategy, Identity(), 1.0, [1e30], 0)
     assert step > 1e20 * longest
-    assert math.isinf(strategy.reach(13)) and strategy.reports[-1].trimmed == {}
+    assert math.isinf(strategy.norm_bound(13)) and strategy.reports[-1].trimmed == {}
 
 
 def test_a_run_config_switches_it_off_with_zero() -> None:
@@ -126,11 +126,11 @@ def test_a_run_config_switches_it_off_with_zero() -> None:
 
 def test_a_promise_is_made_only_for_rounds_that_the_filters_can_use() -> None:
     strategy = RobustCompressed(compressor=L1Sign(), trim=4, filters="spectral")
-    assert strategy.reach(20) == pytest.approx(3.43, abs=0.01)
+    assert strategy.norm_bound(20) == pytest.approx(3.43, abs=0.01)
     with pytest.raises(ConfigurationError, match="'spectral' with trim 4 needs at least 11 updates, got 10"):
-        strategy.reach(10)
+        strategy.norm_bound(10)
     for filters, bound in (("spectral", 5.0), (None, 2.5)):  # under a sketch lengths are exact, and directions are not
-        assert RobustCompressed(compressor=L1Sign(), trim=4, filters=filters, sketch=640).reach(20) == bound
+        assert RobustCompressed(compressor=L1Sign(), trim=4, filters=filters, sketch=640).norm_bound(20) == bound
 
 
 @needs_byzfl

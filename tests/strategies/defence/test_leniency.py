@@ -268,7 +268,9 @@ def test_strict_lacks_leniency_and_screens_inputs(compressor, root):
     default = default_filters([compressor], rooted=root is not None).split("+")
     screens = {"input-watch": "input-screen", "lookalikes": "lookalike-screen"}
     assert "leniency" in default
-    assert [stage.name for stage in strategy.clipping] == [screens.get(name, name) for name in default if name != "leniency"]
+    assert [stage.name for stage in strategy.defence_stages] == [
+        screens.get(name, name) for name in default if name != "leniency"
+    ]
 
 
 @pytest.mark.parametrize(("before", "after", "chain"), [(False, False, DEFENCE), (False, True, STRICT), (True, False, STRICT)])
@@ -277,7 +279,7 @@ def test_a_resumed_run_can_become_strict_and_then_stays_so(before, after, chain)
     run.play(iid(0))
     run.options["strict"] = after
     run.resume()
-    assert "+".join(stage.name for stage in run.strategy.clipping) == chain
+    assert "+".join(stage.name for stage in run.strategy.defence_stages) == chain
 
 
 @pytest.mark.parametrize("table", [{"filters": DEFENCE}, {"filters": "multi-krum"}, {"rule": "median"}, {"name": "byz-ef21"}])

@@ -28,7 +28,7 @@ def strategy_with(*stages, **options):
 
 def test_the_default_list_is_what_its_names_give():
     listed, named = strategy_with(), RobustCompressed(compressor=Arraywise(), filters=DEFENCE)
-    assert (listed.filters, listed.clipping) == (named.filters, named.clipping)
+    assert (listed.filters, listed.defence_stages) == (named.filters, named.defence_stages)
 
 
 @pytest.mark.parametrize("taken", ["reputation", "comparison"])

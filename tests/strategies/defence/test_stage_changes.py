@@ -29,7 +29,7 @@ def configured(changes, **options):
 
 
 def by_name(strategy):
-    return {stage.name: stage for stage in strategy.defence.clipping}
+    return {stage.name: stage for stage in strategy.defence.defence_stages}
 
 
 def test_every_current_stage_is_exported_with_an_example():
@@ -42,10 +42,10 @@ def test_every_current_stage_is_exported_with_an_example():
 def test_removing_a_stage_changes_no_other_stage_or_setting(options):
     options = {"compressor": Arraywise(), **options}
     whole = RobustCompressed(**options)
-    for stage in whole.clipping:
+    for stage in whole.defence_stages:
         if not stage.uses_root:
             strategy = RobustCompressed(stages={stage.name: False}, **options)
-            assert strategy.clipping == tuple(other for other in whole.clipping if other != stage)
+            assert strategy.defence_stages == tuple(other for other in whole.defence_stages if other != stage)
             assert (strategy.weighting, strategy.length_screen) == ("vouched", whole.length_screen)
 
 
@@ -69,7 +69,7 @@ def test_tuning_keeps_the_other_parameters_of_a_listed_stage():
     strategy = RobustCompressed(
         compressor=Arraywise(), filters=[Reputation(2, worst=5)], stages={"reputation": {"memory": 0.5}}
     )
-    assert strategy.clipping == (Reputation(2, worst=5, memory=0.5),)
+    assert strategy.defence_stages == (Reputation(2, worst=5, memory=0.5),)
 
 
 def test_a_table_reaches_the_roots_judge():
@@ -130,7 +130,7 @@ def test_a_tuned_comparison_runs_before_its_readers(options):
 
 def test_the_listed_default_takes_a_root():
     listed = RobustCompressed(compressor=Arraywise(), filters=default_defence(), root=root)
-    assert listed.clipping == RobustCompressed(compressor=Arraywise(), root=root).clipping
+    assert listed.defence_stages == RobustCompressed(compressor=Arraywise(), root=root).defence_stages
 
 
 def test_the_roots_candidate_has_the_chains_own_limits():
@@ -170,7 +170,7 @@ def test_a_resumed_run_keeps_its_chain_takes_the_changes_and_names_other_paramet
     def run(rounds, **options):
         strategy = RobustCompressed(compressor=Arraywise(), fraction_evaluate=0.0, **options)
         Federation(fit).run(MODEL, rounds, strategy=Checkpointed(strategy, tmp_path))
-        return {stage.name: stage for stage in strategy.clipping}
+        return {stage.name: stage for stage in strategy.defence_stages}
 
     run(1, strict=True, stages={"catch-up": False})
     with caplog.at_level(logging.WARNING):
@@ -196,7 +196,7 @@ def test_the_norm_bound_holds_without_any_one_stage(removed):
 @pytest.mark.parametrize("declared", [True, False])
 def test_a_declared_default_stage_blocks_no_chain_that_lacks_it(declared, caplog):
     strategy = RobustCompressed(compressor=Arraywise(), strict=True, stages={"leniency": declared})
-    assert "leniency" not in [stage.name for stage in strategy.clipping]
+    assert "leniency" not in [stage.name for stage in strategy.defence_stages]
     Aggregator(stages={"catch-up": declared})
     assert "stages.leniency" in caplog.text and "stages.catch-up" in caplog.text
     assert ('"leniency"' in caplog.text) == declared
@@ -204,7 +204,7 @@ def test_a_declared_default_stage_blocks_no_chain_that_lacks_it(declared, caplog
 
 def test_a_stage_that_the_chain_lacks_is_added_by_its_name():
     strategy = RobustCompressed(compressor=Arraywise(), strict=True, stages={"leniency": "leniency"})
-    assert "leniency" in [stage.name for stage in strategy.clipping]
+    assert "leniency" in [stage.name for stage in strategy.defence_stages]
 
 
 @pytest.mark.parametrize(

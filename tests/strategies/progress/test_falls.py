@@ -1,7 +1,6 @@
 """The alarm on a metric sees a slide and a loss, and allows for noise."""
 
 import math
-import pickle
 
 import numpy as np
 import pytest
@@ -67,9 +66,3 @@ def test_a_resumed_run_drops_the_curves_that_had_a_wrong_or_guessed_direction():
     former.curves = {"neg_loss": Curve(sign=-1), "accuracy_drop": Curve(sign=1), "neg_mse": Curve(sign=1), "acc": Curve(sign=1)}
     curves = former.restored(former.state()).curves
     assert {name: curve.is_score for name, curve in curves.items()} == {"neg_mse": False, "acc": True}
-
-
-def test_a_curve_that_was_pickled_without_a_name_goes_on():
-    curve = Curve(sign=1, count=20, best=0.9, latest=0.9)
-    del vars(curve)["name"]
-    assert pickle.loads(pickle.dumps(curve)).add(21, 0.2)

@@ -180,7 +180,7 @@ def test_a_count_fits_what_an_earlier_filter_has_left() -> None:
     replies = answers(strategy, list(rows), Identity())
     strategy.aggregate_train(1, replies)
     assert strategy.reports[-1].skipped is None
-    assert strategy.reports[-1].weakened == "spectral for 3 of 4" and strategy.reach(20) == 1.0
+    assert strategy.reports[-1].weakened == "spectral for 3 of 4" and strategy.norm_bound(20) == 1.0
     strategy.aggregate_train(1, replies[:10])
     assert strategy.reports[-1].skipped == "'spectral' with trim 4 needs at least 11 updates, got 9"  # too few came
 

@@ -299,10 +299,10 @@ def test_a_cut_that_leaves_nothing_is_refused_before_the_first_round_and_skips_a
 def test_a_rule_by_coordinates_promises_less_length_than_a_mean_of_anything() -> None:
     chain = {"filters": "loose-clipping+directions+spectral", "trim": 4, "length_screen": 5.0}
     mean, trimmed = (RobustCompressed(compressor=L1Sign(), rule=rule, **chain) for rule in ("mean", "trimmed-mean"))  # type: ignore[arg-type]
-    assert mean.reach(20) == 1.5
-    assert trimmed.reach(20) == pytest.approx(1.5 * 16 / 8)  # of 16 that are left at least, 8 are cut
+    assert mean.norm_bound(20) == 1.5
+    assert trimmed.norm_bound(20) == pytest.approx(1.5 * 16 / 8)  # of 16 that are left at least, 8 are cut
     alone = RobustCompressed(compressor=L1Sign(), filters=(), rule="median", trim=4, length_screen=None)
-    assert alone.reach(20) == pytest.approx(16**0.5)  # of 16 honest ones
+    assert alone.norm_bound(20) == pytest.approx(16**0.5)  # of 16 honest ones
 
 
 @pytest.mark.parametrize("filters", ["caf", "norm-clipping+geometric-median"])

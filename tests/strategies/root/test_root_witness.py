@@ -355,7 +355,7 @@ def test_a_parameter_out_of_range_is_refused_in_one_line(part, name, value):
 
 def test_a_run_config_sets_the_judges_signs():
     table = {"strategy.stages.root-witness.judge.signs.separation": 20}
-    assert run(rounds=1, table=table)[1].clipping[0].judge.signs.separation == 20
+    assert run(rounds=1, table=table)[1].defence_stages[0].judge.signs.separation == 20
 
 
 @pytest.mark.parametrize("damage", [{"records": np.full((5, 5), np.nan)}, {"records": np.zeros(3)}, {"scalars": -np.ones(5)}])

@@ -57,7 +57,7 @@ def test_no_majority_makes_the_step_longer_than_the_root_or_takes_its_share(
     step = moved(strategy, answers(strategy, xs, compressor))
     assert float(step.norm()) <= float(OWN.norm()) * (1 + 1e-4)
     assert float(step @ OWN) >= (share - 1e-4) / 16 * float(OWN @ OWN)  # halved four times at most
-    assert strategy.reports[-1].step is not None and strategy.reach(20) == 1.0
+    assert strategy.reports[-1].step is not None and strategy.norm_bound(20) == 1.0
 
 
 @pytest.mark.parametrize("compressor", [L1Sign(), Identity()], ids=repr)
@@ -115,7 +115,7 @@ def test_with_fl_trust_there_is_no_screen_by_medians() -> None:
     strategy = RobustCompressed(compressor=Drive(), filters="fl-trust", root=root_of(OWN))
     assert [one.name for one in strategy.filters] == ["fl-trust"] and strategy.length_screen is None
     other = RobustCompressed(compressor=Drive())
-    assert "reputation" in [stage.name for stage in other.clipping]
+    assert "reputation" in [stage.name for stage in other.defence_stages]
     assert other.length_screen == 5.0
     strategy.check_nodes(1)
 

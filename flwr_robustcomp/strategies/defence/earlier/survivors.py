@@ -11,7 +11,6 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 from torch import Tensor
 
-from flwr_robustcomp._compat.survivors import released_fields
 from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.weights import capped
@@ -83,7 +82,6 @@ class Learnt:
         return np.asarray(self.brake * sizes / (sizes.sum() or 1.0) * np.minimum(lengths, survivors.shares))
 
 
-@released_fields
 @dataclass(frozen=True, kw_only=True)
 class EarlierSurvivors(Survivors):
     """The survivors behind an earlier release's stage. Those stages set the coefficients of the mean themselves."""
