@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.releases import peer
+from tests.releases import peer, stored
 from tests.support.effort import EXHAUSTIVE
 
 HERE = Path(__file__).parent
@@ -55,7 +55,7 @@ def unpack(name, kind, folder):
 
 @pytest.fixture(params=sample_since(V1))
 def kept(request, tmp_path):
-    """Unpack a release's pickles and lone files into ``tmp_path``; return its name and what `objects.write` noted."""
+    """Unpack a release's lone files into ``tmp_path``; return its name and what `objects.write` noted."""
     unpack(request.param, "objects", tmp_path)
     return SimpleNamespace(name=request.param, **json.loads((tmp_path / "noted.json").read_text()))
 
@@ -64,7 +64,10 @@ def kept(request, tmp_path):
 def release(request, tmp_path):
     """Unpack what a release stored into ``tmp_path``; return its name and the results that it had."""
     unpack(request.param, "stored", tmp_path)
-    return SimpleNamespace(name=request.param, **json.loads((tmp_path / "expected.json").read_text()))
+    expected = json.loads((tmp_path / "expected.json").read_text())
+    for federation in expected["federations"].values():
+        federation["table"] = federation["table"].replace(stored.LOW_RANK_WITH_VECTORS, stored.LOW_RANK_BY_SHAPE)
+    return SimpleNamespace(name=request.param, **expected)
 
 
 @pytest.fixture(scope="session")

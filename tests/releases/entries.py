@@ -1,12 +1,11 @@
 """Every way to build a server, run on fixed seeds by whichever release is imported.
 
-`add_release` runs this module on a release's own code, and keeps the models, reports, checkpoints and pickles. The tests replay
+`add_release` runs this module on a release's own code, and keeps the models, reports and checkpoints. The tests replay
 the same runs on the current code.
 """
 
 import functools
 import json
-import pickle
 from pathlib import Path
 
 import numpy as np
@@ -183,7 +182,7 @@ def counts(strategy):
 
 
 def write():
-    """Write pickles and stopped checkpoints into the working directory, and the results into ``entries.json``."""
+    """Write stopped checkpoints into the working directory, and the results into ``entries.json``."""
     noted = {}
     for name in ENTRIES:
         try:
@@ -195,8 +194,4 @@ def write():
         noted[name]["small"] = run(name, build(name, SMALL), SMALL)
         if not name.startswith("old."):
             run(name, ours.Checkpointed(build(name, SMALL), name), SMALL, STOPPED)
-        try:
-            Path(f"{name}.pickle").write_bytes(pickle.dumps(build(name, SMALL), protocol=4))
-        except (AttributeError, pickle.PicklingError) as error:
-            print(f"no pickle of {name}: {str(error)[:100]!r}")
     Path("entries.json").write_text(json.dumps(noted, indent=1))

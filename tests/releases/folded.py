@@ -1,8 +1,7 @@
-"""Payloads, a checkpoint and pickles from below one bit, written by whichever release is imported."""
+"""Payloads and a checkpoint from below one bit, written by whichever release is imported."""
 
 import json
 import math
-import pickle
 from pathlib import Path
 
 import numpy as np
@@ -83,8 +82,4 @@ def write():
     """Write everything into the working directory, with the release's own results in ``folded.json``."""
     expected = {"payloads": {name: _payload(case) for name, case in PAYLOADS.items()}}
     run(ours.Checkpointed(build(), "checkpoint"), STOPPED)
-    strategy = build()
-    for name in ("new", "used"):
-        Path(f"{name}.pickle").write_bytes(pickle.dumps(strategy))
-        expected[name] = run(strategy, ROUNDS)
     Path("folded.json").write_text(json.dumps(expected, indent=1))

@@ -1,13 +1,11 @@
-"""Objects that a user may pickle or subclass, built by whichever release is imported.
+"""Objects that a user may subclass, built by whichever release is imported.
 
 `add_release` runs this module on a release's own code. The tests build the same objects with the current code.
 """
 
-import dataclasses
 import functools
 import inspect
 import json
-import pickle
 import tomllib
 from pathlib import Path
 
@@ -16,15 +14,9 @@ import torch
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
-from flwr_robustcomp import Checkpointed, L1Sign, Settings, clients
+from flwr_robustcomp import Settings
 from flwr_robustcomp.compressors import COMPRESSORS
-from flwr_robustcomp.filters import FILTERS
-from flwr_robustcomp.simulations import InProcessGrid, Scenario
-
-try:
-    from flwr_robustcomp.simulations.scenario.suite import Suite
-except ImportError:
-    from flwr_robustcomp.simulations.suite import Suite
+from flwr_robustcomp.simulations import InProcessGrid
 
 SHAPES = {"weight": (6, 4), "bias": (4,)}
 
@@ -44,11 +36,7 @@ TABLES = {
     "byz-ef21": 'compressor = "l1-sign"\nstrategy = "byz-ef21"',
     "node-momentum": 'compressor = { name = "random-k", k = 9 }\nstrategy = "node-momentum"',
 }
-"""Run config tables. A release skips those that it has no settings for."""
-
-SCENARIO = {"nodes": 5, "byzantine": 1, "rounds": 2, "problem": {"name": "least-squares", "samples": 20, "dimension": 4}}
-_ARGUMENTS = {"low-rank": {"rank": 1}, "random-k": {"k": 3}, "sparse-ternary": {"k": 3}, "top-k": {"k": 3}}
-_MODS = {"ClientMomentum": [0.9], "GaussianNoise": [], "PAGE": [0.5], "Scaling": [], "SignFlip": [], "Zero": []}
+"""Run config tables."""
 
 
 def train(strategy, mod):
@@ -75,31 +63,10 @@ def train(strategy, mod):
     return np.concatenate([array.ravel() for array in arrays.to_numpy_ndarrays()]).tolist()
 
 
-def federation(table, *, used=False):
+def federation(table):
     """Return a strategy and a mod."""
     settings = Settings.model_validate(tomllib.loads(table))
-    pair = settings.make_strategy(), settings.make_mod()
-    if used:
-        train(*pair)
-    return pair
-
-
-def builders():
-    """Return what builds each object, by kind and name."""
-    found = {
-        "reports": lambda: federation(_ROBUST, used=True)[0].reports,
-        "scenario": lambda: Scenario.parse(SCENARIO),
-        "suite": lambda: Suite.model_validate({"title": "A", "base": SCENARIO, "strategies": [{"name": "norm-threshold"}]}),
-        "settings": lambda: Settings.model_validate(tomllib.loads(_ROBUST)),
-        "payload": lambda: L1Sign().compress(torch.arange(1.0, 9.0)),
-        "checkpointed": lambda: (Checkpointed(federation(_ROBUST)[0], "checkpoint"), federation(_ROBUST)[1]),
-        "spectral": lambda: FILTERS["spectral"](1, 3.0, 2.0),
-    }
-    for name, table in TABLES.items():
-        found |= {f"{age}.{name}": functools.partial(federation, table, used=age == "used") for age in ("new", "used")}
-    found |= {f"compressor.{name}": functools.partial(cls, **_ARGUMENTS.get(name, {})) for name, cls in COMPRESSORS.items()}
-    found |= {f"filter.{name}": cls for name, cls in FILTERS.items()}
-    return found | {f"mod.{name}": lambda name=name: getattr(clients, name)(*_MODS[name]) for name in _MODS}
+    return settings.make_strategy(), settings.make_mod()
 
 
 def parts(root):
@@ -123,8 +90,8 @@ def state_of(value):
     return {name: getattr(value, name) for name in slots if hasattr(value, name)} | getattr(value, "__dict__", {})
 
 
-def called_overrides(table, only=None):
-    """Train with subclasses that override every public method, or ``only`` these; return each called ``Class.method``."""
+def called_overrides(table):
+    """Train with subclasses that override every public method; return each called ``Class.method``."""
     called, pair = set(), federation(table)
 
     def override(cls, name):
@@ -138,7 +105,6 @@ def called_overrides(table, only=None):
     @functools.cache
     def subclass(cls):
         names = [name for name in dir(cls) if inspect.isfunction(inspect.getattr_static(cls, name)) and name[0] != "_"]
-        names = [name for name in names if only is None or f"{cls.__name__}.{name}" in only]
         return type(cls)(cls.__name__, (cls,), {"__module__": __name__, **{name: override(cls, name) for name in names}})
 
     strategy = pair[0]
@@ -153,21 +119,6 @@ def called_overrides(table, only=None):
 
 
 def write():
-    """Write the pickles into the working directory, and into ``noted.json`` what the release did with the objects."""
-    noted = {"models": {}, "overrides": {}}
-    for name, build in builders().items():
-        try:
-            data = pickle.dumps(value := build(), protocol=4)
-        except (AttributeError, TypeError, ValueError, pickle.PicklingError) as error:
-            print(f"skipped {name}: {str(error)[:100]!r}")
-            continue
-        Path(f"{name}.pickle").write_bytes(data)
-        if name == "reports":
-            noted["reports"] = [
-                {field.name: repr(getattr(one, field.name)) for field in dataclasses.fields(one)} for one in value
-            ]
-        if name.startswith(("new.", "used.")):
-            noted["models"][name] = train(*pickle.loads(data))
-        if name.startswith("new."):
-            noted["overrides"][name[4:]] = called_overrides(TABLES[name[4:]])
-    Path("noted.json").write_text(json.dumps(noted, indent=1))
+    """Write into ``noted.json`` in the working directory which overrides the release calls."""
+    overrides = {name: called_overrides(table) for name, table in TABLES.items()}
+    Path("noted.json").write_text(json.dumps({"overrides": overrides}, indent=1))

@@ -47,6 +47,10 @@ VARIANTS = {
 
 _MEAN = 'strategy = "norm-threshold"\n'
 _FILTERED = 'strategy = { name = "robust-compressed", trim = 1, filters = "multi-krum" }\n'
+LOW_RANK_BY_SHAPE = '{ name = "by-shape", matrices = { name = "low-rank", rank = 1 }, vectors = "qsgd" }'
+LOW_RANK_WITH_VECTORS = '{ name = "low-rank", rank = 1, vectors = "qsgd" }'
+"""What the stored federations up to 0.10.0 have in its place."""
+
 FEDERATIONS = {
     "default": "",
     "drive": 'compressor = "drive"\nerror_feedback = true\n' + _FILTERED,
@@ -55,7 +59,7 @@ FEDERATIONS = {
     "tern-grad": 'compressor = "tern-grad"\n' + _FILTERED,
     "reported-norm": 'compressor = "tern-grad"\nstrategy = { name = "norm-threshold", trim = 1, norm = "reported" }',
     "low-rank": 'compressor = { name = "low-rank", rank = 1 }\ngranularity = "array"\n' + _MEAN,
-    "low-rank-vectors": 'compressor = { name = "low-rank", rank = 1, vectors = "qsgd" }\ngranularity = "array"\n' + _MEAN,
+    "low-rank-vectors": f'compressor = {LOW_RANK_BY_SHAPE}\ngranularity = "array"\n' + _MEAN,
     "replica": 'downlink = "replica"',
     "quantised": 'downlink = "quantised"',
     "byz-ef21": 'strategy = "byz-ef21"\ncompressor = "l1-sign"',

@@ -2,7 +2,7 @@
 
 Public are the names in the ``__all__`` of a package or of a module with an API page, the modules that define them, import
 paths in the manual and the examples, commands, flags, settings and routes. A snapshot has one line for each fact:
-``kind path detail``. Names are resolved at run time, because static analysis cannot see deprecated aliases.
+``kind path detail``. Names are resolved at run time, because packages export them lazily.
 """
 
 import contextlib

@@ -9,8 +9,6 @@ from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5, CHAI
 from tests.releases import entries
 from tests.releases.conftest import FILTERS_OF_V3, V2_TRIAL, V3, V5, V6, sample_since, sampled, unpack
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 CHAINS = {V3: FILTERS_OF_V3, V5: CHAIN_OF_0_5, V6: CHAIN_OF_0_6}
 
 OLD_MEANS = ("old.fed-avg", "old.fed-avg-m", "old.fed-adam", "old.reading")

@@ -1,67 +1,30 @@
-"""A method that a subclass may override is still called as its release called it."""
+"""A method that a subclass may override is still called as the latest release called it."""
 
 import itertools
+import json
+import re
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from flwr_robustcomp import CompressionMod, Drive, Policy, RobustCompressed
-from flwr_robustcomp._compat.overrides import GROWN
-from flwr_robustcomp.filters import Spectral
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
-from flwr_robustcomp.strategies.robust_compressed import FORMER, RECIPE
-from tests.releases import objects, surface
-from tests.releases.conftest import V4, since
+from flwr_robustcomp import CompressionMod, Drive, RobustCompressed
+from flwr_robustcomp.simulations import Scenario, run_scenario
+from tests.releases import objects, stored, surface
+from tests.releases.conftest import RELEASES
 from tests.support.federation import Federation, descend, noise
 
 HERE = Path(__file__).parent
 
-NEVER_CALLED = (
-    *(".:Checkpointed.start", ".:RoundReport.log", ".filters:Vectors.of_gram", ".simulations:Scenario.from_toml"),
-    *(".:Aggregator.__call__", ".:Aggregator.preview"),
-)
-"""The package calls these on its own classes alone."""
+LATEST = RELEASES[-1]
 
-ALWAYS_PASSED = {"begin": {"timeout"}}
-"""Parameters that have gained a default, and that the package still passes."""
-
-
-class Packing(CompressionMod):
-    def pack(self, rows, residuals, spans, rngs):
-        return super().pack(rows, residuals, spans, rngs)
-
-
-class Quiet(Spectral):
-    def is_quiet(self, gram, trim):
-        return super().is_quiet(gram, trim)
-
-
-class Counting(Policy):
-    def left_to_trim(self, trim, rejected):
-        return super().left_to_trim(trim, rejected)
-
-
-class TimedDrive(Drive):
-    pass
+GONE = (".conclude", ".check_shapes", "Sign.check_shape")
+"""The hooks of 0.1.0 that the latest release still called. For the signs, only `check_shapes` led to `check_shape`."""
 
 
 class SummingDrive(Drive):
     def accumulate(self, out, payloads, weights):
         super().accumulate(out, payloads, weights)
-
-
-def test_subclasses_with_released_signatures_train_as_their_bases_do():
-    def trained(mod, spectral, drive, policy):
-        federation = Federation(descend, nodes=9, mod=mod(Drive()))
-        strategy = RobustCompressed(compressor=drive(), filters=[spectral()], policy=policy(), fraction_evaluate=0.0)
-        model = federation.run({"w": noise(0), "frozen": np.ones(5, np.float32)}, rounds=2, strategy=strategy)
-        assert not federation.faults
-        return model["w"]
-
-    np.testing.assert_array_equal(
-        trained(Packing, Quiet, TimedDrive, Counting), trained(CompressionMod, Spectral, Drive, Policy)
-    )
 
 
 def test_a_servers_own_sum_keeps_frozen_arrays():
@@ -71,11 +34,6 @@ def test_a_servers_own_sum_keeps_frozen_arrays():
         return Federation(descend, nodes=9, mod=CompressionMod(Drive())).run(model, rounds=2, strategy=strategy)
 
     np.testing.assert_equal(trained(SummingDrive()), trained(Drive()))
-
-
-def test_an_override_may_name_a_new_parameter_otherwise():
-    renaming = type("Renaming", (Spectral,), {"is_quiet": lambda self, gram, trim, dimension: dimension})
-    assert renaming().is_quiet(None, 1, d=7) == 7
 
 
 def released_methods(release):
@@ -114,61 +72,32 @@ def test_each_kind_of_unfit_call_is_noticed(released, current):
     assert list(unfit_calls(released.split(", "), current.split(", "))) == ["b"]
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize("release", (HERE / "releases.txt").read_text().split())
-def test_every_method_of_every_released_class_serves_its_former_overrides(release):
+def test_every_method_serves_its_released_overrides():
     unfit = {}
-    for path, owner, name, before in released_methods(release):
-        served = {word for base in owner.__mro__ for word in GROWN.get((base, name), ())} | ALWAYS_PASSED.get(name, set())
-        if names := set(unfit_calls(before, surface.parameters(getattr(owner, name)))) - served:
-            unfit[f"{path}.{name}"] = sorted(names)
-    assert {path: names for path, names in unfit.items() if path not in NEVER_CALLED} == {}
+    for path, owner, name, before in released_methods(LATEST):
+        if hasattr(owner, name):  # test_released_surface.py notices those that are gone
+            unfit[f"{path}.{name}"] = sorted(unfit_calls(before, surface.parameters(getattr(owner, name))))
+    assert {path: names for path, names in unfit.items() if names} == {}
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_the_overrides_that_a_release_called_are_still_called(kept):
+@pytest.mark.parametrize("kept", [LATEST], indirect=True)
+def test_the_overrides_that_the_release_called_are_still_called(kept):
     lost, seen = set(), set()
     for name, called in kept.overrides.items():
         if set(called) - seen:
-            table = objects.TABLES[name]
-            if kept.name not in since(V4):  # restore the former defaults
-                if not table and "Arraywise.compress" not in called:
-                    table = f'compressor = "drive"\nstrategy.filters = "{RECIPE}"'
-                table = table or f'strategy.filters = "{FORMER}"'
-                table = table.replace('-compressed", trim = 1 }', f'-compressed", trim = 1, filters = "{RECIPE}" }}')
-            else:
-                table = table or f'strategy.filters = "{CHAIN_OF_0_5}"'
-                table = table.replace('-compressed", trim = 1 }', f'-compressed", trim = 1, filters = "{CHAIN_OF_0_5}" }}')
-            lost |= set(called) - set(objects.called_overrides(table, only=called))
+            lost |= set(called) - set(objects.called_overrides(objects.TABLES[name]))
             seen |= set(called)
-    assert sorted(lost) == []
+    assert sorted(name for name in lost if not name.endswith(GONE)) == []
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize("quorum", [0.5, 1.0], ids=["conclude", "skip"])
-def test_overrides_that_end_a_round_are_called_and_change_nothing(quorum):
-    ended = []
-
-    class Ending(RobustCompressed):
-        def conclude(self, report, screened, model, kept, weights):
-            ended.append("conclude")
-            return super().conclude(report, screened, model, kept, weights)
-
-        def skip(self, report, screened, why, *, quorum=False):
-            ended.append("skip")
-            return super().skip(report, screened, why, quorum=quorum)
-
-    class Namesake(RobustCompressed):
-        def conclude(self):
-            raise AssertionError
-
-        skip = conclude
-
-    ours, *theirs = (
-        objects.train(cls(compressor=Drive(), policy=Policy(quorum=quorum)), CompressionMod(Drive()))
-        for cls in (RobustCompressed, Ending, Namesake)
-    )
-    assert theirs == [ours] * 2
-    assert ended == ["conclude" if quorum < 1 else "skip"] * 2
+@pytest.mark.parametrize("release", [LATEST], indirect=True)
+def test_the_extensions_in_the_releases_manual_give_its_curves(release, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    for module in tmp_path.glob("*.py"):  # modules and scenarios are cached by name
+        module.rename(module.with_stem(f"{module.stem}_{release.name}"))
+    assert release.extensions
+    for case in release.extensions:
+        text = re.sub(r"(?<=\w):(?=\w)", f"_{release.name}:", json.dumps(case["fields"]))
+        assert stored.curve(run_scenario(Scenario.parse(json.loads(text)))) == pytest.approx(case["curve"], rel=1e-5)

@@ -27,9 +27,10 @@ DROPPED = {
     r"\._facts\.(compressors|root|sees_dense|optimiser|plain_steps|sampled|roster|connected|remember|deviation)": (
         "the same in every Aggregator"
     ),
-    r"\._(chain|strategy)\._?(strict|rule|sketch|default_filters|default_weighting|auto_screen|former_stages|former_leniency)": (
+    r"\._(chain|strategy)\._?(strict|rule|sketch|default_filters|default_weighting|auto_screen)": (
         "the same in every Aggregator"
     ),
+    r"\._chain\.former_(stages|leniency)": "today's stages take the place of the former ones",
     r"\._(chain|strategy)\._?stage_changes": "already applied to the stages",
     r"\._strategy\.(fraction_\w+|min_\w+|\w+_key|\w+_aggr_fn|_server|ledger|reports|_connected)": "it had no Flower run",
     r"\._strategy\.(radius|root|memory|step|roster)": "the same in every Aggregator",

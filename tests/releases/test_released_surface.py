@@ -1,31 +1,38 @@
-"""Programs written against a release find its names, parameters, flags, settings and routes."""
+"""Programs written against the latest release find its names, parameters, flags, settings and routes."""
 
-from pathlib import Path
+import re
 
 import pytest
 
 from tests.releases import surface
+from tests.releases.conftest import HERE, RELEASES
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
-HERE = Path(__file__).parent
-RELEASES = (HERE / "releases.txt").read_text().split()
-
-# Since the last release. Each has an upgrade step in the changelog.
-CHANGED_DEFAULTS = ()
-
-# These take their former arguments too, which no single signature can show; test_deprecated_aliases.py calls them.
-ADAPTED = {"caecbb0": ("call .settings:build_strategy ", "call .theory:Coverage ")}
+CHANGED = (
+    # Deprecated or former names
+    r"attributes \.:ByzFL (centre|step) ",
+    r"attributes \.:CompressionMod (compressor|granularity) ",
+    r"attributes \.:RobustCompressed (clipping|step_state) ",
+    r"attributes \S+:(CompressedStrategy|Decompressed) account ",
+    r"attributes \.stages:(RootWitness|Stage) learns ",
+    r"call \S+:(Filter|RobustCompressed|Rule)\.reach ",
+    r"call \S+:(Compressor\.check_shapes|CompressedStrategy\.conclude|CompressedStrategy\.skip) ",
+    r"\w+ \S+:(LowRank vectors|Spectral calm|Directions heterogeneity|Outcome aside) ",
+    r"\w+ \.stages:Survivors (learnt|length_shares|lengths|momentum|root|rows) ",
+    r"\w+ \.stages:Survivors (runs|shortest|silenced|vectors|verdict|weakened) ",
+    r"call \.stages:Survivors \w+ has another position",
+    # Defaults
+    r"call \.:Checkpointed the default of keep ",
+    r"call \.filters:Spectral the default of resume_slack ",
+    r"call \.strategies\.hosting:Combined the default of raised ",
+)
+"""The breaks since the latest release. The changelog has a step for each that the manual showed."""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES)
-def test_the_surface_of_a_release_still_resolves(release):
-    breaks = surface.breaks((HERE / release / "surface.txt").read_text("utf-8"))
-    breaks = [line for line in breaks if not line.startswith(ADAPTED.get(release, ()))]
-    if release != RELEASES[-1]:  # the last release's defaults hold
-        breaks = [line for line in breaks if " the default of " not in line or " is gone, " in line]
-    assert not "\n".join(line for line in breaks if not line.endswith(CHANGED_DEFAULTS))
+def test_the_surface_of_the_latest_release_still_resolves():
+    breaks = surface.breaks((HERE / RELEASES[-1] / "surface.txt").read_text("utf-8"))
+    assert not "\n".join(line for line in breaks if not any(re.match(pattern, line) for pattern in CHANGED))
+    assert [pattern for pattern in CHANGED if not any(re.match(pattern, line) for line in breaks)] == []
 
 
 @pytest.mark.parametrize(

@@ -4,11 +4,10 @@ import tomllib
 from pathlib import Path
 
 import pytest
-import torch
 from flwr.app import ConfigRecord
 from packaging.requirements import Requirement
 
-from flwr_robustcomp import Drive, Identity, LowRank, RobustCompressed, wire
+from flwr_robustcomp import Drive, RobustCompressed, wire
 from flwr_robustcomp.cli.examples import shipped
 from flwr_robustcomp.cli.new import FRAMEWORKS
 from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario
@@ -87,12 +86,6 @@ def test_begin_streams_replies_on_request(options):
         replies = grid.send_and_receive(strategy.configure_train(1, stored.initial_model(), ConfigRecord(), grid))
         assert isinstance(replies, list) == (not options)
         assert strategy.aggregate_train(1, replies)[0]
-
-
-def test_low_rank_passes_vectors_through_identity():
-    with pytest.deprecated_call():
-        q = LowRank(2, vectors=Identity())
-    assert q.decompress(q.compress(torch.arange(3.0))).tolist() == [0, 1, 2]
 
 
 @pytest.mark.parametrize("template", FRAMEWORKS.values())

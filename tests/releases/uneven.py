@@ -6,8 +6,6 @@ pushes the other way. The model has double precision, so that a sum's order flip
 
 import base64
 import functools
-import pickle
-from pathlib import Path
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
@@ -127,11 +125,11 @@ def _app(faults):
     return app
 
 
-def run(config, strategy=None, rounds=2, nodes=None, faults=None, roster=None, checkpoint=None, pickled=None, root=None):
+def run(config, strategy=None, rounds=2, nodes=None, faults=None, roster=None, checkpoint=None, root=None):
     """Return how far the model has moved, as text for `moved`.
 
-    ``faults`` gives each fault's partitions and rounds, and ``roster`` lists entries by partition. The strategy is loaded from
-    the file ``pickled``, or saved there if there is none. ``root`` is the share of a root.
+    ``faults`` gives each fault's partitions and rounds, and ``roster`` lists entries by partition.
+    ``root`` is the share of a root.
     """
     with InProcessGrid(_app(faults or {}), nodes or len(SIZES), run_config=config) as grid:
         options = {"roster": {node: roster[partition] for node, partition in grid.partition_of.items()}} if roster else {}
@@ -140,10 +138,6 @@ def run(config, strategy=None, rounds=2, nodes=None, faults=None, roster=None, c
             server = ours.Settings.from_run_config(config).make_strategy(fraction_evaluate=0.0, **options)
         else:
             server = ours.configured_strategy(STRATEGIES[strategy](fraction_evaluate=0.0), config, **options)
-        if pickled and Path(pickled).exists():
-            server = pickle.loads(Path(pickled).read_bytes())
-        elif pickled:
-            Path(pickled).write_bytes(pickle.dumps(server))
         if checkpoint:
             server = ours.Checkpointed(server, checkpoint)
         model = server.start(grid, _record(INITIAL), rounds).arrays or _record(INITIAL)

@@ -1,6 +1,5 @@
 """An incident has one command, which leaves out the sites that changed when it began, or none if that is unclear."""
 
-import pickle
 import re
 
 import numpy as np
@@ -88,8 +87,7 @@ def test_damaged_changes_in_a_checkpoint_are_refused():
 
 def test_the_pair_that_release_0_6_stored_for_a_collapse_opens_as_an_incident():
     from_checkpoint = NodeWatch.restored('{"collapse": [3, 5]}')
-    from_pickle = pickle.loads(pickle.dumps(NodeWatch.model_construct(collapse=(3, 5))))
-    assert from_checkpoint.collapse == from_pickle.collapse == Incident(good_round=3, latest_round=5)
+    assert from_checkpoint.collapse == Incident(good_round=3, latest_round=5)
 
 
 def watched(*pulls):
