@@ -47,7 +47,7 @@ READS_BYTES = {
     "torch.frombuffer": {"compressors/coding/values.py", "strategies/replies/inbox.py"},
     "np.load": set(),
     "np.lib.npyio.NpzFile": {_FOLDER, "_internal/weight_files.py"},
-    "torch.load": set(),
+    "torch.load": {"migrations/unpickler.py"},
     "pickle.load": set(),
     "pickle.loads": {"simulations/engines/parcel.py", "simulations/engines/ray_grid.py"},
     "eval": set(),
@@ -60,6 +60,7 @@ TOUCHES_ARRAY_DATA = {
         "wire/app_dtypes.py",
         "wire/bundle.py",
         "wire/packed.py",
+        "wire/plain.py",
         "wire/dense.py",
         "wire/npy.py",
         "wire/rounded.py",
@@ -124,7 +125,6 @@ def test_mathematics_does_not_import_flwr() -> None:
             assert [name for name in _imports(file) if _inside(name, ("flwr",))] == [], file
             own = {name.split(".")[1] for name in _imports(file) if _inside(name, ("flwr_robustcomp",))}
             assert own <= {
-                "_compat",
                 "_internal",
                 "component",
                 "compressors",
