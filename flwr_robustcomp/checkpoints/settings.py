@@ -8,7 +8,7 @@ from typing import Any
 
 from flwr.serverapp.strategy import Strategy
 
-from flwr_robustcomp._compat.defaults import Release, with_former_defaults
+from flwr_robustcomp.migrations.defaults import Release, with_former_defaults
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.flower import LOG

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 
 from flwr.app import ConfigRecord, MetricRecord, RecordDict
 
-from flwr_robustcomp._compat.defaults import Release
+from flwr_robustcomp.migrations.defaults import Release
 from flwr_robustcomp._internal.files import PRIVATE_FILE, PRIVATE_FOLDER, open_regular, replacing, sync_folder
 from flwr_robustcomp.checkpoints import fields
 from flwr_robustcomp.checkpoints.history import HISTORIES, Entry, Mark

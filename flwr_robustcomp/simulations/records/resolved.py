@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from flwr_robustcomp._compat.defaults import with_former_defaults
+from flwr_robustcomp.migrations.defaults import with_former_defaults
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints.settings import differences
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, read_settings
