@@ -151,7 +151,6 @@ def test_default_rounds_import_what_they_use(config):
     assert loaded(rules.RULES) == {"mean"}
     modules = {cls.__module__.rpartition(".")[2] for cls in filters.FILTERS.values() if cls.__module__ in files}
     assert modules == {"length"}
-    assert not [name for name in files if ".defence.earlier" in name]
 
 
 FIND = """

@@ -18,7 +18,7 @@ from flwr_robustcomp import __version__
 from flwr_robustcomp.records.curves import Curves
 from flwr_robustcomp.simulations import Scenario
 from flwr_robustcomp.simulations.runs.sweep import run_cells
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_6, RECIPE
+from flwr_robustcomp.strategies.defence.default import RECIPE
 from flwr_robustcomp.theory import noise_for
 
 __all__ = ["BOTH", "BYZANTINE", "EPSILONS", "GROUPS", "NOISE", "ROWS", "private", "scenarios", "summed", "tables", "written"]
@@ -30,8 +30,8 @@ GROUPS, BYZANTINE = (0, 1, 2, 3), (10, 20, 40)
 
 NOISE = "*standard deviation of the noise, in units of C*"
 
-BOTH = f"directions+spectral+{CHAIN_OF_0_6}"
-"""The spectral filters before the stages of release 0.6.0."""
+BOTH = "directions+spectral+norm-limit+array-limit+size-fading+lookalikes+reputation+coordinate-limit+overreach+catch-up"
+"""The spectral filters before the default stages that limit and weight the updates."""
 
 _LAST = 3
 """Accuracy is the mean over so many last rounds, and over the seeds."""

@@ -23,7 +23,7 @@ from flwr_robustcomp.checkpoints.lock import locked
 from flwr_robustcomp.checkpoints.recovery import command_line
 from flwr_robustcomp.checkpoints.resumption import KeepsNodeStates, Resumption, find_resumption, name_of
 from flwr_robustcomp.checkpoints.rollback import Rollback, amend, tidy_up
-from flwr_robustcomp.checkpoints.settings import changes_since, settings_of, warn_of_defaults
+from flwr_robustcomp.checkpoints.settings import changes_since, settings_of
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, write_snapshot
 from flwr_robustcomp.checkpoints.spending import PrivacyLedger, open_ledger
 from flwr_robustcomp.errors import ConfigurationError, printable, require
@@ -248,11 +248,11 @@ class Checkpointed(Strategy):
         variables.restore(snapshot.records.get("variables", RecordDict()), replaced=changed, dispensable=self.accept)
         with variables.disregarding():
             resumption.put_in_place(self.strategy, grid, self.app_state)
-        self._settings |= settings_of(self.strategy)  # a run keeps the forms and filters that it began with
-        warn_of_defaults(snapshot.settings, self._settings)
+        self._settings |= settings_of(self.strategy)  # the user may have assigned attributes since the construction
         changes = changes_since(snapshot.settings, self._settings)
         is_finished = snapshot.round_ == num_rounds or (self._history is not None and self._history.progress.stopped)
-        if is_finished and self._compares_settings and not changed and changes.keys() - set(self.accept):
+        chosen = {name for name in changes if not name.startswith(snapshot.changed_defaults)}
+        if is_finished and self._compares_settings and not changed and not chosen.issubset(self.accept):
             raise ConfigurationError(
                 f"{str(self.path.parent)!r} holds a finished run, where {', '.join(changes.values())}: give a new run its own "
                 f"folder, or more rounds, or pass accept={list(changes)!r} to Checkpointed to get that run's model"
@@ -311,8 +311,6 @@ class Checkpointed(Strategy):
             LOG.info("These nodes are left out: %s", ", ".join(map(printable, rollback.without)))
         if not isinstance(grid, KeepsNodeStates):  # such nodes must drop the residuals and momenta of abandoned rounds
             training_on(grid).branch = rollback.branch
-            if rollback.abandoned is not None:
-                training_on(grid).number += 1  # clients up to release 0.6.0 read no branch
         history = self._history
         if history is not None:
             history.exclusion = self._exclusion
@@ -462,7 +460,7 @@ class Checkpointed(Strategy):
             self._notes.extend(entry.notes)
         self._entered = len(self._notes)
         self._mark = resumption.snapshot.history
-        self._unsaved.extend(resumption.snapshot.rounds)  # empty except in format 1, which had no history file
+        self._unsaved.extend(resumption.snapshot.rounds)
         if self._history is not None:
             self._history.rewind(self._done)
             self._history.hand_over.begin(self._done, self.path)

@@ -18,6 +18,7 @@ from flwr_robustcomp.checkpoints.recovery import advising_rollback, read_latest
 from flwr_robustcomp.checkpoints.snapshot import Snapshot
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.migrations.moments import with_flowers_moments
 from flwr_robustcomp.randomness import reseed_global_generators, restored_sampler
 from flwr_robustcomp.strategies import Decompressed
 from flwr_robustcomp.strategies.flower.private import PRIVATE
@@ -100,6 +101,8 @@ class Resumption:
             state = RecordDict({**stateful(strategy).state(), **lasting})
         model = _cast(self.model, initial) if "dtype" in changed else self.model
         try:
+            if isinstance(strategy, Protected) and (carried := strategy.optimiser_attributes):
+                state = with_flowers_moments(state, carried, model, strategy.defence.packing.layout(wire.shared_tensors(model)))
             check_state(strategy, state, model)
         except Exception as error:  # a custom strategy may raise anything
             raise damaged(self.path, error) from error

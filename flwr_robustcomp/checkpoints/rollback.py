@@ -43,14 +43,14 @@ class Rollback(BaseModel, frozen=True):
     without: tuple[str, ...] = ()  # the keys of the nodes that stay out
     abandoned: NonNegativeInt | None = None  # the last abandoned round, until the next checkpoint
     branch: str = ""  # drawn anew by each rollback, so that nodes can tell that their state is of abandoned rounds
-    known: dict[int, tuple[Alias, ...]] = {}  # see `KnownNodes`; empty up to format 7
+    known: dict[int, tuple[Alias, ...]] = {}  # see `KnownNodes`
     promised: tuple[NonNegativeInt, ...] = ()  # the rounds that printed commands name, which stay kept
     identity: str = ""  # by which a `Recorder` finds the run: its origin, and after a rollback a dot and the branch
     former_identity: str | None = None  # see `RunId`
 
     @property
     def origin(self) -> str:
-        """The part of the identity that all branches of a run share; empty up to format 11."""
+        """The part of the identity that all branches of a run share."""
         return self.identity.partition(".")[0]
 
     @classmethod
@@ -208,7 +208,7 @@ def _left_out(before: Rollback, without: Collection[int | str], readmit: Collect
 
 
 def _check_known(key: str, known: KnownNodes) -> None:
-    """Refuse a key that no node of the run has had. A checkpoint of an earlier release knows no nodes, and takes any key."""
+    """Refuse a key that no node of the run has had. A checkpoint that knows no nodes takes any key."""
     keys_by_node = [[str(node), *aliases] for node, aliases in sorted(known.items())]
     valid = [key for keys in keys_by_node for key in keys]
     if valid and key not in valid:

@@ -8,16 +8,16 @@ from typing import Any
 
 from flwr.serverapp.strategy import Strategy
 
-from flwr_robustcomp.migrations.defaults import Release, with_former_defaults
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.migrations.checkpoint import comparable_settings
+from flwr_robustcomp.migrations.defaults import Release
 from flwr_robustcomp.strategies.flower.builtin import is_user_code, layers_of
 from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.registry import OURS
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 
-__all__ = ["changes_since", "differences", "settings_of", "warn_of_defaults"]
+__all__ = ["changes_since", "differences", "settings_of"]
 
 _NOT_COMPARED = ("seed", "roster")  # the checkpoint restores the first, and node ids change the second
 
@@ -88,32 +88,6 @@ def _are_as_many_tables(first: object, second: object) -> bool:
     return len(first) == len(second) and all(isinstance(entry, Mapping) for entry in first + second)
 
 
-def _with_fixed_rate(stored: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the settings with ``compressor.adaptive``, which releases before 0.9.0 lack because their bits were fixed."""
-    compressor = stored.get("compressor")
-    if not isinstance(compressor, Mapping):
-        return stored
-    return {**stored, "compressor": {"adaptive": False, **compressor}}
-
-
 def changes_since(stored: Mapping[str, Any] | Release, current: Mapping[str, Any]) -> dict[str, str]:
-    """Return the `differences` from a checkpoint's settings, by key. Old checkpoints name only the release that wrote them."""
-    lines = [] if isinstance(stored, str) else differences(_with_fixed_rate(stored), current)
-    return {line.partition(" = ")[0]: line for line in lines}
-
-
-def warn_of_defaults(stored: Mapping[str, Any] | Release, current: Mapping[str, Any]) -> None:
-    """Warn of the defaults that have changed since the release of a checkpoint without settings."""
-    if isinstance(stored, str) and "strategy" not in current["app"]:  # a scenario has taken over the former defaults
-        unchanged = ("name",) if stored == "0.1.0" else ("name", "trim", "rotate")
-        tables = {field: current.get(field) for field in ("compressor", "strategy")}
-        written = {
-            field: {key: table[key] for key in unchanged if key in table}
-            for field, table in tables.items()
-            if isinstance(table, dict)
-        }
-        changes = differences(with_former_defaults(written, stored), current)
-        if changes:
-            LOG.warning(
-                "The checkpoint is of version %s, whose defaults were %s; see the changelog", stored, ", ".join(changes)
-            )
+    """Return the `differences` from a checkpoint's settings, by key."""
+    return {line.partition(" = ")[0]: line for line in differences(comparable_settings(stored, current), current)}

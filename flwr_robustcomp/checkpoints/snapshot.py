@@ -8,20 +8,19 @@ import os
 import zipfile
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, get_args
 
-from flwr.app import ConfigRecord, MetricRecord, RecordDict
+from flwr.app import RecordDict
 
-from flwr_robustcomp.migrations.defaults import Release
 from flwr_robustcomp._internal.files import PRIVATE_FILE, PRIVATE_FOLDER, open_regular, replacing, sync_folder
 from flwr_robustcomp.checkpoints import fields
-from flwr_robustcomp.checkpoints.history import HISTORIES, Entry, Mark
+from flwr_robustcomp.checkpoints.history import Entry, Mark
 from flwr_robustcomp.checkpoints.records import describe, rebuild
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.defence.recorded_chain import FORMER_RECORD
-from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
+from flwr_robustcomp.migrations.checkpoint import stored_settings, upgrade_checkpoint
+from flwr_robustcomp.migrations.defaults import Release
 
-__all__ = ["CHECKPOINT_FILE", "Members", "Snapshot", "read_settings", "read_snapshot", "take_rounds", "write_snapshot"]
+__all__ = ["CHECKPOINT_FILE", "Members", "Snapshot", "read_settings", "read_snapshot", "write_snapshot"]
 
 _ENCRYPTED = 0x1
 
@@ -62,43 +61,11 @@ class Members:
             raise ValueError(f"nothing refers to member {min(self._left)!r}")
 
 
-_SCENARIO_RECORDS = "robustcomp.records"
-"""Key in the ServerApp's state under which `run_scenario` stored its round records in checkpoint format 1."""
-
-
-def take_rounds(records: dict[str, RecordDict]) -> tuple[Entry, ...]:
-    """Remove and return the per-round metrics that checkpoint format 1 stored in ``records``; ValueError if malformed."""
-    metrics: dict[int, dict[str, MetricRecord]] = {}
-    for name in HISTORIES:
-        for key, record in records.pop(name, RecordDict()).items():
-            if not isinstance(record, MetricRecord):
-                raise ValueError(f"{name} must hold metrics, got a {type(record).__name__}")
-            metrics.setdefault(fields.key_number(key, f"a round of {name}"), {})[name] = record
-    notes: dict[int, list[Any]] = {}
-    kept = records.get("app", RecordDict()).pop(_SCENARIO_RECORDS, ConfigRecord({"rounds": []}))
-    lines = fields.field(dict(kept), "rounds", _SCENARIO_RECORDS)
-    for line in fields.typed(lines, list, f"the rounds of {_SCENARIO_RECORDS}"):
-        note = fields.typed(json.loads(line), dict, f"a round of {_SCENARIO_RECORDS}")
-        notes.setdefault(fields.whole(fields.field(note, "round", _SCENARIO_RECORDS), "round"), []).append(note)
-    return tuple(
-        Entry(round_, metrics.get(round_, {}), tuple(notes.get(round_, ()))) for round_ in sorted(metrics.keys() | notes.keys())
-    )
-
-
 CHECKPOINT_FILE = "checkpoint.npz"
 """Name of the main file in a checkpoint's folder, with the model and the run's state."""
 
 _FORMAT = 12
-# 1 and 2 also hold the state of NumPy's generator, which is ignored. Up to 3, `_compat.resuming` finds the former aggregation.
-# 5 adds the state of "extrapolation" and the mark of former stages, which a reader of 4 would silently drop.
-# 6 names the chain, which a reader of 5 would guess wrongly.
-# 7 adds the best model, and the nodes that stay out, which a reader of 6 would let in.
-# 8 adds the first rounds' agreement, and the stage "leniency", which a reader of 7 would silently leave out.
-# It also adds the nodes' changes and evaluations, and to the record "rollback" the known nodes, branch and promised rounds.
-# 9 adds the bits that the server has raised, and folded payloads, which a reader of 8 would send to nodes that lack them.
-# 10 has the bits of each array, and version 3 of arraywise.
-# 11 adds the nodes' last responses and their deviation, and three fields of the downlink, which a reader of 10 would refuse.
-# 12 adds the app's variables, the experiment and the run's identity, which a reader of 11 would silently drop.
+# `migrations.checkpoint` lists the earlier formats, and converts them.
 _READ = range(1, _FORMAT + 1)
 _MANIFEST = "manifest.json"
 
@@ -124,11 +91,13 @@ class Snapshot:
     history : Mark
         The end of this snapshot's part of the history file.
     rounds : tuple of Entry
-        The history that format 1 stored in the snapshot itself; read, but never written.
+        Rounds that the history file still lacks. Only a migration leaves any.
     settings : dict or str
-        The run's resolved settings; for formats 1 and 2, which have none, the release that wrote them.
+        The run's resolved settings, or the name of a release that stored none.
     experiment : dict
-        The settings that a start must share to resume the run; empty up to format 11.
+        The settings that a start must share to resume the run; empty if they are not known.
+    changed_defaults : tuple of str
+        The beginnings of the names of those settings whose default may have been another when the run began.
     """
 
     round_: int
@@ -141,6 +110,7 @@ class Snapshot:
     rounds: tuple[Entry, ...] = ()
     settings: dict[str, Any] | Release = field(default_factory=dict)
     experiment: dict[str, Any] = field(default_factory=dict)
+    changed_defaults: tuple[str, ...] = ()
 
 
 def write_snapshot(path: Path, snapshot: Snapshot) -> None:
@@ -177,10 +147,7 @@ def read_snapshot(path: Path) -> Snapshot | None:
 
 
 def read_settings(path: Path, run: str) -> dict[str, Any] | Release | None:
-    """Read a checkpoint's settings without loading its arrays; None if it is unreadable or not from this ``run``.
-
-    Old checkpoints hold no settings, and give the package release that wrote them.
-    """
+    """Read `Snapshot.settings` without loading the arrays; None if the file is unreadable or not from this ``run``."""
     with contextlib.suppress(Exception), open_regular(path) as file:  # `read_snapshot` says what is wrong with it
         manifest = json.loads(Members(file).take(_MANIFEST))
         if manifest["run"] == run:
@@ -189,8 +156,10 @@ def read_settings(path: Path, run: str) -> dict[str, Any] | Release | None:
 
 
 def _settings(manifest: dict[str, Any]) -> dict[str, Any] | Release:
-    releases: dict[int, Release] = {1: "0.1.0", 2: "0.2.0"}
-    return releases.get(manifest["format"]) or fields.typed(manifest.get("settings", {}), dict, "settings")
+    settings: dict[str, Any] | Release = stored_settings(manifest)
+    if settings in get_args(Release):
+        return settings
+    return fields.typed(settings, dict, "settings")
 
 
 def _write(file: BinaryIO, snapshot: Snapshot) -> None:
@@ -233,22 +202,24 @@ def _read(members: Members) -> Snapshot:
     def rebuilt(name: str) -> dict[str, RecordDict]:
         return {key: rebuild(entry, find) for key, entry in fields.typed(get(name), dict, name).items()}
 
-    snapshot = Snapshot(
+    records = rebuilt("records")
+    nodes = {fields.key_number(node, "the id of a node"): state for node, state in rebuilt("nodes").items()}
+    members.finish()
+    inherited = upgrade_checkpoint(manifest, records)
+    rounds = sorted(inherited.metrics.keys() | inherited.notes.keys())
+    return Snapshot(
         fields.whole(get("round"), "round"),
         fields.typed(get("run"), str, "run"),
         fields.typed(get("strategy"), str, "strategy"),
         fields.typed(get("random"), dict, "random"),
-        records := rebuilt("records"),
-        {fields.key_number(node, "the id of a node"): state for node, state in rebuilt("nodes").items()},
-        Mark() if format_ == 1 else _mark(fields.typed(get("history"), dict, "history")),
-        take_rounds(records) if format_ == 1 else (),
+        records,
+        nodes,
+        _mark(fields.typed(get("history"), dict, "history")),
+        tuple(Entry(round_, inherited.metrics.get(round_, {}), tuple(inherited.notes.get(round_, ()))) for round_ in rounds),
         _settings(manifest),
-        fields.typed(manifest.get("experiment", {}), dict, "experiment"),
+        fields.typed(get("experiment"), dict, "experiment"),
+        inherited.changed_defaults,
     )
-    members.finish()
-    if format_ < 4 and RobustCompressed.state_record in records.get("strategy", ()):
-        records["strategy"][FORMER_RECORD] = ConfigRecord()
-    return snapshot
 
 
 def _mark(table: dict[str, Any]) -> Mark:

@@ -107,7 +107,7 @@ def open_ledger(folder: Path, strategy: Strategy, nodes: KeepsNodeStates | None)
     accountant = accountant_of(strategy)
     is_shared = path.parent != folder.resolve() and (accountant is not None or path.exists())
     with locked(path.parent) if is_shared else nullcontext():
-        if is_shared and not path.exists():  # up to release 0.6.0, only the run's checkpoint has the latest spending
+        if is_shared and not path.exists():  # then only the run's checkpoint has the latest spending
             written = _spending_in(read_snapshot(path.with_name(CHECKPOINT_FILE)))
         else:
             written = _read(path)

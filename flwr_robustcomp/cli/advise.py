@@ -22,7 +22,7 @@ from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Compressor
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import RobustCompressed
-from flwr_robustcomp.strategies.defence.default import LEARNT, WITNESS, parse_chain
+from flwr_robustcomp.strategies.defence.default import WITNESS, parse_chain
 from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
 from flwr_robustcomp.theory import label, shortfall
 from flwr_robustcomp.theory.advice import Advice, advise
@@ -98,7 +98,7 @@ def _of_filters(advice: Advice, filters: str | None, rule: str) -> str | None:
         rule=rule,
         trim=advice.trim,
         memory=0.5 if "history" in inputs else None,
-        root=root if inputs & {"root", "losses"} or WITNESS in named or LEARNT in named else None,
+        root=root if inputs & {"root", "losses"} or WITNESS in named else None,
     )
     strategy.check_nodes(advice.nodes)
     line = strategy.outside_theory(Layout.of({"w": torch.zeros(advice.dimension, device="cpu")}), advice.nodes)

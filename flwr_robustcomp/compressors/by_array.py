@@ -102,16 +102,14 @@ class Clipping:
 
     A margin cannot widen a range of almost zero width, as in a row that most nodes change only by weight decay. So ranges have
     a minimum width (`FLOOR`). In an unquantised array, tiny entries may matter, so this minimum applies only after the first
-    margin has cut too much. With ``strict`` the values count as they are: there is no minimum, and an entry that was rounded to
-    zero counts as untouched.
+    margin has cut too much.
     """
 
     trim: int
     margin: float
     tolerance: float = 0.4
-    strict: bool = False
     draw: int = 0  # chooses the sample on which a margin is tested first
-    stage: str = "coordinate-clipping"  # the name in reports
+    stage: str = "coordinate-limit"  # the name in reports
     exempt: frozenset[int] = frozenset()  # the indices of the arrays that are summed as they are
 
     def allows(self, shares: Doubles, margin: float) -> bool:
@@ -190,7 +188,7 @@ class PackedArrays:
         folded_bounds = bounds
         if bounds is not None and folding.arrays:
             folded_bounds = np.zeros((2, folding.dimension), dtype)
-        windows = self.windows(factors, dtype, strict=clipping.strict)
+        windows = self.windows(factors, dtype)
         edges = blocks_of(folding.folded_shapes).edges.tolist()
 
         def sum_of(array: int, ranges: Floats | None = None) -> tuple[Floats, Doubles]:
@@ -244,7 +242,10 @@ class PackedArrays:
         return queries.touched_rows([cast("Arraywise", self.compressor).coded(payload) for payload in self.payloads])
 
     def windows(self, factors: Doubles, dtype: np.dtype[np.floating], *, strict: bool = False) -> Windows | DecodedWindows:
-        """Return a decoder of all payloads side by side, scaled by ``factors`` (m, arrays). `Clipping` explains ``strict``."""
+        """Return a decoder of all payloads side by side, scaled by ``factors`` (m, arrays).
+
+        With ``strict``, an entry that a compressor has rounded to zero counts as untouched.
+        """
         q, payloads = self.compressor, self.payloads
         if not isinstance(q, Arraywise):
             inner = q.plain or q
@@ -278,8 +279,7 @@ def _write_array(
     if array in clipping.exempt:
         clipping = replace(clipping, trim=0)
     margins = [clipping.margin * 2.0**doubling for doubling in range(DOUBLINGS + 1)]
-    fraction = 0.0 if clipping.strict else FLOOR
-    floor = fraction * median(windows.quantised[:, array].tolist())
+    floor = FLOOR * median(windows.quantised[:, array].tolist())
     sample = partial(windows.sample, draw=clipping.draw)
     with np.errstate(all="ignore"):  # a strategy refuses a step that is not finite
         for margin in [*margins, widest := margins[-1]]:
@@ -294,7 +294,7 @@ def _write_array(
                     break
             if enough:
                 break
-            used, floor = floor, max(floor, fraction * median(summed.typical().tolist()))
+            used, floor = floor, max(floor, FLOOR * median(summed.typical().tolist()))
             if margin == widest and floor <= 2 * used:  # else the samples have missed the rows that move
                 break
     return np.array([summed.shares(), summed.cuts()])

@@ -1,6 +1,6 @@
 """Conversion of the attributes of an `Aggregator` from 0.6.0 to 0.10.0 into version 1 of its state dict.
 
-The stages' states become the records that a checkpoint of their release has, which the stages can load.
+The stages' states become the records that a checkpoint of their release has, and are then converted like those.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.migrations.stages import SUCCESSORS, upgrade_stage_records
 from flwr_robustcomp.migrations.unpickler import Placeholder
 
 __all__ = ["upgraded_pickle_state"]
@@ -48,15 +49,6 @@ _STAGES = {
     "StrictCoordinateClipping": "strict-coordinate-clipping",
 }
 """The stages' names, by the names of their classes."""
-
-_SUCCESSORS = {
-    "coordinate-clipping": "coordinate-limit",
-    "excess": "overreach",
-    "extrapolation": "catch-up",
-    "length-clipping": "norm-limit",
-    "strict-coordinate-clipping": "coordinate-limit",
-}
-"""The stages that take the place of those of releases up to 0.5.0. They start with their defaults, and without a state."""
 
 
 def upgraded_pickle_state(state: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -134,17 +126,17 @@ def _stages(stages: Sequence[Any]) -> list[Any]:
             described.append(stage)
         elif name == "catch-up":  # before 0.10.0 it did not ask whether the updates cancel
             described.append({"name": name, "parameters": {"cancelling": 100.0, **stage.state}})
-        elif name not in _SUCCESSORS:
+        elif name not in SUCCESSORS:
             described.append({"name": name, "parameters": stage.state})
-        elif _SUCCESSORS[name] not in names:
-            names.append(_SUCCESSORS[name])
-            described.append({"name": _SUCCESSORS[name], "parameters": {"trim": stage.state["trim"]}})
+        elif SUCCESSORS[name] not in names:
+            names.append(SUCCESSORS[name])
+            described.append({"name": SUCCESSORS[name], "parameters": {"trim": stage.state["trim"]}})
     return described
 
 
 def _log_successors(stages: Sequence[Any], *, is_before_0_8: bool) -> None:
     names = [_name(stage) for stage in stages if isinstance(stage, Placeholder)]
-    changes = [f"{_SUCCESSORS[name]} for {name}" for name in names if name in _SUCCESSORS]
+    changes = [f"{SUCCESSORS[name]} for {name}" for name in names if name in SUCCESSORS]
     if is_before_0_8 and "leniency" in names:
         changes.append("a leniency that can also begin after the first round")
     if changes:
@@ -162,13 +154,14 @@ def _records(states: Mapping[str, Any], stages: Sequence[Any]) -> RecordDict:
             records.update(users_stages[name].save(state))
         elif state and name == "filters":
             records["robustcomp.agreement"] = ConfigRecord({"json": json.dumps(state.state["__dict__"])})
-        elif state and name not in _SUCCESSORS:
+        elif state and name not in SUCCESSORS:
             record = _record_name(name) if stage is None else stage.record
             arrays = _ARRAYS.get(kind, dict)(state)
             if arrays:
                 records[record] = ArrayRecord({key: Array(np.asarray(value)) for key, value in arrays.items()})
             if kind == "comparison" and state.values[1] is not None:
                 records[f"{record}.updates"] = _updates(state.values[1].state["updates"])
+    upgrade_stage_records(records)
     return records
 
 

@@ -27,7 +27,7 @@ from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.roster import is_inline
 from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, Policy, RobustCompressed, TrustedRoot
-from flwr_robustcomp.strategies.defence.default import LEARNT, WITNESS
+from flwr_robustcomp.strategies.defence.default import WITNESS
 from flwr_robustcomp.strategies.registry import (
     STEPS,
     STRATEGIES,
@@ -109,7 +109,7 @@ class Settings(ClientSettings):
         stages = self.strategy.params.get("stages")
         if isinstance(stages, Mapping):
             names += [key.replace("_", "-") for key, change in stages.items() if change is not False]
-        return WITNESS in names or LEARNT in names or any(FILTERS[name].trusts_root for name in names if name in FILTERS)
+        return WITNESS in names or any(FILTERS[name].trusts_root for name in names if name in FILTERS)
 
     def make_strategy(self, **options: Any) -> CompressedStrategy | Decompressed:
         """Build the server's strategy.

@@ -9,10 +9,9 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
-from flwr_robustcomp._compat.resuming import as_released, combining_record
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.base import CompressedStrategy
-from flwr_robustcomp.strategies.flower.builtin import has_rule, layers_of
+from flwr_robustcomp.strategies.flower.builtin import carried_by, has_rule, layers_of
 from flwr_robustcomp.strategies.flower.private import is_private
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.hosting import Host
@@ -116,21 +115,24 @@ class Protected(Facade, Strategy):
         """Validate the evaluation replies, and let the app's strategy aggregate their metrics."""
         return self._through(self.defence.aggregate_evaluate, (server_round, replies), args, options)
 
+    @property
+    def optimiser_attributes(self) -> tuple[str, ...]:
+        """The attributes in which the app's strategy keeps the moments of Flower's optimiser, if that takes the steps."""
+        return () if self._host.replaced else carried_by(self.strategy)
+
     def state(self) -> RecordDict:
         """Return the checkpoint state of the app's strategy and of the defence."""
-        return RecordDict({**stateful(self.strategy).state(), **self.defence.state(), **combining_record(self)})
+        return RecordDict({**stateful(self.strategy).state(), **self.defence.state()})
 
     def restore(self, state: RecordDict) -> None:
         """Resume the app's strategy and the defence from a checkpoint made by `state`."""
-        with as_released(self, state, keep=True):
-            stateful(self.strategy).restore(state)
-            self.defence.restore(state)
+        stateful(self.strategy).restore(state)
+        self.defence.restore(state)
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless the checkpoint state is valid for the strategy, the defence and this model."""
-        with as_released(self, state, keep=False):
-            check_state(self.strategy, state, model)
-            self.defence.check_state(state, model)
+        check_state(self.strategy, state, model)
+        self.defence.check_state(state, model)
 
 
 def server_of(strategy: Strategy) -> Strategy:

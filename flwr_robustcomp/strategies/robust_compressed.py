@@ -35,9 +35,8 @@ from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.chain import RunFacts, StageChain
 from flwr_robustcomp.strategies.defence.changes import StageChanges
 from flwr_robustcomp.strategies.defence.checks import check_filters, check_round_size, checked_seed
-from flwr_robustcomp.strategies.defence.default import DEFENCE, Chain
+from flwr_robustcomp.strategies.defence.default import DEFENCE, RECIPE, Chain, default_chain
 from flwr_robustcomp.strategies.defence.notices import log_settings, roster_warnings
-from flwr_robustcomp.strategies.defence.recorded_chain import FORMER, FORMER_ROOTED, RECIPE, default_chain
 from flwr_robustcomp.strategies.defence.stage import Notice, Stage
 from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.root.trusted_root import RootFunction, TrustedRoot, checked_root
@@ -45,7 +44,7 @@ from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server_step import Adam, Plain, ServerStep
 
-__all__ = ["DEFENCE", "FORMER", "FORMER_ROOTED", "RECIPE", "RobustCompressed", "default_filters"]
+__all__ = ["DEFENCE", "RECIPE", "RobustCompressed", "default_filters"]
 
 _WANTED_NODES = 5
 """The first round waits briefly for this many nodes to connect, so that early Byzantine nodes are not a majority."""
@@ -407,31 +406,24 @@ class RobustCompressed(CompressedStrategy):
     def state(self) -> RecordDict:
         """Return the checkpoint state. It includes each defence stage's state and any per-node averages of updates."""
         state = super().state()
-        state.update(self._chain.save(self._states, self._facts()))
+        state.update(self._chain.save_states(self._states, self._facts()))
         if self.memory is not None:
             state[self.memory_record] = wire.to_arrays(self.memory.state())
         return state
 
     def restore(self, state: RecordDict) -> None:
-        """Resume from a checkpoint. Unless ``filters`` or ``strict`` are set, go on with the stages that the run began with.
-
-        The nodes' moving averages of updates start empty if the checkpoint has none.
-        """
+        """Resume from a checkpoint. A stage, or the nodes' moving averages, start anew if it has no state of them."""
         memory = memory_in(state, self.memory_record, self.seed_record, self.memory)
-        self._chain.load(state, self._facts())  # first, because a damaged checkpoint must change nothing
-        super().restore(state)  # this can change the compressor, and with it the stages
-        configured = self._chain.names
-        self._chain, self._states = self._chain.load(state, self._facts())
+        states = self._chain.load_states(state, self._facts())  # first, because a damaged checkpoint must change nothing
+        super().restore(state)
+        self._states = states
         self._before_round = None
-        if self._chain.names != configured:
-            changed = " and with the changes in `stages`" if self._chain.stage_changes else ""
-            LOG.warning("The checkpoint's run began with the filters %s, and goes on with them%s", self._chain.names, changed)
         self.memory = memory
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless the checkpoint state is valid for this strategy and model."""
         super().check_state(state, model)
-        self._chain.load(state, self._facts())
+        self._chain.load_states(state, self._facts())
         memory_in(state, self.memory_record, self.seed_record, self.memory, self.packing.layout(wire.shared_tensors(model)).dim)
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:

@@ -8,11 +8,11 @@ from flwr_robustcomp import Checkpointed, Settings, configured_mod
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.strategies.defence.agreement import RECORD, Agreement
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from tests.support.drifting import drifting, dropped
-from tests.support.earlier_defences import OF_0_5
 from tests.support.federation import Federation, noise
+
+OPPOSITION = {"strategy.filters": "opposition+array-clipping"}
 
 
 @pytest.mark.slow
@@ -33,7 +33,7 @@ def run_with_sampled_attackers(table):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("table", [{}, OF_0_5], ids=["default", "0.5.0"])
+@pytest.mark.parametrize("table", [{}, OPPOSITION], ids=["default", "opposition"])
 def test_sampled_attackers_are_dropped_and_the_history_stays_small(table):
     federation, sampled = run_with_sampled_attackers(table)
     assert any(sampled) and all(out == there for out, there in zip(dropped(federation), sampled, strict=True) if len(there) < 2)
@@ -91,7 +91,7 @@ def test_an_unusual_site_may_come_to_oppose_a_little_and_an_ordinary_one_not_sud
     def fit(model, node, round_):
         return drifting(0, signal=0.4 * (1 if node else first if round_ < 4 else later))(model, node, round_)
 
-    (federation := Federation(fit, **OF_0_5)).run(rounds=10)
+    (federation := Federation(fit, **OPPOSITION)).run(rounds=10)
     assert dropped(federation)[-3:] == [[0] * drops] * 3
 
 
@@ -111,7 +111,7 @@ def test_a_checkpoint_from_before_this_default_goes_on_with_its_filters(tmp_path
 
 @pytest.mark.parametrize("text", ["", '{"nodes": {"1": [NaN, 1, true]}}', '{"nodes": {"1": [0, -1, true]}}'])
 def test_a_damaged_history_is_refused(text):
-    strategy = Settings(strategy={"filters": CHAIN_OF_0_5}).make_strategy()
+    strategy = Settings(strategy={"filters": "opposition"}).make_strategy()
     state = strategy.state()
     state[RECORD] = ConfigRecord({"json": text})
     with pytest.raises(ConfigurationError, match=RECORD):
@@ -145,7 +145,7 @@ def test_no_stage_is_blamed_for_what_clipping_takes_from_everybody():
 
 
 @pytest.mark.parametrize(
-    ("name", "hint"), [("cordinate-clipping", "did you mean 'coordinate-clipping'"), ("length-screen", "length_screen")]
+    ("name", "hint"), [("cordinate-limit", "did you mean 'coordinate-limit'"), ("length-screen", "length_screen")]
 )
 def test_a_wrong_name_of_a_stage_leads_to_the_right_one(name, hint):
     with pytest.raises(ConfigurationError, match=hint):

@@ -9,14 +9,15 @@ import torch
 from flwr_robustcomp import Arraywise, ByShape, Checkpointed, Drive, NonZeros, RandomK, RobustCompressed, TopK
 from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.compressors.masked_drive import MaskedDrive
-from flwr_robustcomp.strategies.defence.earlier.clipping import ArrayClipping
+from flwr_robustcomp.strategies.defence.limits import ArrayClipping
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE, RECIPE
 from tests.support.drifting import drifting, dropped
-from tests.support.earlier_defences import OF_0_5
 from tests.support.federation import Federation, noise
 from tests.support.parts.compressors import TRAINING
 from tests.support.rounds import SAMPLING, answer, ask, moved
 from tests.support.uneven_arrays import MODEL, PLACES, honest
+
+OPPOSITION = {"strategy.filters": "opposition+array-clipping"}
 
 
 def stages(strategy):
@@ -97,7 +98,7 @@ def turning(signals):
 
 
 def test_a_node_that_turns_over_a_few_rounds_is_dropped_at_once():
-    (federation := Federation(turning([1, -0.1, -0.1, -0.5]), compressor="qsgd", **OF_0_5)).run()
+    (federation := Federation(turning([1, -0.1, -0.1, -0.5]), compressor="qsgd", **OPPOSITION)).run()
     assert dropped(federation) == [[], [], [], [0]]
 
 
@@ -105,17 +106,17 @@ def test_a_node_that_turns_over_a_few_rounds_is_dropped_at_once():
 @pytest.mark.parametrize(("opposed", "stays_out"), [(1, False), (2, True)])
 def test_a_repeated_opponent_stays_out_until_it_has_made_up_for_it(opposed, stays_out):
     signals = [-0.3] * opposed + [0.3] * 4 + [1] * 4
-    (federation := Federation(turning(signals), compressor="qsgd", **OF_0_5)).run(rounds=len(signals))
+    (federation := Federation(turning(signals), compressor="qsgd", **OPPOSITION)).run(rounds=len(signals))
     assert dropped(federation)[opposed + 3] == [0] * stays_out and not dropped(federation)[-1]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("compressor", ["qsgd", {"name": "random-k", "ratio": 0.4, "unbiased": True}], ids=["dense", "sparse"])
-@pytest.mark.parametrize("began_with", [{}, OF_0_5, {"strategy.filters": RECIPE}], ids=["default", "0.5.0", "former default"])
-def test_a_checkpoint_goes_on_with_its_filters_and_its_opponents(compressor, began_with, tmp_path):
+@pytest.mark.parametrize("defence", [{}, OPPOSITION, {"strategy.filters": RECIPE}], ids=["default", "opposition", "recipe"])
+def test_a_checkpoint_goes_on_with_its_opponents(compressor, defence, tmp_path):
     fit, table = turning([-0.3, -0.3, 0.3, 0.3, 0.3, 0.3]), {"compressor": compressor}
-    for rounds, filters in ((2, began_with), (6, {})):
-        resumed = Federation(fit, **table, **filters)
+    for rounds in (2, 6):
+        resumed = Federation(fit, **table, **defence)
         resumed.run(rounds=rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
-    (whole := Federation(fit, **table, **began_with)).run(rounds=6)
-    assert stages(resumed.strategy) == stages(whole.strategy) and dropped(resumed)[-4:] == dropped(whole)[-4:]
+    (whole := Federation(fit, **table, **defence)).run(rounds=6)
+    assert dropped(resumed)[-4:] == dropped(whole)[-4:]

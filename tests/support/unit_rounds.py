@@ -6,14 +6,13 @@ import torch
 from flwr_robustcomp import Identity, RobustCompressed
 from flwr_robustcomp.filters.weights import MOST_SHARE
 from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 
 MODEL = {"w": torch.zeros(60), "frozen": torch.zeros(4)}
 D = Layout.of(MODEL).dim
 TRIMS = {3: 1, 4: 1, 5: 1, 6: 1, 7: 2, 8: 2, 10: 2, 11: 3, 16: 4, 30: 6}
 
 
-def strategy_of(filters=CHAIN_OF_0_5, **options):
+def strategy_of(filters=None, **options):
     return RobustCompressed(compressor=Identity(), filters=filters, **options)
 
 

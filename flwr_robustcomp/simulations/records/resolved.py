@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from flwr_robustcomp.migrations.defaults import with_former_defaults
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints.settings import differences
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, read_settings
@@ -22,15 +21,17 @@ from flwr_robustcomp.component import Component, flatten, with_defaults
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Compressor, Identity
 from flwr_robustcomp.downlink import DOWNLINKS
 from flwr_robustcomp.errors import require
+from flwr_robustcomp.migrations.defaults import with_former_defaults
 from flwr_robustcomp.packing import Packing, build_compressor
 from flwr_robustcomp.records.schema import CellLine
 from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.strategies.defence.recorded_chain import limited_recipe, staged_defaults
+from flwr_robustcomp.strategies.defence.default import ROOT_FILTER as FORMER_ROOTED
+from flwr_robustcomp.strategies.defence.default import default_chain, limited_recipe
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
-from flwr_robustcomp.strategies.robust_compressed import FORMER, FORMER_ROOTED, RECIPE, default_filters
+from flwr_robustcomp.strategies.robust_compressed import RECIPE, default_filters
 
 __all__ = ["as_checkpointed", "as_recorded", "resolved"]
 
@@ -45,7 +46,7 @@ _REGISTRIES: dict[str, Mapping[str, Callable[..., Any]]] = {
     "step": STEPS,
 }
 
-_DEFENCES = (*staged_defaults(rooted=False), *staged_defaults(rooted=True))
+_DEFENCES = [default_chain(sparse=a, rooted=b, strict=c) for a in (False, True) for b in (False, True) for c in (False, True)]
 
 Tables = dict[str, dict[str, Any]]
 """The name and parameters of each of a scenario's components, keyed by role, such as "strategy" or "compressor"."""
@@ -99,7 +100,7 @@ def _with_filters(stored: Mapping[str, Any], *, rooted: bool) -> Mapping[str, An
     if strategy.get("filters", "") is not None:
         return stored
     names = {q.name for q in _compressors(json.dumps(compressor))}
-    filters = FORMER if names and names <= {"arraywise", "identity"} else RECIPE
+    filters = RECIPE
     return {**stored, "strategy": strategy | {"filters": filters}}
 
 

@@ -176,7 +176,6 @@ class CatchUp(Stage):
             return _State()
         if "vector" not in state:
             return _State(EarlyMean(*self.finite(state, skew=(3,))["skew"].tolist()))
-        state.setdefault("opposed", np.array(0))  # since checkpoint format 8
         self.finite(state, signed=_Step._fields, skew=(3,), vector=(state["vector"].size,), end=(), progress=(), opposed=())
         vector = SumByArray.of(state["vector"], (state["vector"].shape,))
         last = _Step(vector, float(state["end"]), float(state["progress"]), int(state["opposed"]))

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from flwr.app import ConfigRecord, RecordDict
+from flwr.app import RecordDict
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Compressor, vector_norm
@@ -29,11 +29,21 @@ from flwr_robustcomp.strategies.core.filtering import (
 from flwr_robustcomp.strategies.core.next_model import SumByArray, as_dense
 from flwr_robustcomp.strategies.core.order import in_content_order
 from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
-from flwr_robustcomp.strategies.defence import recorded_chain as recorded
 from flwr_robustcomp.strategies.defence.changes import StageChanges, with_changes
 from flwr_robustcomp.strategies.defence.checks import root_filters
 from flwr_robustcomp.strategies.defence.context import Root, RunContext
-from flwr_robustcomp.strategies.defence.default import DEFENCE, Chain, in_running_order, parse_chain, with_root_stage
+from flwr_robustcomp.strategies.defence.default import (
+    DEFENCE,
+    RECIPE,
+    ROOT_FILTER,
+    Chain,
+    default_chain,
+    in_running_order,
+    is_strict,
+    limited_recipe,
+    parse_chain,
+    with_root_stage,
+)
 from flwr_robustcomp.strategies.defence.faults import run_stage
 from flwr_robustcomp.strategies.defence.filter_chain import FilterChain, HonestMajority, Sketch, agreement_class
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
@@ -106,13 +116,11 @@ class StageChain:
     stages: tuple[Stage, ...] = ()  # those that a user can add or remove
     weighting: Weighting = "equal"
     length_screen: float | None = None
-    # Which of these the user has left to the chain, so that a checkpoint may choose otherwise
+    # Which of these the user has left to the chain
     default_filters: bool = False
     default_weighting: bool = False
     auto_screen: bool = False
     unchanged_stages: tuple[Stage, ...] | None = None  # before the ``stage_changes``, if there are any
-    former_stages: bool = False  # whether the run began before release 0.4.0
-    former_leniency: bool = False  # whether it began before 0.8.0
 
     def built(
         self,
@@ -139,12 +147,12 @@ class StageChain:
 
     def _default_names(self, facts: RunFacts) -> str:
         if type(self.rule) is Mean and not facts.sees_dense:
-            return recorded.default_chain(sparse=facts.sparse, rooted=facts.root is not None, strict=self.strict)
+            return default_chain(sparse=facts.sparse, rooted=facts.root is not None, strict=self.strict)
         if facts.root is not None:
-            return recorded.FORMER_ROOTED
+            return ROOT_FILTER
         if not facts.sees_arrays:
-            return recorded.RECIPE
-        return recorded.limited_recipe(mean=type(self.rule) is Mean)
+            return RECIPE
+        return limited_recipe(mean=type(self.rule) is Mean)
 
     def _with_members(self, specification: Chain, facts: RunFacts) -> StageChain:
         filters, stages = parse_chain(specification, self.trim)
@@ -173,14 +181,14 @@ class StageChain:
 
     @property
     def names(self) -> str:
-        """The names of the filters and stages before the user's changes, which a resumed run applies anew."""
+        """The names of the filters and stages before the user's changes."""
         stages = self.stages if self.unchanged_stages is None else self.unchanged_stages
         return "+".join([filter_.name for filter_ in self.filters] + [stage.name for stage in stages])
 
     @property
     def is_strict(self) -> bool:
-        """Whether the stages are the strict ones, by the setting, by their names or from a checkpoint."""
-        return recorded.is_strict(self.names)
+        """Whether the stages are the strict ones, by the setting or by their names."""
+        return is_strict(self.names)
 
     @property
     def trims(self) -> list[int | float]:
@@ -203,10 +211,7 @@ class StageChain:
     @property
     def ordered_stages(self) -> list[Stage]:
         """The ``stages`` in running order, with those that they bring along."""
-        ordered = in_running_order(self.stages, self.sketch)
-        if self.former_leniency:
-            return [recorded.with_former_leniency(stage) for stage in ordered]
-        return ordered
+        return in_running_order(self.stages, self.sketch)
 
     @property
     def running_filters(self) -> tuple[Filter, ...]:
@@ -297,7 +302,7 @@ class StageChain:
         ordered = self.ordered_stages
         prepared = [stage.for_chain(ordered, context) for stage in ordered]
         agreement = agreement_class(self.filters, facts.compressors)
-        stages = [
+        return [
             Sizes(attackers, self.weighting, facts.roster, facts.connected, explains_lengths=root is None),
             *(stage for stage in prepared if stage.runs_first),
             self._screen(attackers, states),
@@ -305,9 +310,6 @@ class StageChain:
             FilterChain(attackers, self.running_filters, root, facts.remember, agreement),
             *(stage for stage in prepared if not stage.runs_first),
         ]
-        if self.former_stages:
-            return recorded.former_stages(stages)
-        return stages
 
     def _screen(self, attackers: int, states: Mapping[str, Any]) -> LengthScreen:
         clips_norms = any(stage.limits_norms for stage in self.stages)
@@ -347,36 +349,12 @@ class StageChain:
         screened = Bounds(factor, factor, math.inf, min(filtered.count, nodes - trim), nodes)
         return min(bound, self.rule.norm_bound(screened, trim))
 
-    def save(self, states: Mapping[str, Any], facts: RunFacts) -> RecordDict:
-        """Return the checkpoint records of the chain's names and of its stages' ``states``."""
-        records = recorded.chain_record(self.names, former_leniency=self.former_leniency)
-        if self.former_stages:
-            records[recorded.FORMER_RECORD] = ConfigRecord()
-        records.update(self.save_states(states, facts))
-        return records
-
     def save_states(self, states: Mapping[str, Any], facts: RunFacts) -> RecordDict:
         """Return the records of the stages' ``states``."""
         records = RecordDict()
         for stage in self._all_stages(facts, self._context(facts), {}):
             records.update(stage.save(_state_of(stage, states)))
         return records
-
-    def load(self, records: RecordDict, facts: RunFacts) -> tuple[StageChain, dict[str, Any]]:
-        """Return a checkpoint's chain, unless one is configured, and its stages' states; or raise `ConfigurationError`."""
-        chain = replace(
-            self, former_stages=recorded.FORMER_RECORD in records, former_leniency=recorded.had_former_leniency(records)
-        )
-        if self.default_filters:
-            names = recorded.recorded_chain(records, sparse=facts.sparse, rooted=facts.root is not None)
-            if type(self.rule) is not Mean or facts.sees_dense or self.strict:
-                names = self._default_names(facts)
-            if names.startswith(recorded.RECIPE) and recorded.had_plain_recipe(records):
-                names = recorded.RECIPE
-            chain = chain._with_members(names, facts)
-            if names == recorded.FORMER_ROOTED or (self.auto_screen and not chain._needs_screen):
-                chain = replace(chain, length_screen=None)
-        return chain, chain.load_states(records, facts)
 
     def load_states(self, records: RecordDict, facts: RunFacts) -> dict[str, Any]:
         """Return the stages' states from their records, or raise `ConfigurationError`."""

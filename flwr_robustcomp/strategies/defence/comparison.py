@@ -68,7 +68,7 @@ class _LastRound:
 class _Memory(NamedTuple):
     spread: EarlyMean = EarlyMean()
     last: _LastRound | None = None
-    agreements: tuple[float, ...] = ()  # of the first rounds; none in a run that release 0.6.0 began
+    agreements: tuple[float, ...] = ()  # of the first rounds
     known: frozenset[int] = frozenset()  # the nodes that have sent an update
     consistency: EarlyMean = EarlyMean()
     settled: bool = False
@@ -180,7 +180,6 @@ class Comparison(Stage):
             differing=set(compress(nodes, cosines.oppose_mildly(max(agreement, state.consistency.value)))) - state.typical,
             consistency=state.consistency.value,
             settled=state.settled,
-            differing_by_agreement=set(compress(nodes, cosines.oppose_mildly(agreement))) - state.typical,
         )
         if last is not None and past is not None:
             hindsight = self._hindsight(last, replace(past, least_deviation=least_deviation), directions.dispersion)
@@ -241,36 +240,30 @@ class Comparison(Stage):
         arrays = super().load(records)
         if not arrays:
             return _Memory()
-        typical = frozenset(self._take_ids(arrays, "typical"))
         state = _Memory(
-            spread=EarlyMean(*self._take(arrays, "spread", (), shape=(3,))),
-            agreements=tuple(self._take(arrays, "agreements", (), shape=(np.size(arrays.get("agreements", ())),))),
-            # Checkpoint formats 8 and 9 list the atypical nodes in the place of all known ones.
-            known=typical.union(self._take_ids(arrays, "known"), self._take_ids(arrays, "atypical")),
-            typical=typical,
-            consistency=EarlyMean(*self._take(arrays, "consistency", EarlyMean(), shape=(3,))),
-            settled=bool(self._take(arrays, "settled", 0, shape=())),
+            spread=EarlyMean(*self._take(arrays, "spread", (3,))),
+            agreements=tuple(self._take(arrays, "agreements", (np.size(arrays.get("agreements")),))),
+            known=self._take_ids(arrays, "known"),
+            typical=self._take_ids(arrays, "typical"),
+            consistency=EarlyMean(*self._take(arrays, "consistency", (3,))),
+            settled=bool(self._take(arrays, "settled", ())),
         )
         packed = records.array_records.get(f"{self.record}.updates")
         if packed is None:
             self.finite(arrays)
             return state
-        last = self._load_last(arrays, packed)
-        if "known" not in records.array_records[self.record]:  # formats up to 8 list only some of these nodes, or none
-            state = state._replace(known=state.known.union(last.nodes))
-        return state._replace(last=last)
+        return state._replace(last=self._load_last(arrays, packed))
 
-    def _take(self, arrays: dict[str, Any], name: str, default: npt.ArrayLike, shape: tuple[int, ...]) -> Any:
+    def _take(self, arrays: dict[str, Any], name: str, shape: tuple[int, ...]) -> Any:
         """Remove an array from a loaded state, validate it, and return its values."""
-        array = np.asarray(arrays.pop(name, default))
+        require(name in arrays, f"state of {self.name!r}", sorted(arrays), f"one with {name!r}")
+        array = arrays.pop(name)
         self.finite({name: array}, ["agreements"], **{name: shape})
         return array.tolist()
 
-    def _take_ids(self, arrays: dict[str, Any], name: str) -> list[int]:
-        if name not in arrays:
-            return []
-        ids = self._take(arrays, name, (), shape=(arrays[name].size // 8, 8))
-        return ids_from_bytes(np.array(ids))
+    def _take_ids(self, arrays: dict[str, Any], name: str) -> frozenset[int]:
+        ids = self._take(arrays, name, (np.size(arrays.get(name)) // 8, 8))
+        return frozenset(ids_from_bytes(np.array(ids)))
 
     def _load_last(self, arrays: dict[str, Any], packed: ArrayRecord) -> _LastRound:
         require(bool(arrays), f"state of {self.name!r}", [], "the round, nodes and factors of its updates")

@@ -17,7 +17,7 @@ from flwr_robustcomp.strategies.defence.comparison import Comparison
 from flwr_robustcomp.strategies.defence.inputs import InputScreen, InputWatch
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
 from flwr_robustcomp.strategies.defence.leniency import Leniency
-from flwr_robustcomp.strategies.defence.limits import ArrayLimit, CoordinateLimit, NormLimit
+from flwr_robustcomp.strategies.defence.limits import ArrayClipping, ArrayLimit, CoordinateLimit, NormLimit
 from flwr_robustcomp.strategies.defence.lookalikes import Lookalikes, LookalikeScreen
 from flwr_robustcomp.strategies.defence.overreach import Overreach
 from flwr_robustcomp.strategies.defence.reputation import Reputation
@@ -27,12 +27,16 @@ from flwr_robustcomp.strategies.defence.stage import Stage
 
 __all__ = [
     "DEFENCE",
-    "LEARNT",
+    "RECIPE",
+    "ROOT_FILTER",
     "STAGES",
     "WITNESS",
     "Chain",
+    "default_chain",
     "default_defence",
     "in_running_order",
+    "is_strict",
+    "limited_recipe",
     "parse_chain",
     "with_root_stage",
 ]
@@ -78,25 +82,40 @@ DEFENCE = "+".join(stage.name for stage in default_defence())
 WITNESS = "root-witness"
 """The stage that weights the nodes by a root."""
 
-LEARNT = "learnt-weights"
-"""The stage that did so in release 0.5.0."""
+RECIPE = "loose-clipping+directions+spectral"
+"""The filters before a rule other than the mean, and of a strategy that filters dense vectors. See `limited_recipe`."""
+
+ROOT_FILTER = "fl-trust"
+"""The filter that takes the place of `RECIPE` if the server has a root."""
 
 STAGES = ChainMap[str, Any](
-    {stage.name: type(stage) for stage in (*default_defence(), *default_defence(strict=True), Comparison())},
-    Registry.of(
-        {
-            WITNESS: "strategies.root.witness:RootWitness",
-            LEARNT: "strategies.defence.earlier.learnt_weights:LearntWeights",
-            "array-clipping": "strategies.defence.limits:ArrayClipping",
-            "coordinate-clipping": "strategies.defence.earlier.clipping:CoordinateClipping",
-            "excess": "strategies.defence.earlier.clipping:Excess",
-            "extrapolation": "strategies.defence.earlier.extrapolation:Extrapolation",
-            "length-clipping": "strategies.defence.earlier.lengths:LengthClipping",
-            "strict-coordinate-clipping": "strategies.defence.earlier.former:StrictCoordinateClipping",
-        }
-    ),
+    {stage.name: type(stage) for stage in (*default_defence(), *default_defence(strict=True), Comparison(), ArrayClipping())},
+    Registry.of({WITNESS: "strategies.root.witness:RootWitness"}),
 )
 """The classes of the built-in stages, by name."""
+
+
+def default_chain(*, sparse: bool, rooted: bool, strict: bool = False) -> str:
+    """Return the names of the default stages for sparse or dense updates, with or without a root."""
+    names = [stage.name for stage in default_defence(strict=strict)]
+    if sparse:
+        names.remove(CoordinateLimit.name)
+    return "+".join([WITNESS, *names] if rooted else names)
+
+
+def limited_recipe(*, mean: bool) -> str:
+    """Return `RECIPE` with the limits on arrays and coordinates. A rule other than the mean is itself the latter limit."""
+    names = [RECIPE, ArrayLimit.name]
+    if mean:
+        names.append(CoordinateLimit.name)
+    return "+".join(names)
+
+
+def is_strict(names: str) -> bool:
+    """Whether a chain has the stages that make a run strict, as far as they apply to sparse updates, and no `Leniency`."""
+    stages = set(names.split("+"))
+    required = set(default_chain(sparse=True, rooted=False, strict=True).split("+")) - {Response.name}
+    return stages >= required and Leniency.name not in stages
 
 
 def in_running_order(stages: Sequence[Stage], sketch: int | None) -> list[Stage]:

@@ -140,7 +140,7 @@ class LengthScreen(Stage):
         return super().save(arrays)
 
     def load(self, records: RecordDict) -> Any:
-        """Load and validate the highest cut-off so far and, since checkpoint format 9, the nodes' first norms."""
+        """Load and validate the highest cut-off so far and the nodes' first norms."""
         state = super().load(records)
         first = {name: state.pop(name) for name in ("nodes", "lengths") if name in state}
         count = np.size(first.get("lengths", ()))

@@ -109,7 +109,7 @@ class Leniency(Stage):
         return survivors, state
 
     def load(self, records: RecordDict) -> Any:
-        """Load and validate the state, which checkpoints have since format 9."""
+        """Load and validate the state."""
         state = super().load(records)
         self.finite({name: state[name] for name in ("admits",) if name in state}, admits=())
         return state

@@ -22,7 +22,6 @@ class Directions:
     differing: Collection[int] = ()  # the nodes whose updates oppose this round mildly
     consistency: float = 0.0  # the `Cosines.consistency` over the run so far
     settled: bool = False  # whether the run, or a node that joined it later, began on a model that its updates only adjust
-    differing_by_agreement: Collection[int] = ()  # those of ``differing`` that need no consistency, for release 0.7.0's runs
 
 
 @dataclass(frozen=True)

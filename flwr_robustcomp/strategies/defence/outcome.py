@@ -119,8 +119,8 @@ def outcome_of(survivors: Survivors, step: Step, norms: dict[int, float], filter
 def _causes(survivors: Survivors) -> dict[int, Cause]:
     """Return, by node id, the stage to name for each update that was dropped or clipped hard."""
     if survivors.is_clipped:
-        return clipped_sum(survivors).causes | survivors.reported_causes
-    return survivors.reported_causes
+        return clipped_sum(survivors).causes | dict(survivors.causes)
+    return dict(survivors.causes)
 
 
 def _filter_shares(survivors: Survivors, step: Step) -> Matrix:
@@ -133,8 +133,8 @@ def _filter_shares(survivors: Survivors, step: Step) -> Matrix:
 def _unclipped_shares(survivors: Survivors) -> Matrix:
     """Return the fraction of each update that the stages behind the filters have kept, shape (m,)."""
     if survivors.is_clipped:
-        return survivors.kept_shares * clipped_sum(survivors).shares
-    return survivors.kept_shares
+        return survivors.stage_shares * clipped_sum(survivors).shares
+    return survivors.stage_shares
 
 
 def with_buffers_and_reports(

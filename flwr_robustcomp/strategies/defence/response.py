@@ -232,7 +232,6 @@ class Response(Stage):
             return None
         m = np.size(arrays.get("replies"))
         n = np.size(arrays.get("places"))
-        arrays = {"deviation": np.array(0.0), "responses": np.zeros(m, np.float32), **arrays}  # since checkpoint format 11
         shapes: dict[str, tuple[int, ...]] = dict.fromkeys(("replies", "debts", "norms", "responses"), (m,))
         shapes |= {"nodes": (m, 8), "updates": (m, n), "models": (m, n), "places": (n,), "scales": (n,)}
         self.finite(arrays, signed=("updates", "models", "responses"), round=(), deviation=(), **shapes)

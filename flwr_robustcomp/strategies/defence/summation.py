@@ -169,25 +169,13 @@ def _sum_clipped_coordinates(survivors: Survivors, clipping: Clipping, *, with_b
         remaining[kept, arrays], cut_off[kept, arrays] = losses
         sums += of_span
 
-    total, shrinkage = _shrunk(SumByArray(sums), survivors, clipping.trim)
     terms = None
     if bounds is not None:
-        terms = Terms.weighted(updates, round_.layout, round_.spans, (shrinkage * weights / length_factors).tolist())
+        terms = Terms.weighted(updates, round_.layout, round_.spans, (weights / length_factors).tolist())
         terms = replace(terms, ranges=Ranges(scales, bounds, spared))
     shares, causes = _losses(survivors, array_factors * remaining, {**survivors.array_factors, clipping.stage: remaining})
     errors = 1 - array_factors * (1 - cut_off)
-    return Clipped(total, shares, errors, causes, terms)
-
-
-def _shrunk(summed: SumByArray, survivors: Survivors, trim: int) -> tuple[torch.Tensor | SumByArray, float]:
-    """Apply and return the `Survivors.shrinkage`. Only an override reads the sum, and needs it whole."""
-    if type(survivors).shrinkage is Survivors.shrinkage:
-        return summed, 1.0
-    total = summed.dense()
-    shrinkage = survivors.shrinkage(total, trim)
-    if shrinkage < 1:
-        total.mul_(shrinkage)
-    return total, shrinkage
+    return Clipped(SumByArray(sums), shares, errors, causes, terms)
 
 
 def _dtype(round_: Round) -> np.dtype[np.floating]:

@@ -342,23 +342,9 @@ class Survivors:
         return self._in_order(self.norm_factors) * self._in_order(self.credits)
 
     @property
-    def kept_shares(self) -> Matrix:
-        """The fraction of each whole update that the stages behind the filters have left, shape (m,)."""
-        return self.stage_shares
-
-    @property
     def is_weighted_mean(self) -> bool:
         """Whether weights or norm clipping have merged the filters' `combinations` into one."""
         return bool(self.updates.weights or self.credits or self.norm_factors)
-
-    @property
-    def reported_causes(self) -> dict[int, Cause]:
-        """The stage to name for each whole update that was dropped or shortened hard, by node id."""
-        return dict(self.causes)
-
-    def shrinkage(self, total: Tensor, trim: int) -> float:
-        """Return a factor on the sum ``total``, whose coordinates were clipped for ``trim`` attackers."""
-        return 1.0
 
     def _in_order(self, factors: Mapping[int, float]) -> Matrix:
         return np.array([factors.get(node, 1.0) for node in self.round_.nodes])

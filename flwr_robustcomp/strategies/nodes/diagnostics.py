@@ -86,7 +86,7 @@ class NodeWatch(BaseModel):
 
     @classmethod
     def restored(cls, state: object) -> NodeWatch:
-        """Rebuild this tracker of filtered nodes from a checkpoint's JSON; None (older checkpoints) gives an empty one."""
+        """Rebuild this tracker of filtered nodes from a checkpoint's JSON; None gives an empty one."""
         try:
             if state is None:
                 return cls()

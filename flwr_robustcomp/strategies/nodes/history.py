@@ -510,32 +510,29 @@ class RunHistory:
         """Restore the result of `state`, and the ``progress``; `ConfigurationError` for any other value, including None."""
         if not isinstance(state, ConfigRecord):
             raise ConfigurationError(f"{LEDGER_RECORD} must be a ConfigRecord, got {type(state).__name__}")
-        steps = state.get("steps", [])  # checkpoints of 0.1.0 have none
+        steps = state.get("steps")
         if not isinstance(steps, list) or not all(isinstance(norm, float) and norm >= 0 for norm in steps):
             raise ConfigurationError(f"{LEDGER_RECORD}.steps must be a list of lengths, got {type(steps).__name__}")
         from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch  # noqa: PLC0415 - not for a quiet run
 
         node_watch = NodeWatch.restored(state.get("held-back"))
-        changes = ChangeWatch.restored(state.get("changes", "{}"))  # since format 8
+        changes = ChangeWatch.restored(state.get("changes"))
         peak = _level(state, "peak")
-        stretch = _level(state, "stretch", RunHistory.stretch)  # since format 11
-        accuracy = _level(state, "accuracy")  # up to format 6, which has no curves
+        stretch = _level(state, "stretch")
         self.ledger.restore(state)
         self.node_watch = node_watch
         self.changes = changes
         self._forget_effects()
         self.evidence = Evidence(peak)
         self.progress = progress or Progress(self.policy)
-        if accuracy:
-            self.progress.watch(0, {"accuracy": accuracy})
         if "held-back" not in state:
             del self.node_watch
         self._watch = StepWatch(float(str(norm)) for norm in steps)
         self.stretch = stretch
-        self._proven = bool(state.get("judged", True))  # a run that has had rounds was judged in its first one
+        self._proven = bool(state.get("judged"))  # a run that has had rounds was judged in its first one
 
 
-def _level(state: ConfigRecord, name: str, default: float = 0.0) -> float:
-    value = state.get(name, default)
+def _level(state: ConfigRecord, name: str) -> float:
+    value = state.get(name)
     require(isinstance(value, float) and value >= 0, f"{LEDGER_RECORD}.{name}", value, "a number from 0")
     return cast("float", value)

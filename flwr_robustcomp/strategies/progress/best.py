@@ -44,7 +44,7 @@ class BestModel(State):
     at_best: dict[int, float] = Field(default={}, repr=False)  # each node's score of the best model: its value times the sign
     records: dict[int, float] = Field(default={}, repr=False)  # its highest score of any
     pool: list[dict[int, float]] = Field(default=[], repr=False)  # the scores of the latest samples
-    confirmed: float = math.inf  # the pool's median for the best model; earlier releases had no pool
+    confirmed: float = math.inf  # the pool's median for the best model
     provisional: bool = False  # whether that pool is still filling
     fault: str | None = Field(default=None, exclude=True)  # why the policy's metric is refused
 

@@ -217,7 +217,7 @@ class Progress:
     def restored(self, state: RecordDict) -> Progress:
         """Return the progress that a checkpoint holds. A change of metric would lose its best model, and is a fault.
 
-        A curve or a best model that followed the wrong direction is dropped. Release 0.6.0 misread names such as "neg_loss".
+        A curve or a best model that followed the wrong direction is dropped.
         """
         try:
             saved = _Saved.model_validate_json(str(state.get(_RECORD, {"json": "{}"}).get("json")), strict=True)

@@ -390,7 +390,7 @@ class RootWitness(Stage):
         shapes = {
             "nodes": (count, _ID_BYTES),
             "records": (count, len(Records._fields)),
-            "agreement": (max(1, np.size(state.get("agreement"))),),  # format 6 has a second value
+            "agreement": (1,),
             "scalars": (5,),
             "renewal": (np.size(state.get("renewal")),),
         }

@@ -282,7 +282,7 @@ class Server:
     def restore(self, state: RecordDict) -> None:
         """Resume from a checkpoint made by `state`; `ConfigurationError` for a malformed record."""
         rate = BitRate.restored(state)
-        self.transport.restore(state)  # this can change the packing
+        self.transport.restore(state)
         self.bits = BitController(self.transport.packing, rate)
 
 

@@ -17,7 +17,6 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, check_internals
 from flwr_robustcomp.flower.callers import callers
 from flwr_robustcomp.flower.grids import grids_in, is_simulated
-from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.strategies.bits.controller import BitController
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
@@ -28,7 +27,7 @@ from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.common import Timing
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver
-from flwr_robustcomp.strategies.replies.receiver import OFFERS_RECORD, UpdateReceiver
+from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
@@ -47,7 +46,6 @@ _PRIVATE = "under a wrapper for differential privacy, whose noise is meant for a
 class Transport:
     """The server's communication: it samples nodes, compresses the model, waits for the replies, and validates them."""
 
-    _configured: tuple[Packing, Outgoing] | None = None  # the original pair, while a checkpoint overrides it
     _collector: Collector | None = None  # of the current run
     sent_ahead = 0  # bytes of the compressed model in the evaluation since the last training round
 
@@ -260,22 +258,7 @@ class Transport:
         return self._collector.close()
 
     def restore(self, state: RecordDict) -> None:
-        """Restore the history and the downlink from a checkpoint.
-
-        If the run began before the default compressor became `Arraywise`, it continues with `Drive`, and does not negotiate
-        downlink compression with the clients.
-        """
+        """Restore the history and the downlink from a checkpoint."""
         progress = self.history.progress.restored(state)
-        configured = self._configured or (self.packing, self.outgoing)
-        packing, outgoing = configured
-        falls_back = packing.fallback is not packing and OFFERS_RECORD not in state
-        if falls_back:
-            LOG.warning("The checkpoint's run began without the compressor arraywise, so it goes on with drive")
-            packing = packing.fallback
-            if outgoing.negotiates:
-                outgoing = Outgoing(None, outgoing.key, self.history)
-        outgoing.restore(state)
-        self.packing = self.receiver.packing = packing
-        self.outgoing = outgoing
-        self._configured = configured if falls_back else None
+        self.outgoing.restore(state)
         self.history.restore(state.get(LEDGER_RECORD), progress)

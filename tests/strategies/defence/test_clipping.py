@@ -11,8 +11,8 @@ from flwr_robustcomp.compressors.arraywise.windows import Windows
 from flwr_robustcomp.compressors.by_array import DOUBLINGS, FLOOR, Clipping, PackedArrays
 from flwr_robustcomp.compressors.ops.clipping import ClippedSum
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.defence.earlier.clipping import ArrayClipping, CoordinateClipping
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
+from flwr_robustcomp.strategies.defence.comparison import Comparison
+from flwr_robustcomp.strategies.defence.limits import ArrayClipping
 from tests.support.clipped_sums import write_clipped
 from tests.support.effort import effort
 from tests.support.rounds import SAMPLING, answer, ask, moved
@@ -55,7 +55,7 @@ def test_no_array_and_no_coordinate_moves_much_further_than_an_honest_node_moves
     common = 2 * np.count_nonzero(decoded, axis=0) > m
     largest = abs(decoded).max(axis=0)
     floors = np.concatenate([np.full_like(largest[place], FLOOR * largest[place].max()) for place in PLACES.values()])
-    assert (abs(step) <= 1.0001 * CoordinateClipping.widest * 2**DOUBLINGS * np.maximum(largest, floors))[common].all()
+    assert (abs(step) <= 1.0001 * Comparison.most_heterogeneity * 2**DOUBLINGS * np.maximum(largest, floors))[common].all()
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -67,20 +67,20 @@ def test_one_node_of_five_gains_nothing_by_aiming_an_arrays_length_at_one_weight
     assert abs(step[first]) <= abs(decoded[:, first]).max()
 
 
-@pytest.mark.parametrize(("name", "stage"), [("bias", "array-clipping"), ("conv", "coordinate-clipping")])
+@pytest.mark.parametrize(("name", "stage"), [("bias", "array-clipping"), ("conv", "coordinate-limit")])
 def test_the_report_and_the_log_name_the_stage_the_node_and_the_array(name, stage, caplog):
     rng = np.random.default_rng(0)
     rows = [honest(rng) for _ in range(5)]
     rows[0][PLACES[name]] = 0
     rows[0][PLACES[name]][:3] = 6000 if name == "conv" else 100
     with caplog.at_level("INFO", logger="flwr"):
-        strategy, _, _ = play(rows, "identity", filters="array-clipping+coordinate-clipping")
+        strategy, _, _ = play(rows, "identity", filters="array-clipping+coordinate-limit")
     verdict = strategy.reports[-1].filtered[1000]
     assert (verdict.filter, verdict.array) == (stage, name) and 0 < verdict.share < 1
     assert f"[1000] {verdict}" in caplog.text and repr(name) in str(verdict)
 
 
-@pytest.mark.parametrize(("filters", "stage"), [(None, "overreach"), (CHAIN_OF_0_5, "excess"), ("profile", "profile")])
+@pytest.mark.parametrize(("filters", "stage"), [(None, "overreach"), ("profile", "profile")])
 def test_an_update_with_its_length_in_another_array_is_dropped(filters, stage):
     rng = np.random.default_rng(0)
     rows = [honest(rng) for _ in range(5)]
@@ -143,37 +143,6 @@ def test_large_values_that_most_nodes_have_somewhere_are_honest_signal():
     for node, x in enumerate(rows):
         x[node::5] = 1.0
     assert play(rows, "identity")[1][PLACES["conv"]].mean() > 0.9 * rows.mean()
-
-
-def adam_like(rng):
-    """Five updates that move every weight by the same amount, mostly in one direction."""
-    return np.sign(rng.standard_normal((5, LAYOUT.dim)) + 0.6 * rng.standard_normal(LAYOUT.dim))
-
-
-def test_clipping_a_minoritys_signs_does_not_lengthen_the_step():
-    rows = adam_like(np.random.default_rng(0))
-    assert np.linalg.norm(play(rows, "identity", filters=CHAIN_OF_0_5)[1]) == pytest.approx(
-        np.linalg.norm(rows.mean(axis=0)), rel=0.01
-    )
-
-
-def test_a_node_that_cancels_the_mean_shortens_the_step_little():
-    rows = adam_like(np.random.default_rng(0))
-    rows[0] = -rows[1]
-    step = play(rows, "identity", filters="coordinate-clipping")[1]
-    low, high = np.sort(rows, axis=0)[[1, -2]]
-    np.testing.assert_allclose(step, np.clip(rows, np.minimum(low, 0), np.maximum(high, 0)).mean(axis=0), rtol=0.06)
-
-
-@pytest.mark.parametrize("seed", range(effort(12, 400)))
-def test_no_attacker_shortens_the_clipped_sum_by_more_than_15_percent(seed, monkeypatch):
-    rng = np.random.default_rng(seed)
-    rows = adam_like(rng) - rng.uniform(0, 1) * adam_like(np.random.default_rng(seed)).mean(axis=0)
-    rows[0] = -rng.uniform(0, 1) * rng.uniform(0, 1, 4) @ rows[1:]
-    step = play(rows, "identity", filters="coordinate-clipping")[1]
-    monkeypatch.setattr("flwr_robustcomp.strategies.defence.earlier.survivors.EarlierSurvivors.shrinkage", lambda *_: 1.0)
-    clipped = play(rows, "identity", filters="coordinate-clipping")[1]
-    assert 0.8499 <= np.linalg.norm(step) / np.linalg.norm(clipped) <= 1
 
 
 @pytest.mark.slow

@@ -11,7 +11,6 @@ from flwr_robustcomp import ConfigurationError, configured_strategy
 from flwr_robustcomp.stages import Reputation
 from flwr_robustcomp.strategies import Stage, default_defence
 from flwr_robustcomp.strategies.defence import filter_chain
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from flwr_robustcomp.strategies.server_step import Momentum
 from tests.support.defended_runs import D, Run, iid, survivors_of
@@ -306,7 +305,7 @@ def test_momentum_moves_neither_frozen_weights_nor_what_a_later_stage_keeps():
     assert not run.play(non_iid(4)).any()
 
 
-@pytest.mark.parametrize("filters", [None, CHAIN_OF_0_5])
+@pytest.mark.parametrize("filters", [None, "opposition"])
 def test_the_same_replies_give_another_sample_under_another_seed(filters, monkeypatch):
     monkeypatch.setattr(filter_chain, "_FEW_DECODED", 0)
     runs = [Run(filters=filters, seed=seed) for seed in (0, 0, 1)]

@@ -11,7 +11,6 @@ import torch
 from flwr_robustcomp import Aggregator
 from flwr_robustcomp.stages import Leniency
 from tests.support.defended_runs import D, Run, converging, spied
-from tests.support.earlier_defences import OF_0_7
 from tests.support.federation import Federation, noise
 
 
@@ -61,7 +60,6 @@ def test_nodes_with_label_skew_get_that_leniency_only_on_a_trained_model(skew, s
         ((12, 12, 30), {}, False),
         ((300, 300, 300), {}, False),
         ((12, 12, 12), {"weights": 20.0}, False),
-        ((12, 12, 12), {"stages": {"leniency": OF_0_7}}, False),
         ((12, 12, 12), {"strict": True}, False),
         ((12, 12, 12), {"length_screen": 5}, False),
     ],
@@ -109,7 +107,7 @@ def test_a_clipped_new_site_soon_moves_the_model_as_fast_as_under_fedavg():
     assert pulls[-1] > 0.85 * converged(4, 6, m=10).mean(axis=0) @ own_way
 
 
-@pytest.mark.parametrize(("stages", "gains"), [({}, True), ({"leniency": OF_0_7}, False)])
+@pytest.mark.parametrize(("stages", "gains"), [({}, True), ({"leniency": False}, False)])
 def test_a_site_that_joins_a_running_federation_gets_that_momentum_too(stages, gains):
     aggregate = Aggregator(seed=0, momentum=True, stages=stages)
     for round_ in range(4):
@@ -170,8 +168,7 @@ def test_a_first_round_that_only_just_has_a_direction_does_not_cost_a_differing_
     assert trained(map(rows, range(10))).shares[0] > 0.5
 
 
-@pytest.mark.parametrize(("stages", "kept"), [({}, True), ({"leniency": OF_0_7}, False)])
-def test_a_differing_site_may_oppose_by_more_than_a_modest_first_agreement(stages, kept):
+def test_a_differing_site_may_oppose_by_more_than_a_modest_first_agreement():
     def rows(round_):
         updates = converged(round_)
         if round_ < 2:
@@ -180,7 +177,7 @@ def test_a_differing_site_may_oppose_by_more_than_a_modest_first_agreement(stage
             updates[0] -= 0.7 * updates[1:].sum(axis=0)
         return updates
 
-    assert (trained(map(rows, range(10)), stages=stages).shares[0] > 0.5) == kept
+    assert trained(map(rows, range(10))).shares[0] > 0.5
 
 
 @pytest.mark.parametrize(

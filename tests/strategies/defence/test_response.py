@@ -8,7 +8,6 @@ import pytest
 from flwr_robustcomp import Aggregator, Checkpointed, TopK
 from flwr_robustcomp.stages import NormLimit, Response
 from flwr_robustcomp.strategies.defence import response
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAINS_OF_0_8
 from tests.support.defended_runs import D, Run
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise
@@ -234,12 +233,11 @@ def test_it_works_at_two_bits_and_below_beside_a_mask(table):
 
 
 @pytest.mark.slow
-def test_a_run_of_0_8_resumes_with_its_stages_and_can_take_the_new_one(tmp_path):
+def test_a_resumed_run_can_take_up_the_stage(tmp_path):
     def stages_named(rounds, **options):
         federation = Federation(reversed_first, strategy=options)
         federation.run(rounds=rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
         return {verdict.filter for report in federation.strategy.reports for verdict in report.filtered.values()}
 
-    stages_named(2, filters=CHAINS_OF_0_8[0])
-    assert "response" not in stages_named(6)
-    assert "response" in stages_named(10, stages={"response": "response", "reputation": False})
+    assert "response" not in stages_named(6, stages={"response": False})
+    assert "response" in stages_named(10, stages={"reputation": False})

@@ -1,4 +1,4 @@
-"""Under the stages of 0.5.0, neither a claimed size nor a length buys the majority's share."""
+"""Neither a claimed size nor a length buys the majority's share."""
 
 import numpy as np
 import pytest
@@ -7,8 +7,6 @@ from flwr.app import Array, ArrayRecord
 
 from flwr_robustcomp import ConfigurationError, Identity
 from flwr_robustcomp.filters.weights import MOST_SHARE, capped
-from flwr_robustcomp.strategies.defence.earlier.lengths import LengthClipping
-from flwr_robustcomp.strategies.robust_compressed import FORMER
 from tests.support.effort import effort
 from tests.support.rounds import answer, ask
 from tests.support.unit_rounds import MODEL, TRIMS, D, most_share, similar, strategy_of
@@ -52,7 +50,7 @@ def test_attackers_hold_a_bounded_share_of_the_pull_and_cannot_stretch_or_stop_t
     lengths[:t], claims[:t] = longest * rng.choice([1e-9, 1.5, 1.5, 1e3], t), rng.choice([1, 1e9, 1e9], t)
     step, report = play(strategy_of(), lengths[:, None] * np.eye(m, D), claims.tolist())  # each node has a weight of its own
     assert not report.weakened and step[t:].sum() >= 0.05 * shortest
-    assert step.sum() <= LengthClipping.margin * longest * (1 + 1e-5)
+    assert step.sum() <= longest * (1 + 1e-5)
     assert step[:t].sum() <= most_share(m) * step.sum()
 
 
@@ -85,18 +83,6 @@ def test_the_cap_is_the_highest_that_keeps_the_share(seed):
     assert cap == values[~exempt].max() or share(1.001 * cap) > MOST_SHARE
 
 
-def test_sizes_that_two_nodes_reach_count_and_a_large_nodes_long_update_is_clipped():
-    sizes = np.array([28_000, 1200, 900, 600, 400, 100])
-    rows = similar(6) * np.sqrt(sizes)[:, None] * [[3], [1], [1], [1], [1], [1]]
-    step, report = play(strategy_of(), rows, sizes.tolist())
-    counted = np.minimum(sizes, 1200)
-    rows[0] *= 1.5 * np.linalg.norm(rows[1]) / np.linalg.norm(rows[0])
-    mean = np.average(rows, axis=0, weights=counted)
-    stretch = np.linalg.norm(step) / np.linalg.norm(mean)
-    assert step == pytest.approx(stretch * mean, rel=1e-4) and 1.2 < stretch < np.sqrt(1200 / 600)
-    assert (report.trimmed, report.weakened, report.filtered[1000].filter) == ({}, None, "length-clipping")
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(20, 500)))
 @pytest.mark.parametrize("alike", ["sizes", "lengths"])
@@ -107,18 +93,8 @@ def test_attackers_cannot_raise_the_learning_rate_of_nodes_that_are_alike(alike,
     claims, lengths = (np.full(m, 100.0), spread) if alike == "sizes" else (np.ceil(100 * spread), np.ones(m))
     lengths[:t], claims[:t] = 1e3, 1e9
     step, report = play(strategy_of(), lengths[:, None] * similar(1), claims.tolist())
-    clipped = np.minimum(lengths, LengthClipping.margin * lengths[t:].max())
+    clipped = np.minimum(lengths, lengths[t:].max())
     assert np.linalg.norm(step) <= weights_of(report) @ clipped * (1 + 1e-5)
-
-
-@pytest.mark.parametrize(("cosine", "lengthened"), [(0.15, False), (0.8, True)])
-def test_the_step_is_lengthened_only_where_updates_clearly_agree(cosine, lengthened):
-    sizes = np.array([10**6, 2800, 900, 600, 400, 100])
-    rows = np.sqrt(1 - cosine) * np.eye(6, D) + np.sqrt(cosine) * np.eye(1, D, 6)
-    lengths = np.array([2.0, 1.5, 1, 1, 1, 1])
-    step, report = play(strategy_of(filters="length-clipping"), lengths[:, None] * rows, sizes.tolist())
-    pull = step[:6].sum() / np.sqrt(1 - cosine)
-    assert (pull > 1.01 * weights_of(report) @ lengths) == lengthened
 
 
 def cancelling(count):
@@ -177,7 +153,7 @@ def test_attackers_beyond_the_trim_who_claim_to_be_large_stay_behind_the_screen(
         ({"trim": 0}, [900, 10, 20, 20, 30], [900, 10, 20, 20, 30]),
         ({"roster": {1000: {"trusted": True}}}, [900, 10, 20, 20, 30], [900, 10, 20, 20, 30]),
         ({"weighting": "equal"}, [90, 10, 20, 20, 30], [1] * 5),
-        ({"filters": FORMER}, [90, 10, 20, 20, 30], [1] * 5),
+        ({"filters": "opposition"}, [90, 10, 20, 20, 30], [1] * 5),
     ],
 )
 def test_the_weights_of_the_mean(options, claims, expected):
@@ -231,8 +207,7 @@ def test_nodes_that_go_on_alone_cannot_grow_or_move_a_frozen_array(factor):
         rows[:2] *= 4 if round_ % 2 else 1
         rows[:2, 60:], rows[2:] = 0.01, factor * rows[2:]
         step = play(strategy, rows, round_=round_)[0]
-        allowance = LengthClipping.fading ** (round_ - 2) if factor else 1
-        assert np.linalg.norm(step) <= 0.2 * 1.5 * allowance + factor + 1e-6 and not step[60:].any()
+        assert np.linalg.norm(step) <= 0.2 + factor + 1e-6 and not step[60:].any()
 
 
 def test_a_new_run_forgets_the_lengths_of_the_last():
@@ -242,7 +217,7 @@ def test_a_new_run_forgets_the_lengths_of_the_last():
     assert list(play(strategy, rows)[1].trimmed) == [1000]
 
 
-@pytest.mark.parametrize("stage", ["sizes", "length-screen", "length-clipping", "array-clipping"])
+@pytest.mark.parametrize("stage", ["sizes", "length-screen", "norm-limit", "array-limit"])
 @pytest.mark.parametrize("damage", [lambda x: np.stack([x, x]), lambda x: -1.0 - x, lambda x: x * np.nan])
 def test_a_damaged_state_is_refused(stage, damage):
     play(strategy := strategy_of(weighting="examples"), similar(5))

@@ -131,10 +131,9 @@ def test_the_built_in_stages_keep_the_contract(name):
     check_stage(STAGES[name](), examples=1)  # every check runs all of the default's stages
 
 
-@pytest.mark.parametrize("name", ["learnt-weights", "root-witness"])
-def test_the_contract_check_refuses_a_stage_that_needs_a_root(name):
+def test_the_contract_check_refuses_a_stage_that_needs_a_root():
     with pytest.raises(ConfigurationError, match="needs no root"):
-        check_stage(STAGES[name]())
+        check_stage(STAGES["root-witness"]())
 
 
 def test_a_state_by_node_id_is_told_to_use_strings():

@@ -12,7 +12,6 @@ from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed
 from flwr_robustcomp.records.findings import finding_rows
 from flwr_robustcomp.records.round_record import deployed_record
 from flwr_robustcomp.records.schema import RoundLine
-from flwr_robustcomp.strategies.defence.recorded_chain import chain_of_0_5
 from flwr_robustcomp.strategies.finding import ROOT
 from flwr_robustcomp.strategies.root import testimony
 from flwr_robustcomp.strategies.root.judge import Judge
@@ -324,14 +323,6 @@ def test_a_node_with_rare_data_is_spared_once_the_root_misses_them(seen_by_root)
         report = play(strategy, rows, [1] * 6, round_)
         update += seen_by_root * 2 * rare
     assert report.survived[min(report.survived)] == pytest.approx(float(seen_by_root))
-
-
-def test_a_checkpoint_with_learnt_weights_resumes_with_them(tmp_path):
-    chain = chain_of_0_5(sparse=False, rooted=True)
-    run(3, rounds=2, folder=tmp_path, filters=chain)
-    model, strategy = run(3, rounds=4, folder=tmp_path)
-    assert strategy.defence.length_screen is None
-    assert np.array_equal(model["w"], run(3, rounds=4, filters=chain)[0]["w"])
 
 
 @pytest.mark.parametrize(

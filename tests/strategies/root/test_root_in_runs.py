@@ -1,7 +1,5 @@
 """With a root, clean examples set the nodes' weights, against a majority too, and beside every other feature."""
 
-from functools import partial
-
 import numpy as np
 import pytest
 import torch
@@ -15,7 +13,7 @@ from flwr_robustcomp import (
     configured_strategy,
 )
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.strategies.defence.recorded_chain import chain_of_0_5
+from flwr_robustcomp.strategies.defence.default import WITNESS
 from tests.support import rooted
 from tests.support.effort import effort
 from tests.support.rooted import (
@@ -24,28 +22,13 @@ from tests.support.rooted import (
     fit,
     play,
     root,
+    run,
+    steady,
     uphill,
     warnings_of,
     weights,
 )
 from tests.support.rounds import answer, ask
-
-CHAINS = {"root-witness": None, "learnt-weights": chain_of_0_5(sparse=False, rooted=True)}
-
-
-@pytest.fixture(params=CHAINS)
-def stage(request):
-    return request.param
-
-
-@pytest.fixture
-def run(stage):
-    return partial(rooted.run, filters=CHAINS[stage])
-
-
-@pytest.fixture
-def steady(stage):
-    return partial(rooted.steady, filters=CHAINS[stage])
 
 
 class Overriding(FedAvg):
@@ -69,21 +52,21 @@ SETUPS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("setup", SETUPS)
-def test_two_honest_nodes_outweigh_three(stage, run, setup):
-    model, strategy = run(3, **{"filters": stage} if setup == "alone" else SETUPS[setup]())
+def test_two_honest_nodes_outweigh_three(setup):
+    model, strategy = run(3, **{"filters": WITNESS} if setup == "alone" else SETUPS[setup]())
     assert error(model) < 0.3
     assert sum(weights(strategy)[:3]) < 0.15 and sum(weights(strategy)) == pytest.approx(1)
-    assert {strategy.reports[-1].filtered[node].filter for node in strategy.reports[-1].trimmed} == {stage}
+    assert {strategy.reports[-1].filtered[node].filter for node in strategy.reports[-1].trimmed} == {WITNESS}
 
 
 @pytest.mark.slow
-def test_a_trusted_node_keeps_its_weight(run):
+def test_a_trusted_node_keeps_its_weight():
     assert weights(run(2, claim=100, roster={"partition-0": {"trusted": True}})[1])[:2] == pytest.approx([0.25, 0])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("attackers", [1, 3])
-def test_helpful_attackers_reach_neither_frozen_arrays_nor_buffers(run, attackers):
+def test_helpful_attackers_reach_neither_frozen_arrays_nor_buffers(attackers):
     def attack(model, *seed):
         buffers = {"bn.running_mean": np.full(3, -1e6), "bn.running_var": np.full(3, 1e6), "bn.num_batches_tracked": 10**9}
         return fit(model, seed[0], 99) | buffers | {"frozen": model["frozen"] + 0.01}
@@ -93,7 +76,7 @@ def test_helpful_attackers_reach_neither_frozen_arrays_nor_buffers(run, attacker
         assert np.array_equal(model[name], clean[name]), name
 
 
-def test_a_poor_roots_buffers_stay_in_the_honest_range(run):
+def test_a_poor_roots_buffers_stay_in_the_honest_range():
     model, _ = run(rounds=2, root=lambda *arguments: root(*arguments) | {"bn.running_mean": np.full(3, 50.0)})
     assert model["bn.running_mean"] == pytest.approx([1.5] * 3)
 
@@ -104,7 +87,7 @@ def test_no_majority_is_offered_padding_that_bypasses_the_stages():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(8, 1000)))
-def test_the_step_is_bounded_against_a_minority_and_against_a_majority(steady, seed):
+def test_the_step_is_bounded_against_a_minority_and_against_a_majority(seed):
     rng, majority = np.random.default_rng(seed), seed % 2
     m, direction = int(rng.integers(4, 13)), np.full(100, 0.1)
     attackers, root_norm = 2 * m // 3 if majority else (m - 1) // 3, 10 ** rng.uniform(-2, 3)
@@ -119,7 +102,7 @@ def test_the_step_is_bounded_against_a_minority_and_against_a_majority(steady, s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(8, 500)))
-def test_updates_that_do_not_help_move_the_model_by_at_most_three_usual_norms(steady, seed):
+def test_updates_that_do_not_help_move_the_model_by_at_most_three_usual_norms(seed):
     rng, majority = np.random.default_rng(seed), seed % 2
     m, direction = int(rng.integers(4, 13)), np.eye(100)[0]
     attackers, root_norm = 2 * m // 3 if majority else (m - 1) // 3, 10 ** rng.uniform(-1, 1)
@@ -132,7 +115,7 @@ def test_updates_that_do_not_help_move_the_model_by_at_most_three_usual_norms(st
 
 
 @pytest.mark.slow
-def test_a_mended_node_wins_its_weight_back(run):
+def test_a_mended_node_wins_its_weight_back():
     def mended(model, server_round, node):
         return (uphill if server_round < 4 else fit)(model, server_round, node)
 
@@ -140,7 +123,7 @@ def test_a_mended_node_wins_its_weight_back(run):
     assert shares[3] == 0 and max(shares[4:]) > 0.15
 
 
-def test_a_root_may_return_a_list(run):
+def test_a_root_may_return_a_list():
     assert weights(run(3, rounds=3, root=lambda *given: [*root(*given).values()])[1])[:3] == [0, 0, 0]
 
 
@@ -153,7 +136,7 @@ def test_settings_that_do_not_fit_the_root_are_named(caplog):
 
 
 @pytest.mark.slow
-def test_a_resumed_run_goes_on_alike(run, tmp_path):
+def test_a_resumed_run_goes_on_alike(tmp_path):
     def reformed(model, server_round, node):
         return (uphill if server_round < 3 else fit)(model, server_round, node)
 
@@ -163,10 +146,10 @@ def test_a_resumed_run_goes_on_alike(run, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fields", [{"sampled": 6}, {"asynchronous": True, "node_seconds": [1] * 7 + [4] * 3}], ids=str)
-def test_sampled_and_late_nodes_are_judged_too(stage, fields):
+def test_sampled_and_late_nodes_are_judged_too(fields):
     problem = {"name": "least-squares", "samples": 1000, "dimension": 20}
     strategy, attack = (
-        {"name": "robust-compressed", "step_size": 0.2, "filters": CHAINS[stage]},
+        {"name": "robust-compressed", "step_size": 0.2},
         {"name": "scaling", "factor": -1.5},
     )
     base = {"nodes": 10, "byzantine": 5, "rounds": 30, "compressor": "identity", "root_samples": 100}
@@ -174,26 +157,26 @@ def test_sampled_and_late_nodes_are_judged_too(stage, fields):
     assert records[-1]["error"] < 0.1 * records[0]["error"]
 
 
-def test_differential_privacy_refuses_a_root(stage):
+def test_differential_privacy_refuses_a_root():
     private = DifferentialPrivacyServerSideFixedClipping(FedAvg(), 1.0, 1.0, 5)
     with pytest.raises(ConfigurationError, match=r"root must be.*privacy"):
-        configured_strategy(private, {"robustcomp.strategy.filters": stage}, root=root)
+        configured_strategy(private, {"robustcomp.strategy.filters": WITNESS}, root=root)
 
 
-@pytest.mark.parametrize(("filters", "given"), [("", None), ("fl-trust+", root), ("excess+", root)])
-def test_a_chain_that_cannot_work_is_refused(stage, filters, given):
-    with pytest.raises(ConfigurationError, match=stage):
-        RobustCompressed(compressor=Identity(), filters=filters + stage, root=given)
+@pytest.mark.parametrize(("filters", "given"), [("", None), ("fl-trust+", root), ("overreach+", root)])
+def test_a_chain_that_cannot_work_is_refused(filters, given):
+    with pytest.raises(ConfigurationError, match=WITNESS):
+        RobustCompressed(compressor=Identity(), filters=filters + WITNESS, root=given)
 
 
-def test_a_loss_that_goes_unused_is_warned_of(run, caplog):
+def test_a_loss_that_goes_unused_is_warned_of(caplog):
     run(rounds=2, root=TrustedRoot(root, lambda *_: 0.0))
     assert len(warnings_of(caplog)) == 1
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(effort(6, 300)))
-def test_extreme_updates_raise_nothing_and_leave_a_state_that_loads(steady, seed):
+def test_extreme_updates_raise_nothing_and_leave_a_state_that_loads(seed):
     rng, model = np.random.default_rng(seed), {"w": torch.zeros(8, dtype=torch.float64)}
     strategy, m = steady(np.ones(8)), int(rng.integers(1, 7))
     for round_ in range(1, 7):
