@@ -41,7 +41,9 @@ _OBSOLETE_RECORDS = ("robustcomp.chain", "robustcomp.combining", "robustcomp.for
 """They let a run go on with the stages and the rule of its release."""
 
 _DEFENCE_SETTINGS = ("strategy.filters", "strategy.weighting", "strategy.length_screen", "filters.", "stages.")
-_CODEC_SETTINGS = ("compressor.", "downlink.")
+"""Those whose defaults have changed since 0.10.0."""
+
+_ANY_SETTING = ("",)
 
 _HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
 
@@ -75,7 +77,7 @@ def upgrade_checkpoint(manifest: dict[str, Any], records: dict[str, RecordDict])
     manifest["experiment"] = {}  # so the first resume takes the app's current settings
     if "strategy" in records:
         _upgrade_strategy(records["strategy"])
-    changed_defaults = _DEFENCE_SETTINGS + _CODEC_SETTINGS if format_ < 11 else _DEFENCE_SETTINGS
+    changed_defaults = _ANY_SETTING if format_ < 11 else _DEFENCE_SETTINGS
     if format_ > 1:
         return Inherited(changed_defaults=changed_defaults)
     manifest["history"] = {"lines": 0, "size": 0, "crc32": 0}

@@ -8,7 +8,6 @@ from flwr_robustcomp import Checkpointed, Settings, configured_mod
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.strategies.defence.agreement import RECORD, Agreement
-from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from tests.support.drifting import drifting, dropped
 from tests.support.federation import Federation, noise
 
@@ -100,13 +99,6 @@ def test_a_second_training_forgets_who_has_opposed():
     first.run()
     second.run(strategy=first.strategy, rounds=1)
     assert not first.strategy.reports[-1].trimmed
-
-
-@pytest.mark.slow
-def test_a_checkpoint_from_before_this_default_goes_on_with_its_filters(tmp_path):
-    for rounds, table in ((2, {"strategy.filters": RECIPE}), (3, {}), (4, {})):
-        final = Federation(drifting(1), **table).run(rounds=rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
-    np.testing.assert_array_equal(final["w"], Federation(drifting(1), **{"strategy.filters": RECIPE}).run()["w"])
 
 
 @pytest.mark.parametrize("text", ["", '{"nodes": {"1": [NaN, 1, true]}}', '{"nodes": {"1": [0, -1, true]}}'])

@@ -4,12 +4,12 @@ import shutil
 
 import numpy as np
 import pytest
+from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_6
+from tests.support.earlier_defences import STAGES_OF_V4
 
 from flwr_robustcomp import QuorumError
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_6
 from tests.releases import stored, uneven
 from tests.releases.conftest import BESIDE, FILTERS_OF_V3, HERE, V1, V2, V2_TRIAL, V3, V4, V5, V6, V9, sample_since
-from tests.support.earlier_defences import STAGES_OF_V4
 
 pytestmark = [*BESIDE, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 

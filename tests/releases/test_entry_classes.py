@@ -3,9 +3,9 @@
 import json
 
 import pytest
+from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5, CHAIN_OF_0_6
 
 from flwr_robustcomp import Checkpointed
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5, CHAIN_OF_0_6
 from tests.releases import entries
 from tests.releases.conftest import FILTERS_OF_V3, V2_TRIAL, V3, V5, V6, sample_since, sampled, unpack
 

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 import torch
 from flwr.app import Array, Message, RecordDict
+from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5, CHAIN_OF_0_6
 
 from flwr_robustcomp import QSGD, TernGrad, WireError, wire
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5, CHAIN_OF_0_6
 from tests.releases import stored
 from tests.releases.conftest import V6, for_every, since
 

@@ -3,10 +3,10 @@
 import shutil
 
 import pytest
+from tests.support.earlier_defences import OF_0_7, STAGES_OF_V4
 
 from tests.releases import programs
 from tests.releases.conftest import BESIDE, V1, V2, V2_TRIAL, V3, V4, V5, V6, V7, V8, sample_since
-from tests.support.earlier_defences import OF_0_7, STAGES_OF_V4
 
 pytestmark = [*BESIDE, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 

@@ -78,7 +78,7 @@ class NodeWatch(BaseModel):
     """
 
     rounds: int = 0
-    told: set[str] = set()  # the topics of the warnings given so far; checkpoints fix this name
+    told: set[str] = set()  # the topics of the warnings given so far
     drops: list[Drops] = []
     findings: SymptomTracker = Field(default_factory=SymptomTracker)
     collapse: Incident | None = None  # the latest one

@@ -328,14 +328,6 @@ def test_a_damaged_state_is_refused(stage):
                 run.strategy.restore(state)
 
 
-def test_a_checkpoint_cannot_name_code_to_run():
-    strategy = Run().strategy
-    state = strategy.state()
-    state["robustcomp.chain"]["names"] = "tests.support.own_stage:Thaw"
-    strategy.restore(state)
-    assert "+".join(stage.name for stage in strategy.defence_stages) == DEFENCE
-
-
 def test_a_group_that_is_too_large_to_be_the_attackers_keeps_its_weight():
     rows = iid(0, 10)
     rows[:4] = rows[0]

@@ -273,8 +273,8 @@ def test_strict_lacks_leniency_and_screens_inputs(compressor, root):
     ]
 
 
-@pytest.mark.parametrize(("before", "after", "chain"), [(False, False, DEFENCE), (False, True, STRICT), (True, False, STRICT)])
-def test_a_resumed_run_can_become_strict_and_then_stays_so(before, after, chain):
+@pytest.mark.parametrize(("before", "after", "chain"), [(False, False, DEFENCE), (False, True, STRICT), (True, False, DEFENCE)])
+def test_a_resumed_run_is_strict_if_its_settings_say_so(before, after, chain):
     run = Run(strict=before)
     run.play(iid(0))
     run.options["strict"] = after
