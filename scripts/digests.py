@@ -11,9 +11,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors import Compressor, CrossPolytope, Drive, LowRank, Payload, vector_norm
+from flwr_robustcomp.compressors import Compressor, CrossPolytope, Drive, LowRank, Payload
 from flwr_robustcomp.compressors.ops.hadamard import rotate
-from flwr_robustcomp.compressors.ops.norms import magnitudes, squares
+from flwr_robustcomp.compressors.ops.norms import magnitudes, squares, vector_norm
 from flwr_robustcomp.compressors.ops.products import energies_of_runs
 from flwr_robustcomp.filters import FILTERS, chain
 from flwr_robustcomp.randomness import generator

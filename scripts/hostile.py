@@ -25,7 +25,8 @@ from flwr.serverapp.strategy import Bulyan, FedAvg, FedMedian, FedTrimmedAvg, Kr
 from torch import Tensor
 
 from flwr_robustcomp import from_arrays, to_arrays, wire
-from flwr_robustcomp.compressors import L1Sign, vector_norm
+from flwr_robustcomp.compressors import L1Sign
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.flower import assume_identity
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Decompressed

@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 
 import flwr_robustcomp
 from flwr_robustcomp import Aggregator, Drive, L1Sign, RobustCompressed, configured_mod, configured_strategy, construction, wire
-from flwr_robustcomp.clients import LabelAttack, poison_of
-from flwr_robustcomp.clients.training_data import LABEL_RECORD
+from flwr_robustcomp.clients import LabelAttack
+from flwr_robustcomp.clients.training_data import LABEL_RECORD, poison_of
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.filters import Filter, NormClipping

@@ -6,7 +6,7 @@ import math
 
 from benchmarks.harness.forged_payloads import forge, longest
 from flwr_robustcomp.compressors import Compressor
-from flwr_robustcomp.theory import CATALOGUE, label
+from flwr_robustcomp.theory.catalogue import CATALOGUE, label
 from flwr_robustcomp.theory.gain import gain, typical_length
 
 __all__ = ["table"]

@@ -24,9 +24,9 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import RobustCompressed
 from flwr_robustcomp.strategies.defence.default import LEARNT, WITNESS, parse_chain
 from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
-from flwr_robustcomp.theory import label, shortfall
 from flwr_robustcomp.theory.advice import Advice, advise
-from flwr_robustcomp.theory.coverage import Coverage
+from flwr_robustcomp.theory.catalogue import label
+from flwr_robustcomp.theory.coverage import Coverage, shortfall
 
 __all__ = ["advise_command"]
 

@@ -23,7 +23,7 @@ def compressors_command(
 ) -> None:
     """Measure every compressor: bits, entropy, contraction factor, and speed relative to a memory copy."""
     from flwr_robustcomp.simulations.comparison.compressor_table import COLUMNS, as_markdown, cells, measure
-    from flwr_robustcomp.theory import CATALOGUE
+    from flwr_robustcomp.theory.catalogue import CATALOGUE
 
     speak(quiet=quiet)
     with Bar("compressors", sum(len(entry.configurations) for entry in CATALOGUE.values())) as bar:

@@ -10,8 +10,10 @@ from flwr.app import Array, ArrayRecord
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.lazy import is_instance, torch
-from flwr_robustcomp.compressors import Compressor, Payload, keeping_zeros, working_dtype
+from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.compressors.coding.values import Values, as_view, narrowed, rounded
+from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
+from flwr_robustcomp.compressors.payload import working_dtype
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.packing.buffers import same_values, statistics_of
 from flwr_robustcomp.packing.conversion import COMPLEX, INTEGERS, app_shape, to_floats

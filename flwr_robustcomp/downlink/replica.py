@@ -20,7 +20,7 @@ import numpy as np
 import xxhash
 
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.compressors import Arraywise, Compressor, Payload, vector_norm
+from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
 from flwr_robustcomp.compressors.coding.values import (
     Values,
     as_tensor,
@@ -32,6 +32,7 @@ from flwr_robustcomp.compressors.coding.values import (
     numpy_dtype,
     widened,
 )
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.packing.buffers import is_mask, same_values, statistics_of

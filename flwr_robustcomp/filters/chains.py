@@ -141,7 +141,8 @@ def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = No
 
     Examples
     --------
-    >>> from flwr_robustcomp.filters import NormClipping, Spectral, fitted
+    >>> from flwr_robustcomp.filters import NormClipping, Spectral
+    >>> from flwr_robustcomp.filters.chains import fitted
     >>> [[step.trim for step in fitted([NormClipping(0.2), Spectral(0.2)], m)] for m in (4, 5, 6, 7, 10)]
     [[1, 1], [1, 1], [2, 1], [2, 2], [2, 2]]
     """
@@ -182,7 +183,8 @@ def reach_of(filters: Sequence[Filter], m: int) -> float:
 
     Examples
     --------
-    >>> from flwr_robustcomp.filters import Length, NearestNeighborMixing, Norm, Spectral, reach_of
+    >>> from flwr_robustcomp.filters import Length, NearestNeighborMixing, Norm, Spectral
+    >>> from flwr_robustcomp.filters.chains import reach_of
     >>> reach_of([Norm(4), Spectral(4)], 20), reach_of([NearestNeighborMixing(4)], 20)
     (1.0, inf)
     >>> round(reach_of([Spectral(4)], 20), 2), reach_of([Length(4), NearestNeighborMixing(4)], 20)
@@ -209,7 +211,8 @@ class Bounds:
 
     Examples
     --------
-    >>> from flwr_robustcomp.filters import NormClipping, Spectral, bounds_of
+    >>> from flwr_robustcomp.filters import NormClipping, Spectral
+    >>> from flwr_robustcomp.filters.chains import bounds_of
     >>> bounds = bounds_of([NormClipping(4), Spectral(4)], 20)
     >>> bounds.longest, bounds.gain, bounds.count, bounds.most
     (1.0, 1.0, 16, 20)

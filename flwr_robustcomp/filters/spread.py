@@ -38,7 +38,8 @@ class VectorSpread:
     Examples
     --------
     >>> import numpy as np
-    >>> from flwr_robustcomp.filters import Vectors, spread_of
+    >>> from flwr_robustcomp.filters import Vectors
+    >>> from flwr_robustcomp.filters.spread import spread_of
     >>> x = np.array([[3.0, 0.0], [0.0, 1.0], [-1.0, 0.0], [0.0, -1.0]])
     >>> spread = spread_of(Vectors.of_gram(x @ x.T), trim=0)
     >>> round(spread.ratio, 2), round(spread.direction_ratio, 2), spread.cosines[1]

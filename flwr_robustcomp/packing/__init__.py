@@ -12,10 +12,11 @@ from flwr_robustcomp import compressors
 from flwr_robustcomp._internal.lazy import is_instance
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.component import Component, build
-from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Arraywise, ByShape, Choice, Compressor, keeping_zeros
+from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Arraywise, ByShape, Choice, Compressor
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.base import Composed
 from flwr_robustcomp.compressors.choice import is_matrix
+from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED, Layout, Shaped, checked_patterns, shared_layout

@@ -17,8 +17,9 @@ from flwr.serverapp.strategy import Strategy
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints import Checkpointed
-from flwr_robustcomp.clients import poison_of, wants_full_batch
+from flwr_robustcomp.clients import wants_full_batch
 from flwr_robustcomp.clients.node import round_of
+from flwr_robustcomp.clients.training_data import poison_of
 from flwr_robustcomp.downlink.records import UNPACKED
 from flwr_robustcomp.errors import ConfigurationError, NodeError, in_words, require
 from flwr_robustcomp.randomness import seeded_globals
@@ -29,7 +30,7 @@ from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batch
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.engines.incidents import is_refusal, traceback_of
-from flwr_robustcomp.simulations.problems import draws_minibatches, true_labels
+from flwr_robustcomp.simulations.problems.base import draws_minibatches, true_labels
 from flwr_robustcomp.simulations.records.first_round import Probe
 from flwr_robustcomp.simulations.records.resolved import resolved
 from flwr_robustcomp.simulations.scenario import Scenario

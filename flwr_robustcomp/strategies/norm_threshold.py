@@ -13,7 +13,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message
 from flwr.serverapp import Grid
 from torch import Tensor
 
-from flwr_robustcomp.compressors import NORM_ORDERS
+from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.norm import shortest
@@ -30,7 +30,8 @@ from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server_step import check_step_size
-from flwr_robustcomp.theory import Adversary, Theorem
+from flwr_robustcomp.theory import Theorem
+from flwr_robustcomp.theory.coverage import Adversary
 
 __all__ = ["NormSource", "NormThreshold", "Weighting"]
 

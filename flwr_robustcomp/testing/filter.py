@@ -9,8 +9,9 @@ import numpy as np
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.filters import Filter, Matrix, Vectors, chain, reach_of
+from flwr_robustcomp.filters import Filter, Matrix, Vectors, chain
 from flwr_robustcomp.filters.base import trim_of
+from flwr_robustcomp.filters.chains import reach_of
 from flwr_robustcomp.testing.promise import Promise, hold, hold_all, promise, rng
 
 __all__ = ["FILTER_PROMISES", "check_filter"]

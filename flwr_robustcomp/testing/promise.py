@@ -14,7 +14,7 @@ from hypothesis.extra import numpy as npst
 from hypothesis.strategies import SearchStrategy
 from torch import Tensor
 
-from flwr_robustcomp.compressors import DTYPES
+from flwr_robustcomp.compressors.payload import DTYPES
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 

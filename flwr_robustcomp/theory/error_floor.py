@@ -52,7 +52,7 @@ def epsilon_1(
 
     Examples
     --------
-    >>> from flwr_robustcomp.theory import epsilon_1
+    >>> from flwr_robustcomp.theory.error_floor import epsilon_1
     >>> by_axes, by_directions = (epsilon_1(1.0, 100, 10**5, 1.0, diameter=10.0, directional=flag) for flag in (False, True))
     >>> round(by_axes / by_directions, 1)
     8.6

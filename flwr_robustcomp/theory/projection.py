@@ -99,7 +99,7 @@ class ProjectedDescent:
 
     Examples
     --------
-    >>> from flwr_robustcomp.theory import ProjectedDescent
+    >>> from flwr_robustcomp.theory.projection import ProjectedDescent
     >>> run = ProjectedDescent(gap=1.0, smoothness=1.0, delta=0.5, alpha=0.1, beta=0.1, rounds=1000)
     >>> round(run.largest_step, 3), round(run.bound(0.3), 4)
     (0.667, 0.0182)

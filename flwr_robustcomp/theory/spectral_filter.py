@@ -115,7 +115,7 @@ def rounding_scatter(steps: Sequence[float], dimension: int, *, failure: float =
 
     Examples
     --------
-    >>> from flwr_robustcomp.theory import rounding_scatter
+    >>> from flwr_robustcomp.theory.spectral_filter import rounding_scatter
     >>> round(rounding_scatter([0.1] * 80, dimension=1000), 1)  # 200 if all errors were along one line: 0.1^2 / 4 * 1000 * 80
     7.5
     """

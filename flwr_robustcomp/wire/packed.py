@@ -16,9 +16,10 @@ from flwr.app import Array
 
 from flwr_robustcomp._internal.lazy import is_instance, torch
 from flwr_robustcomp.component import find_subclass
-from flwr_robustcomp.compressors import COMPRESSORS, Arraywise, Compressor, Identity, Payload, dtype_name
+from flwr_robustcomp.compressors import COMPRESSORS, Arraywise, Compressor, Identity, Payload
 from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.construction import constructing
 from flwr_robustcomp.errors import ConfigurationError, WireError
 

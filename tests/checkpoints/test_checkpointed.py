@@ -26,7 +26,9 @@ from flwr.serverapp.strategy import (
 )
 
 from flwr_robustcomp import Checkpointed, Decompressed, NormThreshold, RobustCompressed, Sign, to_arrays
-from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, HISTORY_FILE, read_snapshot, write_snapshot
+from flwr_robustcomp.checkpoints import read_snapshot
+from flwr_robustcomp.checkpoints.history import HISTORY_FILE
+from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, write_snapshot
 from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.errors import ConfigurationError, QuorumError

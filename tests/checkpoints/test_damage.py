@@ -22,7 +22,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp import QSGD, Checkpointed, Decompressed, RobustCompressed, to_arrays
-from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, Snapshot, read_snapshot, write_snapshot
+from flwr_robustcomp.checkpoints import Snapshot, read_snapshot
+from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, write_snapshot
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Momentum

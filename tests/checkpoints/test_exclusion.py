@@ -7,7 +7,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from flwr.serverapp.strategy import Bulyan, DifferentialPrivacyClientSideFixedClipping, FedAvg, FedMedian, Krum, MultiKrum
 
 from flwr_robustcomp import Arraywise, ConfigurationError, Decompressed, NormThreshold, configured_strategy
-from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, read_snapshot, roll_back, write_snapshot
+from flwr_robustcomp.checkpoints import read_snapshot, roll_back
+from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, write_snapshot
 from flwr_robustcomp.strategies import NodeMomentum
 from flwr_robustcomp.strategies.nodes import sampling
 from tests.checkpoints.wards import FIRST, Crash, Wards, needs_accountant, superlink

@@ -12,9 +12,8 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAdam, FedAvgM, Strategy
 
 from flwr_robustcomp import QSGD, Checkpointed, Decompressed, RobustCompressed, to_arrays
-from flwr_robustcomp.checkpoints import CHECKPOINT_FILE
 from flwr_robustcomp.checkpoints.resumption import find_resumption
-from flwr_robustcomp.checkpoints.snapshot import read_snapshot, write_snapshot
+from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, read_snapshot, write_snapshot
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies import Adam, Momentum
 from flwr_robustcomp.strategies.byzfl import ByzFL

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, read_snapshot
+from flwr_robustcomp.checkpoints import read_snapshot
+from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
 from flwr_robustcomp.simulations import Scenario, run_scenario
 
 SCENARIO = {

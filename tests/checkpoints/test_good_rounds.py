@@ -13,7 +13,9 @@ from flwr.app import MetricRecord
 from flwr.serverapp.strategy import FedMedian
 
 from flwr_robustcomp import ConfigurationError
-from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, HISTORY_FILE, read_snapshot, roll_back
+from flwr_robustcomp.checkpoints import read_snapshot, roll_back
+from flwr_robustcomp.checkpoints.history import HISTORY_FILE
+from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
 from flwr_robustcomp.observers import Every, Recorder
 from flwr_robustcomp.records.curves import read_curves
 from tests.checkpoints.two_lines import Killed, files, start, weight

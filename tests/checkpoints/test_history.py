@@ -14,8 +14,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import Checkpointed
-from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, HISTORY_FILE, read_snapshot
-from flwr_robustcomp.checkpoints.history import HISTORIES, Entry, Mark, append_history, read_history
+from flwr_robustcomp.checkpoints import read_snapshot
+from flwr_robustcomp.checkpoints.history import HISTORIES, HISTORY_FILE, Entry, Mark, append_history, read_history
+from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
 from flwr_robustcomp.errors import ConfigurationError
 from tests.checkpoints.damage import JSON
 from tests.checkpoints.kit import Stopped, norm_threshold, play, told, with_momentum

@@ -19,7 +19,8 @@ from flwr.serverapp import exception
 from typer.testing import CliRunner
 
 from flwr_robustcomp import ConfigurationError
-from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, read_snapshot, roll_back
+from flwr_robustcomp.checkpoints import read_snapshot, roll_back
+from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
 from flwr_robustcomp.cli import app
 from flwr_robustcomp.clients import LocalPrivacy
 from flwr_robustcomp.errors import QuorumError

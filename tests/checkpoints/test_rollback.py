@@ -13,10 +13,11 @@ from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg, FedAvgM
 
 from flwr_robustcomp import Checkpointed, ConfigurationError
-from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, HISTORY_FILE, read_snapshot, roll_back, write_snapshot
-from flwr_robustcomp.checkpoints.history import read_history
+from flwr_robustcomp.checkpoints import read_snapshot, roll_back
+from flwr_robustcomp.checkpoints.history import HISTORY_FILE, read_history
 from flwr_robustcomp.checkpoints.kept import KeptRounds, latest_by, thinned
 from flwr_robustcomp.checkpoints.lock import locked
+from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, write_snapshot
 from flwr_robustcomp.clients import LocalPrivacy
 from flwr_robustcomp.errors import QuorumError
 from flwr_robustcomp.observers import Recorder

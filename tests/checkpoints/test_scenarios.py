@@ -12,7 +12,9 @@ from typing import Any
 import pytest
 
 from flwr_robustcomp import cli
-from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, HISTORY_FILE, read_snapshot
+from flwr_robustcomp.checkpoints import read_snapshot
+from flwr_robustcomp.checkpoints.history import HISTORY_FILE
+from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.records.curves import read_curves
 from flwr_robustcomp.records.record import RoundRecord, read_records

@@ -16,8 +16,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import to_arrays
-from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, Snapshot, read_snapshot, write_snapshot
+from flwr_robustcomp.checkpoints import Snapshot, read_snapshot
 from flwr_robustcomp.checkpoints.records import describe, rebuild
+from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, write_snapshot
 from flwr_robustcomp.errors import ConfigurationError
 
 _INTS = st.integers(-(2**63), 2**63 - 1)

@@ -23,7 +23,7 @@ from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE
 from flwr_robustcomp.simulations.scenario.suite import Suite
-from flwr_robustcomp.theory import CATALOGUE, label
+from flwr_robustcomp.theory.catalogue import CATALOGUE, label
 from tests.simulations.bad_inputs import BAD, COMMON
 from tests.simulations.kit import descendants, gone, marked, until
 from tests.support.command_line import Main

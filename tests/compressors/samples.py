@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as npst
 from torch import Tensor
 
-from flwr_robustcomp.compressors import DTYPES
+from flwr_robustcomp.compressors.payload import DTYPES
 from tests.support.parts.compressors import SAMPLES
 
 ALL = [compressor for samples in SAMPLES.values() for compressor in samples]

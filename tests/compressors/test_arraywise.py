@@ -10,8 +10,9 @@ import pytest
 import torch
 
 from flwr_robustcomp import Arraywise, ConfigurationError, Drive, NonZeros, WireError, kernels, wire
-from flwr_robustcomp.compressors import DTYPES, keeping_zeros
+from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
 from flwr_robustcomp.compressors.ops.products import runs_of
+from flwr_robustcomp.compressors.payload import DTYPES
 
 SHAPES = ((70, 100), (7,), (1500,), (), (300, 41), (4, 8, 8, 8))
 SIZES = [math.prod(shape) for shape in SHAPES]

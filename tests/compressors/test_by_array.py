@@ -9,8 +9,9 @@ import pytest
 import torch
 
 from flwr_robustcomp import QSGD, Arraywise, Drive, Identity, L1Sign, NonZeros, TernGrad, kernels
-from flwr_robustcomp.compressors import COMPRESSORS, by_array, keeping_zeros
+from flwr_robustcomp.compressors import COMPRESSORS, by_array
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, array_norms
+from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
 from flwr_robustcomp.compressors.ops import columns
 from flwr_robustcomp.packing import Packing
 from tests.compressors.samples import ALL, rng

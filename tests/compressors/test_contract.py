@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from flwr_robustcomp.compressors import QSGD, Compressor, L1Sign, RandomK, RotatedQuantizer, Sign, TopK
-from flwr_robustcomp.testing import COMPRESSOR_PROMISES
+from flwr_robustcomp.testing.compressor import COMPRESSOR_PROMISES
 from tests.compressors.samples import ALL
 from tests.support.effort import effort
 from tests.support.parts.compressors import SAMPLES

@@ -11,8 +11,9 @@ import pytest
 import torch
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import Drive, L1Sign, vector_norm
+from flwr_robustcomp.compressors import Drive, L1Sign
 from flwr_robustcomp.compressors.ops.hadamard import block_sizes, rotate
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import gaussian
 

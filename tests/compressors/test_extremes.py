@@ -25,10 +25,10 @@ from flwr_robustcomp.compressors import (
     Sign,
     SphericalNet,
     TopK,
-    working_dtype,
 )
 from flwr_robustcomp.compressors.coding.bits import pack_uints, unpack_uints
 from flwr_robustcomp.compressors.coding.values import values_from_bytes, values_to_bytes
+from flwr_robustcomp.compressors.payload import working_dtype
 from flwr_robustcomp.errors import WireError
 from tests.compressors.samples import ALL, DTYPE_LIST, SOME, SUMMED_UNROUNDED, gaussian, rng
 from tests.support.effort import effort, in_turn

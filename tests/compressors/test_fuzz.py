@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from flwr_robustcomp.theory import CATALOGUE
+from flwr_robustcomp.theory.catalogue import CATALOGUE
 from tests.support.effort import effort
 from tests.support.fuzz_payloads import fuzz, subjects
 

@@ -21,7 +21,7 @@ from flwr_robustcomp.compressors import (
     TernGrad,
     TopK,
 )
-from flwr_robustcomp.theory import label
+from flwr_robustcomp.theory.catalogue import label
 from tests.compressors.golden_bytes import GOLDEN, X
 from tests.compressors.samples import rng
 from tests.support.parts.compressors import TYPICAL

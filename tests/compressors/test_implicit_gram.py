@@ -5,8 +5,9 @@ import pytest
 import torch
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors import Arraywise, vector_norm
+from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.implicit_gram import ImplicitGram, rough_dots, rounded_dots
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.ops.signs import sign_dots
 from flwr_robustcomp.packing import Packing
 from tests.support.effort import effort

@@ -16,8 +16,10 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients import CompressionMod
-from flwr_robustcomp.compressors import QSGD, ByShape, LowRank, vector_norm, working_dtype
+from flwr_robustcomp.compressors import QSGD, ByShape, LowRank
 from flwr_robustcomp.compressors.low_rank import Method, atomic_probabilities, subspace_iteration
+from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.compressors.payload import working_dtype
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout

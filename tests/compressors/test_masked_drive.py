@@ -9,7 +9,7 @@ import torch
 from flwr.app import Array
 
 from flwr_robustcomp import Drive, NonZeros, kernels, wire
-from flwr_robustcomp.compressors import keeping_zeros
+from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.rules import Mean, Median, TrimmedMean
 

@@ -11,16 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.filters import (
-    Flame,
-    NearestNeighborMixing,
-    Norm,
-    NormClipping,
-    SignGuard,
-    Vectors,
-    chain,
-    reach_of,
-)
+from flwr_robustcomp.filters import Flame, NearestNeighborMixing, Norm, NormClipping, SignGuard, Vectors, chain
+from flwr_robustcomp.filters.chains import reach_of
 from flwr_robustcomp.filters.flame import majority_cluster
 from flwr_robustcomp.filters.sign_guard import bandwidth_of, mean_shift
 from tests.filters.samples import of, vectors

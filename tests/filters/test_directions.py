@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.filters import Beside, Directions, Filter, Groups, NormClipping, Spectral, Vectors, chain, fitted, reach_of
-from flwr_robustcomp.filters.chains import own_budgets
+from flwr_robustcomp.filters import Beside, Directions, Filter, Groups, NormClipping, Spectral, Vectors, chain
+from flwr_robustcomp.filters.chains import fitted, own_budgets, reach_of
 from flwr_robustcomp.filters.weights import Weights
 
 Rows = npt.NDArray[np.float64]

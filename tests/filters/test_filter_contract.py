@@ -20,7 +20,8 @@ from flwr_robustcomp.filters import (
     Vectors,
     chain,
 )
-from flwr_robustcomp.testing import FILTER_PROMISES, BrokenPromise, Promise
+from flwr_robustcomp.testing.filter import FILTER_PROMISES
+from flwr_robustcomp.testing.promise import BrokenPromise, Promise
 from tests.filters.samples import ALL, of, vectors
 from tests.support.effort import effort, in_turn
 

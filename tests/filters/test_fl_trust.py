@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.filters import Beside, FLTrust, Length, Norm, NormClipping, Root, Vectors, chain, reach_of
+from flwr_robustcomp.filters import Beside, FLTrust, Length, Norm, NormClipping, Root, Vectors, chain
+from flwr_robustcomp.filters.chains import reach_of
 from tests.support.colluding_vectors import SHAPES, Colluder, rows_of
 from tests.support.parts.vectors import known
 

@@ -11,7 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.filters import Beside, FoolsGold, Vectors, reach_of
+from flwr_robustcomp.filters import Beside, FoolsGold, Vectors
+from flwr_robustcomp.filters.chains import reach_of
 
 Rows = npt.NDArray[np.float64]
 

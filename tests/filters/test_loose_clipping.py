@@ -21,10 +21,9 @@ from flwr_robustcomp.filters import (
     Spectral,
     Vectors,
     chain,
-    chain_rows,
-    reach_of,
-    spread_seen,
 )
+from flwr_robustcomp.filters.chains import chain_rows, reach_of
+from flwr_robustcomp.filters.spread import spread_seen
 
 M, T = 15, 3
 

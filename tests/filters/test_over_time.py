@@ -25,10 +25,8 @@ from flwr_robustcomp.filters import (
     Spectral,
     Vectors,
     chain,
-    fitted,
-    reach_of,
 )
-from flwr_robustcomp.filters.chains import own_budgets
+from flwr_robustcomp.filters.chains import fitted, own_budgets, reach_of
 from tests.support.effort import effort
 from tests.support.parts.filters import SAMPLES
 

@@ -23,8 +23,8 @@ from flwr_robustcomp.filters import (
     Spectral,
     Vectors,
     chain,
-    reach_of,
 )
+from flwr_robustcomp.filters.chains import reach_of
 from tests.support.colluding_vectors import CROWDS, SHAPES, Colluder, rows_of
 from tests.support.effort import effort
 from tests.support.fuzz_filters import least, outcome, play

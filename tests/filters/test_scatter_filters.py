@@ -11,7 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.filters import CAF, DnC, NormClipping, chain, reach_of
+from flwr_robustcomp.filters import CAF, DnC, NormClipping, chain
+from flwr_robustcomp.filters.chains import reach_of
 from tests.filters.samples import of, vectors
 
 crowds = given(

@@ -19,10 +19,9 @@ from flwr_robustcomp.filters import (
     Spectral,
     Vectors,
     chain,
-    spread_of,
-    spread_seen,
 )
 from flwr_robustcomp.filters.spectral import eigenvalue_ratio
+from flwr_robustcomp.filters.spread import spread_of, spread_seen
 
 sizes = st.tuples(st.integers(4, 12), st.integers(1, 30), st.integers(0, 4), st.integers(0, 10**6))
 

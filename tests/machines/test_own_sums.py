@@ -14,9 +14,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.compressors.coding.values import is_finite
-from flwr_robustcomp.compressors.ops.norms import array_norm, magnitudes, squares, total, wide_magnitudes, wide_squares
+from flwr_robustcomp.compressors.ops.norms import (
+    array_norm,
+    magnitudes,
+    squares,
+    total,
+    vector_norm,
+    wide_magnitudes,
+    wide_squares,
+)
 from flwr_robustcomp.compressors.ops.products import RUN, energies_of_runs
 from tests.compressors.samples import rng
 

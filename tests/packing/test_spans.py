@@ -9,18 +9,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors import (
-    QSGD,
-    Compressor,
-    Identity,
-    L1Sign,
-    Payload,
-    RandomK,
-    Sign,
-    SparseTernary,
-    TopK,
-    working_dtype,
-)
+from flwr_robustcomp.compressors import QSGD, Compressor, Identity, L1Sign, Payload, RandomK, Sign, SparseTernary, TopK
+from flwr_robustcomp.compressors.payload import working_dtype
 from flwr_robustcomp.packing.spans import Span, compress_rows, decompress_rows, measured_deltas
 from tests.compressors.samples import gaussian, rng
 

@@ -10,7 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.filters import FILTERS, Vectors, bounds_of, chain_rows
+from flwr_robustcomp.filters import FILTERS, Vectors
+from flwr_robustcomp.filters.chains import bounds_of, chain_rows
 from flwr_robustcomp.rules import RULES
 from tests.support.fuzz_filters import least
 

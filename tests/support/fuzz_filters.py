@@ -14,7 +14,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from flwr_robustcomp.filters import Filter, chain, reach_of
+from flwr_robustcomp.filters import Filter, chain
+from flwr_robustcomp.filters.chains import reach_of
 from tests.support.colluding_vectors import Matrix, draw, rows_of
 from tests.support.parts.filters import CHAINS
 from tests.support.parts.vectors import known

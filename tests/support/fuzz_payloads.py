@@ -20,10 +20,11 @@ import numpy as np
 import torch
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import COMPRESSORS, DTYPES, Arraywise, Compressor, Payload
+from flwr_robustcomp.compressors import COMPRESSORS, Arraywise, Compressor, Payload
 from flwr_robustcomp.compressors.masked_drive import MaskedDrive
+from flwr_robustcomp.compressors.payload import DTYPES
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.theory import CATALOGUE
+from flwr_robustcomp.theory.catalogue import CATALOGUE
 from tests.support.payload_mutations import mutated
 
 __all__ = ["Finding", "Subject", "fuzz", "subjects"]

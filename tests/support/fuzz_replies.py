@@ -34,7 +34,7 @@ from flwr.clientapp import ClientApp
 
 from flwr_robustcomp import compressors as q
 from flwr_robustcomp import from_arrays, to_arrays, wire
-from flwr_robustcomp.compressors import vector_norm
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.flower import assume_identity
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout

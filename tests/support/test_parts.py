@@ -11,7 +11,7 @@ import pytest
 from flwr_robustcomp import clients, compressors, filters, rules
 from flwr_robustcomp.simulations import attacks, problems
 from flwr_robustcomp.strategies.registry import OURS
-from flwr_robustcomp.theory import CATALOGUE
+from flwr_robustcomp.theory.catalogue import CATALOGUE
 from tests.support.parts import compressors as compressor_samples
 from tests.support.parts import filters as filter_samples
 from tests.support.parts import problems as problem_samples

@@ -19,7 +19,8 @@ from flwr_robustcomp.compressors import Compressor, Payload, values_from_bytes, 
 from flwr_robustcomp.filters import Filter, Matrix, Vectors, kept_rows
 from flwr_robustcomp.simulations.attacks import Collusion, Seen
 from flwr_robustcomp.strategies import CompressedStrategy, Outcome, Round
-from flwr_robustcomp.testing import BrokenPromise, check_attack, check_compressor, check_filter, check_strategy
+from flwr_robustcomp.testing import check_attack, check_compressor, check_filter, check_strategy
+from flwr_robustcomp.testing.promise import BrokenPromise
 
 
 @dataclass(frozen=True)

@@ -9,8 +9,10 @@ import pytest
 
 from flwr_robustcomp.compressors import COMPRESSORS, QSGD, Compressor, Drive, Identity, L1Sign, RandomK, Sign, TopK
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.theory import is_covered, label, lag_factor
 from flwr_robustcomp.theory.advice import advise, gaussian_delta
+from flwr_robustcomp.theory.catalogue import label
+from flwr_robustcomp.theory.conditions import is_covered
+from flwr_robustcomp.theory.lag import lag_factor
 
 
 def test_the_scaled_sign_is_covered_on_gaussian_vectors_alone() -> None:

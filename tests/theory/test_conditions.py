@@ -16,16 +16,8 @@ from torch import Tensor
 from flwr_robustcomp.compressors import L1Sign, TopK
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters.norm import shortest
-from flwr_robustcomp.theory import (
-    Form,
-    Theorem,
-    allowed_trims,
-    contraction,
-    is_covered,
-    largest_alpha,
-    largest_byzantine,
-    needed_delta,
-)
+from flwr_robustcomp.theory import Form, Theorem, needed_delta
+from flwr_robustcomp.theory.conditions import allowed_trims, contraction, is_covered, largest_alpha, largest_byzantine
 
 THEOREMS: list[Theorem] = [1, 2]
 FORMS: list[Form] = ["stated", "exact", "sharp", "drawn", "projection", "drawn-projection"]

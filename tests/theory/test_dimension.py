@@ -7,7 +7,8 @@ import pytest
 import torch
 
 from benchmarks.accuracy.dimension import ATTACKS, COMPRESSORS, FILTERS, SAMPLES, SkewedMean, floor_of, lower_bound
-from flwr_robustcomp.simulations.problems import Problem, true_labels
+from flwr_robustcomp.simulations.problems import Problem
+from flwr_robustcomp.simulations.problems.base import true_labels
 
 
 def test_the_points_have_mean_zero_variance_one_and_a_tail() -> None:

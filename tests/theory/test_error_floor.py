@@ -11,7 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.theory import contraction, convergence_bound, epsilon_1, epsilon_2, error_floor, failure_probability
+from flwr_robustcomp.theory import convergence_bound, error_floor
+from flwr_robustcomp.theory.conditions import contraction
+from flwr_robustcomp.theory.error_floor import epsilon_1, epsilon_2, failure_probability
 
 dimensions, points, positive = st.integers(1, 500), st.integers(1, 10**6), st.floats(1e-3, 1e3)
 

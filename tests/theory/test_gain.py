@@ -29,7 +29,7 @@ from flwr_robustcomp.compressors import (
     TopK,
 )
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.theory import CATALOGUE, label
+from flwr_robustcomp.theory.catalogue import CATALOGUE, label
 from flwr_robustcomp.theory.gain import SortRule, gain, typical_length
 from tests.compressors.samples import ALL, gaussian
 from tests.support.effort import effort

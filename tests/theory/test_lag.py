@@ -10,7 +10,7 @@ import numpy.typing as npt
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.theory import lag_factor, memoryless_floor, replica_lag
+from flwr_robustcomp.theory.lag import lag_factor, memoryless_floor, replica_lag
 
 Vector = npt.NDArray[np.float64]
 

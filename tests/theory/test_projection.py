@@ -10,7 +10,9 @@ import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters.norm import shortest
-from flwr_robustcomp.theory import ProjectedDescent, Theorem, contraction, needed_delta, progress
+from flwr_robustcomp.theory import Theorem, needed_delta, progress
+from flwr_robustcomp.theory.conditions import contraction
+from flwr_robustcomp.theory.projection import ProjectedDescent
 
 GRID = [(a / 40, b / 40) for b in range(20) for a in range(b + 1)]
 

@@ -15,14 +15,8 @@ from flwr_robustcomp.compressors import Drive, L1Sign, RotatedQuantizer, TopK
 from flwr_robustcomp.compressors.ops.hadamard import rotate
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Spectral, Vectors, chain
-from flwr_robustcomp.theory import (
-    filtered_contraction,
-    filtered_floor,
-    honest_loss,
-    payload_scatter,
-    rounding_scatter,
-    stopped_bias,
-)
+from flwr_robustcomp.theory import filtered_contraction, stopped_bias
+from flwr_robustcomp.theory.spectral_filter import filtered_floor, honest_loss, payload_scatter, rounding_scatter
 
 instances = st.tuples(st.integers(30, 60), st.integers(1, 8), st.integers(2, 80), st.floats(0.01, 30), st.integers(0, 10**6))
 

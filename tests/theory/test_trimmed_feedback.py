@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.theory import TrimmedErrorFeedback, delta_for_feedback, feedback_contraction, lag_factor
+from flwr_robustcomp.theory import TrimmedErrorFeedback
+from flwr_robustcomp.theory.lag import lag_factor
+from flwr_robustcomp.theory.trimmed_feedback import delta_for_feedback, feedback_contraction
 
 RUN: dict[str, Any] = {"gap": 1.0, "smoothness": 1.0, "delta": 0.6, "alpha": 0.0, "beta": 0.0, "rounds": 100}
 GRID = [(a / 40, b / 40) for b in range(20) for a in range(b + 1)]

@@ -17,7 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from flwr_robustcomp.clients.attacks.base import with_copied_state
 from flwr_robustcomp.clients.attacks.updates import UpdateAttack
 from flwr_robustcomp.clients.exchange import Exchange
-from flwr_robustcomp.compressors import vector_norm
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import require, require_one_of
 
 __all__ = ["FewWeights", "GradientAscent", "Overshoot", "Per", "collected_gradients", "gradients_by_name", "with_length_of"]

@@ -24,10 +24,10 @@ from flwr_robustcomp.clients.update import (
     check_finite_update,
     check_names,
 )
-from flwr_robustcomp.compressors import NORM_ORDERS, Arraywise, Choice, Compressor, Payload, vector_norm
+from flwr_robustcomp.compressors import Arraywise, Choice, Compressor, Payload
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import bands, rounded
-from flwr_robustcomp.compressors.ops.norms import array_norm
+from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS, array_norm, vector_norm
 from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower.size_mod import count_packed_arrays

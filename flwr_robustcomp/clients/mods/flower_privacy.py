@@ -12,7 +12,7 @@ import numpy as np
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.clients.node import CLIPPING_NORM, array_records
-from flwr_robustcomp.compressors import vector_norm
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.callers import callers, inner_mods

@@ -95,7 +95,7 @@ def cubic_direction(gradient: Tensor, hessian: Tensor | Product, *, smoothness: 
     Examples
     --------
     >>> import torch
-    >>> from flwr_robustcomp.clients import cubic_direction
+    >>> from flwr_robustcomp.clients.second_order.cubic import cubic_direction
     >>> saddle = torch.diag(torch.tensor([1.0, -2.0]))
     >>> cubic_direction(torch.zeros(2), saddle, smoothness=1.0)
     tensor([0., 4.])

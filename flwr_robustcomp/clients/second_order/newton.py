@@ -50,7 +50,7 @@ def newton_direction(
     Examples
     --------
     >>> import torch
-    >>> from flwr_robustcomp.clients import newton_direction
+    >>> from flwr_robustcomp.clients.second_order.newton import newton_direction
     >>> newton_direction(torch.tensor([2.0, 4.0]), torch.diag(torch.tensor([1.0, 4.0])))
     tensor([2., 1.])
     """

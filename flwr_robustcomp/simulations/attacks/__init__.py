@@ -6,7 +6,8 @@ of the simulations.
 
 from __future__ import annotations
 
-from flwr_robustcomp.clients import ATTACK_MODS, LabelAttack, UpdateAttack
+from flwr_robustcomp.clients import LabelAttack, UpdateAttack
+from flwr_robustcomp.clients.attacks import ATTACK_MODS
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.against_coordinates import HiddenTails, MostAgreedSignFlip
 from flwr_robustcomp.simulations.attacks.against_norms import ClipAware, Spike, UnderThreshold

@@ -13,7 +13,7 @@ from flwr.serverapp import Grid
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.node import is_training, round_of
 from flwr_robustcomp.clients.update import Reply, check_reply
-from flwr_robustcomp.compressors import NORM_ORDERS
+from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS
 from flwr_robustcomp.downlink.records import HEADER, RESEND
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, wanted_ids

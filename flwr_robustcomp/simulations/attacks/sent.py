@@ -15,7 +15,8 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.node import only_arrays
 from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, packed_update, with_update
-from flwr_robustcomp.compressors import Arraywise, Compressor, Payload, vector_norm
+from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.flower import private_copy
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE, Estimate

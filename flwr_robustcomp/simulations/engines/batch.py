@@ -42,7 +42,8 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spans import DELTA_METRIC
 from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice, mark
-from flwr_robustcomp.simulations.problems import BatchedProblem, Relabel, draws_minibatches, true_labels
+from flwr_robustcomp.simulations.problems import Relabel
+from flwr_robustcomp.simulations.problems.base import BatchedProblem, draws_minibatches, true_labels
 from flwr_robustcomp.simulations.scenario.setup import Setup, setup_of
 
 __all__ = ["Batch", "BatchClientApp", "train_batch"]

@@ -9,9 +9,8 @@ from typing import Literal, get_args
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.clients import cubic_direction, newton_direction
-from flwr_robustcomp.clients.second_order.cubic import check_smoothness
-from flwr_robustcomp.clients.second_order.newton import check_newton
+from flwr_robustcomp.clients.second_order.cubic import check_smoothness, cubic_direction
+from flwr_robustcomp.clients.second_order.newton import check_newton, newton_direction
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.simulations.problems.base import Relabel

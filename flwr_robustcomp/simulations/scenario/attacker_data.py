@@ -12,7 +12,8 @@ import torch
 from flwr_robustcomp._internal.metric_names import is_loss, main_metrics
 from flwr_robustcomp.clients import BackdoorTrigger, Poison
 from flwr_robustcomp.simulations.attacks.base import AttackerData, Model
-from flwr_robustcomp.simulations.problems import Classification, Problem, Relabel, true_labels
+from flwr_robustcomp.simulations.problems import Classification, Problem, Relabel
+from flwr_robustcomp.simulations.problems.base import true_labels
 from flwr_robustcomp.simulations.scenario.scenario import Scenario
 
 __all__ = ["attacker_data", "loss_of"]

@@ -54,16 +54,8 @@ from flwr_robustcomp.simulations.attacks import ATTACKS, BoxedBackdoor, Collusio
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.server_copy import ServerCopy
 from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
-from flwr_robustcomp.simulations.problems import (
-    PROBLEMS,
-    Classification,
-    Problem,
-    RootedProblem,
-    StampedProblem,
-    hub,
-    sources,
-    tables,
-)
+from flwr_robustcomp.simulations.problems import PROBLEMS, Classification, Problem, hub, sources, tables
+from flwr_robustcomp.simulations.problems.base import RootedProblem, StampedProblem
 from flwr_robustcomp.simulations.scenario.attackers_expected import expected_by, in_own_words
 from flwr_robustcomp.simulations.scenario.flower_app import PEER, UNCHANGED, FlowerApp
 from flwr_robustcomp.simulations.scenario.scenario import RunConfig, Scenario

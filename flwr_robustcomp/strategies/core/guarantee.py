@@ -51,7 +51,7 @@ def guarantee_line(
     The level is WARNING if no delta would satisfy the theorem. It is INFO if only the worst-case delta is too small, as typical
     vectors may do better: the scaled sign guarantees 1/d, but achieves 2/pi on Gaussian vectors.
     """
-    from flwr_robustcomp.theory import cover, shortfall  # noqa: PLC0415 - the default strategy needs `length_line` alone
+    from flwr_robustcomp.theory.coverage import cover, shortfall  # noqa: PLC0415 - the default strategy needs `length_line` alone
 
     trimmed = trim_of(trim, nodes)
     if 2 * trimmed >= nodes:

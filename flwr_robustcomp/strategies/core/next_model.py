@@ -12,12 +12,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.compressors.array_sum import ArraySum
 from flwr_robustcomp.compressors.by_array import PackedArrays, Shapes, split_sum
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_view, bands, is_finite, widened
-from flwr_robustcomp.compressors.ops.norms import array_norm
+from flwr_robustcomp.compressors.ops.norms import array_norm, vector_norm
 from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.packing.buffers import keeps_non_finite
 from flwr_robustcomp.packing.layout import Layout

@@ -11,11 +11,13 @@ from typing import Any, Literal
 from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor
 
-from flwr_robustcomp.compressors import Compressor, vector_norm
+from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.compressors.by_array import has_ranges
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.filters import Bounds, Filter, Matrix, bounds_of, fitted
+from flwr_robustcomp.filters import Bounds, Filter, Matrix
 from flwr_robustcomp.filters.base import trim_of
+from flwr_robustcomp.filters.chains import bounds_of, fitted
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.rules import Mean, Rule

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.filters import Filter, fitted
+from flwr_robustcomp.filters import Filter
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.filters.chains import own_budgets, walk
+from flwr_robustcomp.filters.chains import fitted, own_budgets, walk
 from flwr_robustcomp.filters.vectors import specimen
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.rules import Rule

@@ -10,7 +10,8 @@ from typing import NamedTuple
 import numpy as np
 from torch import Tensor
 
-from flwr_robustcomp.filters import Filter, Matrix, spread_seen
+from flwr_robustcomp.filters import Filter, Matrix
+from flwr_robustcomp.filters.spread import spread_seen
 from flwr_robustcomp.rules import Mean, Rule
 from flwr_robustcomp.rules.base import surviving_shares
 from flwr_robustcomp.strategies.core.filtering import distances, longest_left, verdicts

@@ -23,9 +23,11 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.heap import is_huge
-from flwr_robustcomp.compressors import Arraywise, dtype_name, vector_norm
+from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor, as_view, values_in_bytes
+from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.downlink import Form, cheapest
 from flwr_robustcomp.downlink.records import NOTHING, Header, Names, Version, array_bytes, change_record
 from flwr_robustcomp.downlink.replica import Change, Replaced, Replica, change_of, is_fast, lossy_arrays

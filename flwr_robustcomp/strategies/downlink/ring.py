@@ -12,9 +12,9 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from flwr_robustcomp._internal.one_slot import OneSlot
-from flwr_robustcomp.compressors import dtype_name
 from flwr_robustcomp.compressors.coding.values import differences
 from flwr_robustcomp.compressors.ops.norms import array_norm
+from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.downlink.records import (
     NOTHING,

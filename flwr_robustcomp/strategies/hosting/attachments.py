@@ -17,7 +17,7 @@ import torch
 from flwr.app import Array, ArrayRecord, RecordDict
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import vector_norm
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import WireError, printable
 from flwr_robustcomp.strategies.replies.common import are_finite
 

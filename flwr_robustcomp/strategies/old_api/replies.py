@@ -8,7 +8,7 @@ from typing import Any
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import dtype_name
+from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.downlink.records import UNPACKED
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import (

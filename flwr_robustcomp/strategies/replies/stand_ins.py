@@ -11,9 +11,10 @@ import numpy as np
 from flwr.app import Message
 from torch import Tensor
 
-from flwr_robustcomp.compressors import Arraywise, Compressor, Payload, vector_norm
+from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.ops.count_sketch import CountSketch
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.flower import LOG, Metadata

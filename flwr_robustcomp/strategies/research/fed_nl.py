@@ -11,7 +11,8 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors import Identity, vector_norm
+from flwr_robustcomp.compressors import Identity
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing.layout import Layout

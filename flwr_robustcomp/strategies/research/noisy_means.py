@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.filters import Matrix, Vectors, shortening
+from flwr_robustcomp.filters import Matrix, Vectors
+from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.flame import majority_cluster
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import generator

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors import vector_norm
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.own_arrays import vouched_own_norms

@@ -7,8 +7,8 @@ import math
 import numpy as np
 from torch import Tensor
 
-from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.compressors.implicit_gram import rough_dots
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.survivors import Survivors

@@ -10,7 +10,7 @@ import numpy as np
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import vector_norm
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Beside, Filter, Matrix, Root
 from flwr_robustcomp.strategies.core.next_model import is_finite_model

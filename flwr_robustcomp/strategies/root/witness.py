@@ -13,8 +13,8 @@ from flwr.app import ArrayRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.compressors.coding.masks import Mask
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix

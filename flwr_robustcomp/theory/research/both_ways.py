@@ -66,7 +66,7 @@ class FeedbackBothWays:
 
     Examples
     --------
-    >>> from flwr_robustcomp.theory import FeedbackBothWays
+    >>> from flwr_robustcomp.theory.research.both_ways import FeedbackBothWays
     >>> drive = FeedbackBothWays(gap=1.0, smoothness=1.0, delta_up=0.637, delta_down=0.637, rounds=1000)
     >>> round(drive.largest_step, 3), round(drive.bound(0.06), 3)
     (0.123, 0.046)

@@ -31,7 +31,7 @@ def sampling_failure(nodes: int, byzantine: int, sampled: int, *, tolerated: int
 
     Examples
     --------
-    >>> from flwr_robustcomp.theory import sampling_failure
+    >>> from flwr_robustcomp.theory.research.delayed_momentum import sampling_failure
     >>> round(sampling_failure(100, 20, 10), 3), round(sampling_failure(100, 20, 10, rounds=200), 3)
     (0.025, 0.994)
     """

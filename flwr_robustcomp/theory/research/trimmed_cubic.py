@@ -184,7 +184,7 @@ def step_spread(dissimilarity: float, hessian_dissimilarity: float = 0.0, *, len
 
     Examples
     --------
-    >>> from flwr_robustcomp.theory import step_spread
+    >>> from flwr_robustcomp.theory.research.trimmed_cubic import step_spread
     >>> round(step_spread(0.01, 0.01, length=0.5, curvature=1.0), 3)
     0.061
     """

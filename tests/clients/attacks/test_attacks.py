@@ -29,7 +29,8 @@ from flwr_robustcomp.clients import (
     training_labels,
 )
 from flwr_robustcomp.clients.update import Reply
-from flwr_robustcomp.compressors import Compressor, Identity, L1Sign, TopK, vector_norm
+from flwr_robustcomp.compressors import Compressor, Identity, L1Sign, TopK
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing import Granularity
 from tests.support.apps import app, flat, gaussian_model, minus, node, replied, request

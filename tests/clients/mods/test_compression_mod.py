@@ -15,7 +15,8 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.clients import CompressionMod
 from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.clients.update import Reply
-from flwr_robustcomp.compressors import QSGD, Compressor, Identity, L1Sign, RandomK, Sign, TopK, vector_norm
+from flwr_robustcomp.compressors import QSGD, Compressor, Identity, L1Sign, RandomK, Sign, TopK
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.packing.spans import DELTA_METRIC

@@ -11,7 +11,8 @@ from flwr.app import Message
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients import CompressionMod, SignFlip
 from flwr_robustcomp.clients.mods.compression import RESIDUAL
-from flwr_robustcomp.compressors import QSGD, Compressor, Identity, L1Sign, RandomK, TopK, working_dtype
+from flwr_robustcomp.compressors import QSGD, Compressor, Identity, L1Sign, RandomK, TopK
+from flwr_robustcomp.compressors.payload import working_dtype
 from tests.compressors.samples import DTYPE_LIST
 from tests.support.apps import Model, app, flat, minus, node, replied, request
 

@@ -11,7 +11,8 @@ import torch
 from flwr.clientapp.mod import LocalDpMod
 
 from flwr_robustcomp import Checkpointed, CompressionMod, Drive, NormThreshold, from_arrays, to_arrays
-from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, read_snapshot
+from flwr_robustcomp.checkpoints import read_snapshot
+from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
 from flwr_robustcomp.clients import PAGE
 from flwr_robustcomp.randomness import reseed_global_generators, restored_sampler
 from flwr_robustcomp.simulations import InProcessGrid

@@ -8,7 +8,8 @@ from torch import Tensor
 from torch.nn import functional
 
 from flwr_robustcomp import ConfigurationError
-from flwr_robustcomp.clients import newton_direction, newton_weights
+from flwr_robustcomp.clients import newton_weights
+from flwr_robustcomp.clients.second_order.newton import newton_direction
 
 
 def _gaussian(seed: int, *shape: int) -> Tensor:

@@ -14,9 +14,10 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import NORM_ORDERS, QSGD, TernGrad, vector_norm
+from flwr_robustcomp.compressors import QSGD, TernGrad
 from flwr_robustcomp.compressors.coding.bits import pack_uints
 from flwr_robustcomp.compressors.ops.buckets import bucket_norms, bucket_sizes, bucket_starts, spread
+from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS, vector_norm
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import DTYPE_LIST, gaussian, rng, vectors
 

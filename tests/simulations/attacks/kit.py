@@ -6,7 +6,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors import Compressor, vector_norm
+from flwr_robustcomp.compressors import Compressor
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.simulations.attacks import Seen
 
 

@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import L1Sign, vector_norm
+from flwr_robustcomp.compressors import L1Sign
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Spectral, Vectors, chain
 from flwr_robustcomp.simulations import InProcessGrid

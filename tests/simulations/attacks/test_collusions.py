@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from flwr_robustcomp.compressors import vector_norm
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters.norm import shortest
 from flwr_robustcomp.simulations.attacks import (

@@ -13,8 +13,7 @@ from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.comparison import compressor_table
 from flwr_robustcomp.simulations.comparison.compressor_table import COLUMNS, Measured, as_markdown, cells, measure
-from flwr_robustcomp.theory import CATALOGUE, label
-from flwr_robustcomp.theory.catalogue import Entry, entropy_of_values
+from flwr_robustcomp.theory.catalogue import CATALOGUE, Entry, entropy_of_values, label
 
 DOCS = Path(__file__).parents[3] / "benchmarks" / "results" / "compressors.md"
 

@@ -14,7 +14,8 @@ from torch.utils.checkpoint import checkpoint
 from flwr_robustcomp import ConfigurationError
 from flwr_robustcomp.randomness import generator, seeded_torch
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.simulations.problems import Classification, true_labels
+from flwr_robustcomp.simulations.problems import Classification
+from flwr_robustcomp.simulations.problems.base import true_labels
 from flwr_robustcomp.simulations.problems.partition import PartitionSpec, partition
 
 TRAITS = ("frozen", "tied", "renamed", "unsaved", "batch norm", "dropout", "unused", "recomputed", "recurrent", "attention")

@@ -10,7 +10,8 @@ from torch import Tensor
 
 from flwr_robustcomp import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.simulations.problems import Classification, true_labels
+from flwr_robustcomp.simulations.problems import Classification
+from flwr_robustcomp.simulations.problems.base import true_labels
 
 SMALL: dict[str, Any] = {"hidden": 8, "device": "cpu", "eval_examples": 300}
 

@@ -10,7 +10,8 @@ from flwr_robustcomp.simulations.report.contraction import contraction
 from flwr_robustcomp.simulations.report.filtering import detection, found, norms
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
 from flwr_robustcomp.simulations.scenario.suite import SuiteCell
-from flwr_robustcomp.theory import cover, needed_delta
+from flwr_robustcomp.theory import needed_delta
+from flwr_robustcomp.theory.coverage import cover
 from tests.simulations.report.sections import CELL, run_of, section_with
 
 LIARS = sorted(byzantine_partitions(CELL.scenario))

@@ -11,8 +11,8 @@ import torch
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.simulations.problems import PROBLEMS, RootedProblem, true_labels
-from flwr_robustcomp.simulations.problems.base import root_sample
+from flwr_robustcomp.simulations.problems import PROBLEMS
+from flwr_robustcomp.simulations.problems.base import RootedProblem, root_sample, true_labels
 from flwr_robustcomp.simulations.records.resolved import as_recorded, resolved
 from flwr_robustcomp.simulations.scenario.setup import check_components, make_problem, make_strategy
 from flwr_robustcomp.simulations.scenario.suite import Suite

@@ -8,7 +8,8 @@ import pytest
 import torch
 
 from flwr_robustcomp.strategies import CompressedStrategy
-from flwr_robustcomp.testing import STRATEGY_PROMISES, Promise
+from flwr_robustcomp.testing.promise import Promise
+from flwr_robustcomp.testing.strategy import STRATEGY_PROMISES
 from tests.support.parts.strategies import Sample, installed
 from tests.support.rounds import SAMPLING, answers, moved
 

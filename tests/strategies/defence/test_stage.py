@@ -10,7 +10,8 @@ from flwr_robustcomp import Arraywise, Checkpointed, ConfigurationError, RobustC
 from flwr_robustcomp.strategies import SkippedRound, Stage, default_defence
 from flwr_robustcomp.strategies.defence.default import STAGES
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
-from flwr_robustcomp.testing import BrokenPromise, check_stage
+from flwr_robustcomp.testing import check_stage
+from flwr_robustcomp.testing.promise import BrokenPromise
 from tests.support.federation import Federation, noise, values
 from tests.support.own_stage import MODEL, Thaw, fit
 

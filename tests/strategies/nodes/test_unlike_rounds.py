@@ -12,7 +12,8 @@ from torch import Tensor
 
 from flwr_robustcomp import Identity, NormThreshold, RobustCompressed, RoundReport
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.filters import Spectral, Vectors, spread_of
+from flwr_robustcomp.filters import Spectral, Vectors
+from flwr_robustcomp.filters.spread import spread_of
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations import run_scenario
 from tests.simulations.kit import small

@@ -12,7 +12,8 @@ from flwr.app import MetricRecord
 
 from flwr_robustcomp import from_arrays
 from flwr_robustcomp.clients import CompressionMod
-from flwr_robustcomp.compressors import Compressor, CrossPolytope, Identity, L1Sign, Sign, TopK, vector_norm
+from flwr_robustcomp.compressors import Compressor, CrossPolytope, Identity, L1Sign, Sign, TopK
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.packing.layout import Layout

@@ -13,7 +13,8 @@ from flwr.app import ConfigRecord, Error, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedMedian
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import L1Sign, Sign, TopK, vector_norm
+from flwr_robustcomp.compressors import L1Sign, Sign, TopK
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, SignMajorityVote
 from flwr_robustcomp.strategies.replies.screening import screen
 from flwr_robustcomp.strategies.report import STRANGERS

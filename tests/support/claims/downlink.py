@@ -7,14 +7,10 @@ import math
 
 import numpy as np
 
-from flwr_robustcomp.theory import (
-    ByzEF21BC,
-    FeedbackBothWays,
-    PrimalErrorFeedback,
-    memoryless_floor,
-    replica_lag,
-    sampling_noise,
-)
+from flwr_robustcomp.theory import ByzEF21BC, PrimalErrorFeedback
+from flwr_robustcomp.theory.lag import memoryless_floor, replica_lag
+from flwr_robustcomp.theory.research.both_ways import FeedbackBothWays
+from flwr_robustcomp.theory.research.primal_feedback import sampling_noise
 from tests.support.claims.adversarial import ATTACKS, compressed, share_of, units
 from tests.support.claims.landscapes import SMOOTHNESS, Landscape
 

@@ -7,7 +7,9 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp.theory import ProjectedDescent, TrimmedErrorFeedback, delta_for_feedback, needed_delta
+from flwr_robustcomp.theory import TrimmedErrorFeedback, needed_delta
+from flwr_robustcomp.theory.projection import ProjectedDescent
+from flwr_robustcomp.theory.trimmed_feedback import delta_for_feedback
 from tests.support.claims.adversarial import Crowd, Rows, projected, share_of
 from tests.support.claims.landscapes import SMOOTHNESS, Landscape
 from tests.support.claims.runs import some_of, tilts_of, with_enough

@@ -6,15 +6,9 @@ import math
 
 import numpy as np
 
-from flwr_robustcomp.theory import (
-    filtered_contraction,
-    filtered_floor,
-    honest_loss,
-    payload_scatter,
-    rounding_scatter,
-    stopped_bias,
-)
+from flwr_robustcomp.theory import filtered_contraction, stopped_bias
 from flwr_robustcomp.theory.gain import SortRule, gain
+from flwr_robustcomp.theory.spectral_filter import filtered_floor, honest_loss, payload_scatter, rounding_scatter
 from tests.support.claims.adversarial import Rows, share_of, units
 
 __all__ = ["gains", "hides_colluders", "loses_honest_vectors", "misses_the_gradient", "rounds", "scatters"]

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from flwr_robustcomp.theory import DeMoA, RoSDHB, sampling_failure
+from flwr_robustcomp.theory import DeMoA, RoSDHB
+from flwr_robustcomp.theory.research.delayed_momentum import sampling_failure
 from tests.support.claims.adversarial import Rows, share_of, units
 from tests.support.claims.landscapes import SMOOTHNESS
 

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp.theory import Form, Theorem, contraction, error_floor, progress
+from flwr_robustcomp.theory import Form, Theorem, error_floor, progress
+from flwr_robustcomp.theory.conditions import contraction
 from tests.support.claims.adversarial import Crowd, Rows, projected, share_of, units
 
 __all__ = ["contracts", "contracts_drawn", "floors", "progresses", "progresses_drawn"]

@@ -8,16 +8,10 @@ from collections.abc import Callable
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp.theory import (
-    ErrorFeedback,
-    ProjectedDescent,
-    TrimmedErrorFeedback,
-    contraction,
-    convergence_bound,
-    delta_for_feedback,
-    error_floor,
-    needed_delta,
-)
+from flwr_robustcomp.theory import ErrorFeedback, TrimmedErrorFeedback, convergence_bound, error_floor, needed_delta
+from flwr_robustcomp.theory.conditions import contraction
+from flwr_robustcomp.theory.projection import ProjectedDescent
+from flwr_robustcomp.theory.trimmed_feedback import delta_for_feedback
 from tests.support.claims.adversarial import ATTACKS, Crowd, Rows, compressed, projected, share_of
 from tests.support.claims.landscapes import SMOOTHNESS, Landscape
 

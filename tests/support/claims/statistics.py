@@ -7,7 +7,7 @@ import math
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp.theory import epsilon_1, epsilon_2
+from flwr_robustcomp.theory.error_floor import epsilon_1, epsilon_2
 from tests.support.claims.adversarial import share_of
 
 __all__ = ["concentrates", "concentrates_in_every_direction", "concentrates_in_the_mean"]

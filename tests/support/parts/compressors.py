@@ -24,7 +24,7 @@ from flwr_robustcomp.compressors import (
     TernGrad,
     TopK,
 )
-from flwr_robustcomp.theory import CATALOGUE
+from flwr_robustcomp.theory.catalogue import CATALOGUE
 from tests.support.parts.table import filled
 
 __all__ = ["COMPONENTS", "SAMPLES", "TRAINING", "TYPICAL"]

@@ -32,8 +32,8 @@ from flwr_robustcomp.filters import (
     SignGuard,
     Spectral,
     Zeno,
-    reach_of,
 )
+from flwr_robustcomp.filters.chains import reach_of
 from tests.support.parts.table import filled
 
 __all__ = ["CHAINS", "SAMPLES", "options_of"]

@@ -10,7 +10,10 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.theory import PrimalErrorFeedback, contraction, lag_factor, sampling_noise
+from flwr_robustcomp.theory import PrimalErrorFeedback
+from flwr_robustcomp.theory.conditions import contraction
+from flwr_robustcomp.theory.lag import lag_factor
+from flwr_robustcomp.theory.research.primal_feedback import sampling_noise
 
 PROBLEM: dict[str, Any] = {"gap": 2.0, "smoothness": 4.0, "delta": 0.4, "rounds": 50}
 

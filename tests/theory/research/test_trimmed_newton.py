@@ -11,7 +11,8 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.theory import TrimmedNewton, contraction, progress
+from flwr_robustcomp.theory import TrimmedNewton, progress
+from flwr_robustcomp.theory.conditions import contraction
 
 _delta = st.floats(0.05, 1)
 _shares = st.tuples(st.floats(0, 0.45), st.floats(0, 0.45)).map(sorted)

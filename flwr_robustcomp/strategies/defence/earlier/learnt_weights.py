@@ -11,8 +11,8 @@ from flwr.app import RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.compressors.implicit_gram import rough_dots
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix, Opposition, Vectors

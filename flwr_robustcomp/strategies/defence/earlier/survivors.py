@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 from torch import Tensor
 
-from flwr_robustcomp.compressors import vector_norm
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.weights import capped
 from flwr_robustcomp.strategies.defence.survivors import REPORTED, Cause, Survivors
