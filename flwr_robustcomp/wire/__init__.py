@@ -10,7 +10,6 @@ from __future__ import annotations
 from flwr_robustcomp.wire import app_dtypes, bundle, exact, npy, offer, padding, plain, reference, release, rounded
 from flwr_robustcomp.wire.dense import (
     LazyArray,
-    dense_values,
     float_tensors,
     for_app,
     from_arrays,
@@ -35,7 +34,6 @@ from flwr_robustcomp.wire.packed import (
     stype_of,
     unpack_trusted,
 )
-from flwr_robustcomp.wire.shared import shared_arrays
 
 __all__ = [
     "MODEL_ARRAY",
@@ -46,7 +44,6 @@ __all__ = [
     "app_dtypes",
     "bundle",
     "compressor_of",
-    "dense_values",
     "exact",
     "float_tensors",
     "for_app",
@@ -66,7 +63,6 @@ __all__ = [
     "release",
     "rounded",
     "same_bytes",
-    "shared_arrays",
     "shared_tensors",
     "stype_of",
     "to_array",

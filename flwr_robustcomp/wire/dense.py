@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 __all__ = [
     "LazyArray",
     "LazyTensors",
-    "dense_values",
     "each_stored",
     "float_tensors",
     "for_app",
@@ -162,11 +161,6 @@ def view_dense(array: Array, shape: tuple[int, ...] | None = None, dtype: torch.
 def _tensor(stored: npy.Stored) -> Tensor:
     tensor = as_tensor(stored.entries)
     return tensor.view(torch.bfloat16) if stored.dtype == "bfloat16" else tensor
-
-
-def dense_values(array: Array, shape: tuple[int, ...], dtype: torch.dtype) -> Values:
-    """Validate a dense floating Array and return it as a NumPy array, which must not be modified; bfloat16 becomes float32."""
-    return npy.read(array, shape, dtype_name(dtype)).values
 
 
 def to_arrays(tensors: Mapping[str, Tensor | npt.ArrayLike] | Sequence[Tensor | npt.ArrayLike]) -> ArrayRecord:

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakValueDictionary
 
 from flwr.app import Array, ArrayRecord
 
-from flwr_robustcomp.wire.dense import record_of, to_arrays
+from flwr_robustcomp.wire.dense import record_of
 
-if TYPE_CHECKING:
-    from torch import Tensor
-
-__all__ = ["SharedArray", "shared_arrays", "shared_record"]
+__all__ = ["SharedArray", "shared_record"]
 
 
 class SharedArray(Array):
@@ -29,8 +25,9 @@ class SharedArray(Array):
     Examples
     --------
     >>> import copy, pickle, torch
-    >>> from flwr_robustcomp.wire.shared import shared_arrays
-    >>> kept = shared_arrays({"w": torch.ones(3)})
+    >>> from flwr_robustcomp import to_arrays
+    >>> from flwr_robustcomp.wire.shared import shared_record
+    >>> kept = shared_record(to_arrays({"w": torch.ones(3)}))
     >>> one, other = pickle.loads(pickle.dumps(kept)), pickle.loads(pickle.dumps(kept))
     >>> one["w"] is other["w"], type(copy.copy(one["w"])).__name__
     (True, 'Array')
@@ -53,11 +50,6 @@ def _the_one(dtype: str, shape: tuple[int, ...], stype: str, data: bytes) -> Sha
     digest = hashlib.blake2b(f"{dtype}\0{shape}\0{stype}\0".encode(), digest_size=32)
     digest.update(data)
     return _KNOWN.setdefault(digest.digest(), SharedArray(dtype, shape, stype, data))
-
-
-def shared_arrays(tensors: Mapping[str, Tensor]) -> ArrayRecord:
-    """Serialise tensors as a record of `SharedArray` objects, reusing equal ones that this process already has."""
-    return record_of((name, _the_one(a.dtype, tuple(a.shape), a.stype, a.data)) for name, a in to_arrays(tensors).items())
 
 
 def shared_record(arrays: ArrayRecord) -> ArrayRecord:

@@ -15,8 +15,12 @@ from flwr_robustcomp.flower import private_copy
 from flwr_robustcomp.simulations import Scenario
 from flwr_robustcomp.simulations.engines.parcel import seal, unseal
 from flwr_robustcomp.wire import shared
-from flwr_robustcomp.wire.shared import SharedArray, shared_arrays
+from flwr_robustcomp.wire.shared import SharedArray, shared_record
 from tests.support.batched_rounds import WIDE, play_packed
+
+
+def unpickled(tensors: dict[str, torch.Tensor]) -> ArrayRecord:
+    return pickle.loads(pickle.dumps(shared_record(wire.to_arrays(tensors))))
 
 
 def test_pickled_contexts_share_their_replica() -> None:
@@ -31,7 +35,7 @@ def test_pickled_contexts_share_their_replica() -> None:
 
 
 def test_what_a_node_gets_is_its_own() -> None:
-    kept = shared_arrays({"w": torch.arange(3.0)})
+    kept = unpickled({"w": torch.arange(3.0)})
     own = private_copy(RecordDict({"arrays": kept})).array_records["arrays"]["w"]
     assert type(own) is Array and own.data is kept["w"].data
     own.data = b""
@@ -40,10 +44,10 @@ def test_what_a_node_gets_is_its_own() -> None:
 
 @pytest.mark.slow
 def test_other_content_is_another_array_and_nothing_is_kept_alive() -> None:
-    first = shared_arrays({"w": torch.ones(3), "b": torch.ones(3, dtype=torch.float64)})
+    first = unpickled({"w": torch.ones(3), "b": torch.ones(3, dtype=torch.float64)})
     assert isinstance(first, ArrayRecord) and first["w"] is not first["b"]
-    assert shared_arrays({"v": torch.ones(3)})["v"] is first["w"]
-    assert shared_arrays({"v": torch.ones(3, 1)})["v"] is not first["w"]
+    assert unpickled({"v": torch.ones(3)})["v"] is first["w"]
+    assert unpickled({"v": torch.ones(3, 1)})["v"] is not first["w"]
     del first
     gc.collect()
     left = {array.data for array in shared._KNOWN.values()}
