@@ -8,7 +8,7 @@ A round asks four questions, and each stage answers one. In the formulas, t is t
 - What is their sum? `CoordinateLimit` and `Overreach`.
 - How far does the model move? `CatchUp`.
 
-No stage names another. Each takes and returns the `Survivors`, on which it may leave a note such as `RelaxedLimits`.
+No stage names another. Each takes and returns the `Survivors`, on which it may leave a note such as `Directions`.
 
 Examples
 --------
@@ -30,7 +30,7 @@ from flwr_robustcomp.strategies.defence.inputs import InputScreen, InputWatch
 from flwr_robustcomp.strategies.defence.leniency import Leniency
 from flwr_robustcomp.strategies.defence.limits import ArrayLimit, CoordinateLimit, NormLimit
 from flwr_robustcomp.strategies.defence.lookalikes import Lookalikes, LookalikeScreen
-from flwr_robustcomp.strategies.defence.notes import Directions, OutsideScores, RelaxedLimits
+from flwr_robustcomp.strategies.defence.notes import Directions
 from flwr_robustcomp.strategies.defence.overreach import Overreach
 from flwr_robustcomp.strategies.defence.reputation import Reputation
 from flwr_robustcomp.strategies.defence.response import Response
@@ -53,9 +53,7 @@ __all__ = [
     "LookalikeScreen",
     "Lookalikes",
     "NormLimit",
-    "OutsideScores",
     "Overreach",
-    "RelaxedLimits",
     "Reputation",
     "Response",
     "RootWitness",

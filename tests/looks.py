@@ -22,7 +22,7 @@ from tests.watch.serving import serving
 
 WIDTHS = (1200, 390)
 
-PAGES = ("index", "theory", "aggregation", "simulation", "operations", "reference/api/settings")
+PAGES = ("index", "theory", "aggregation", "simulation", "operations", "reference/api/flwr_robustcomp")
 """Pages of the site that are photographed: one of each kind."""
 
 _HIGHEST = 12_000

@@ -8,20 +8,10 @@ from flwr_robustcomp._internal.lazy import lazy_exports
 
 if TYPE_CHECKING:
     from flwr_robustcomp.checkpoints.checkpointed import Checkpointed
-    from flwr_robustcomp.checkpoints.history import HISTORY_FILE, Entry, Mark
+    from flwr_robustcomp.checkpoints.history import Entry, Mark
     from flwr_robustcomp.checkpoints.rollback import roll_back
-    from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, read_snapshot, write_snapshot
+    from flwr_robustcomp.checkpoints.snapshot import Snapshot, read_snapshot
 else:
     __getattr__, __dir__ = lazy_exports(__name__)
 
-__all__ = [
-    "CHECKPOINT_FILE",
-    "HISTORY_FILE",
-    "Checkpointed",
-    "Entry",
-    "Mark",
-    "Snapshot",
-    "read_snapshot",
-    "roll_back",
-    "write_snapshot",
-]
+__all__ = ["Checkpointed", "Entry", "Mark", "Snapshot", "read_snapshot", "roll_back"]

@@ -8,8 +8,6 @@ from flwr_robustcomp._internal.lazy import lazy_exports
 
 if TYPE_CHECKING:
     from flwr_robustcomp.clients.attacks import (
-        ALWAYS,
-        ATTACK_MODS,
         Attack,
         BackdoorTrigger,
         DistributedBackdoor,
@@ -45,15 +43,13 @@ if TYPE_CHECKING:
     from flwr_robustcomp.clients.mods.momentum import ClientMomentum
     from flwr_robustcomp.clients.mods.page import PAGE, wants_full_batch
     from flwr_robustcomp.clients.old_api import old_client
-    from flwr_robustcomp.clients.second_order.cubic import cubic_direction, cubic_weights
-    from flwr_robustcomp.clients.second_order.newton import newton_direction, newton_weights
-    from flwr_robustcomp.clients.training_data import poison_of, training_images, training_labels
+    from flwr_robustcomp.clients.second_order.cubic import cubic_weights
+    from flwr_robustcomp.clients.second_order.newton import newton_weights
+    from flwr_robustcomp.clients.training_data import training_images, training_labels
 else:
     __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = [
-    "ALWAYS",
-    "ATTACK_MODS",
     "PAGE",
     "Attack",
     "BackdoorTrigger",
@@ -86,13 +82,10 @@ __all__ = [
     "UpdateAttack",
     "Zero",
     "configured_mod",
-    "cubic_direction",
     "cubic_weights",
     "logit_adjusted_loss",
-    "newton_direction",
     "newton_weights",
     "old_client",
-    "poison_of",
     "training_images",
     "training_labels",
     "wants_full_batch",

@@ -8,7 +8,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from flwr_robustcomp._internal.lazy import Registry, lazy_exports
-from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros  # not lazy: its module would take the name
 
 if TYPE_CHECKING:
     from flwr_robustcomp.compressors.arraywise import Arraywise
@@ -21,8 +20,7 @@ if TYPE_CHECKING:
     from flwr_robustcomp.compressors.identity import Identity
     from flwr_robustcomp.compressors.low_rank import LowRank
     from flwr_robustcomp.compressors.non_zeros import NonZeros
-    from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS, vector_norm
-    from flwr_robustcomp.compressors.payload import DTYPES, Payload, dtype_name, working_dtype
+    from flwr_robustcomp.compressors.payload import Payload
     from flwr_robustcomp.compressors.qsgd import QSGD
     from flwr_robustcomp.compressors.random_k import RandomK
     from flwr_robustcomp.compressors.rotated_quantizer import RotatedQuantizer
@@ -35,10 +33,7 @@ else:
     __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = [
-    "CHOICES",
     "COMPRESSORS",
-    "DTYPES",
-    "NORM_ORDERS",
     "QSGD",
     "Arraywise",
     "ByName",
@@ -62,12 +57,8 @@ __all__ = [
     "TernGrad",
     "TopK",
     "check_finite",
-    "dtype_name",
-    "keeping_zeros",
     "values_from_bytes",
     "values_to_bytes",
-    "vector_norm",
-    "working_dtype",
 ]
 
 COMPRESSORS: dict[str, type[Compressor]] = Registry.of(

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 from flwr_robustcomp._internal.lazy import Registry, lazy_exports
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.filters.base import Filter, kept_rows, shortening
+    from flwr_robustcomp.filters.base import Filter, kept_rows
     from flwr_robustcomp.filters.bucketing import Bucketing
     from flwr_robustcomp.filters.caf import CAF
     from flwr_robustcomp.filters.centred_clipping import CentredClipping
-    from flwr_robustcomp.filters.chains import Bounds, bounds_of, chain, chain_rows, fitted, reach_of
+    from flwr_robustcomp.filters.chains import Bounds, chain
     from flwr_robustcomp.filters.clipping import AdaptiveClipping, LooseClipping, NormClipping
     from flwr_robustcomp.filters.dnc import DnC
     from flwr_robustcomp.filters.fl_trust import FLTrust
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from flwr_robustcomp.filters.profile import Profile
     from flwr_robustcomp.filters.sign_guard import SignGuard
     from flwr_robustcomp.filters.spectral import Directions, Groups, Spectral
-    from flwr_robustcomp.filters.spread import VectorSpread, spread_of, spread_seen
+    from flwr_robustcomp.filters.spread import VectorSpread
     from flwr_robustcomp.filters.vectors import Beside, Matrix, Root, Vectors
     from flwr_robustcomp.filters.zeno import Zeno
 else:
@@ -38,7 +38,6 @@ else:
 
 __all__ = [
     "CAF",
-    "FILTERS",
     "AdaptiveClipping",
     "Beside",
     "Bounds",
@@ -68,15 +67,8 @@ __all__ = [
     "VectorSpread",
     "Vectors",
     "Zeno",
-    "bounds_of",
     "chain",
-    "chain_rows",
-    "fitted",
     "kept_rows",
-    "reach_of",
-    "shortening",
-    "spread_of",
-    "spread_seen",
 ]
 
 FILTERS: dict[str, type[Filter]] = Registry.of(

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 else:
     __getattr__, __dir__ = lazy_exports(__name__)
 
-__all__ = ["RULES", "Mass", "Mean", "Median", "Rule", "TrimmedMean"]
+__all__ = ["Mass", "Mean", "Median", "Rule", "TrimmedMean"]
 
 RULES: dict[str, type[Rule]] = Registry.of(
     {

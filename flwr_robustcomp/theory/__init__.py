@@ -8,23 +8,9 @@ Our extensions: `projection` (projecting compressors), `trimmed_feedback` (error
 `spectral_filter`, `lag` (a compressed downlink), `research` (the research algorithms) and `privacy.accountant`.
 docs/reference/theory.md explains the results, and tests/support/claims searches every bound for a counterexample.
 
-*The research algorithms.* The constants and proofs are ours, and each class names any departure from the publication.
-
-| Algorithm | Bound |
-|---|---|
-| Byz-EF21 (Rammal et al. 2024) | `ByzEF21BC` holds for any delta > 0 in both directions. |
-| Byz-DM21 (Li, Liu and Yi 2026) | `ByzDM21` adds minibatch noise. |
-| Byz-DASHA-PAGE (Rammal et al. 2024) | In `ByzDashaPage` that noise vanishes. |
-| RoSDHB (Gupta et al. 2025) | `RoSDHB` has a floor that the nodes' differences set. |
-| DeMoA (Otsuka, Takezawa and Yamada 2026) | In `DeMoA`, rare participation acts like a small delta. |
-| COMRADE (Ghosh, Maity and Mazumdar 2020) | `TrimmedNewton` does not depend on the condition number. |
-| Cubic Newton (Ghosh et al. 2021) | `TrimmedCubic` needs delta > 3/4, and nodes that agree at a saddle. |
-| FedNL (Safaryan et al. 2022) | `LearntHessians` holds near the minimum, for honest nodes only. |
-| the spectral filter | `stopped_bias` bounds the attackers' shift; `filtered_contraction` adds compression and non-IID nodes. |
-
-With the same draws, our Byz-EF21, Byz-DASHA-PAGE and RoSDHB match their authors' code to 1e-12 in each round
-(tests/trajectories); the first two were compared with honest nodes and plain means only. FedNL matches if it gets the previous
-round's Hessians, as in its authors' code.
+*The research algorithms.* With the same draws, our Byz-EF21, Byz-DASHA-PAGE and RoSDHB match their authors' code to 1e-12 in
+each round (tests/trajectories); the first two were compared with honest nodes and plain means only. FedNL matches if it gets
+the previous round's Hessians, as in its authors' code.
 
 *The paper's terms.* Definition 4 is `Compressor.delta`, C_norm is `Compressor.embeds_norm`, k-PCA is the compressor
 ``low-rank``, and Lemmas 1 and 4 are `contraction`. With `L1Sign`, Algorithm 2 equals Algorithm 1 in the 1-norm, and
@@ -58,100 +44,49 @@ from typing import TYPE_CHECKING
 from flwr_robustcomp._internal.lazy import lazy_exports
 
 # Imported eagerly: otherwise the module `error_floor` would shadow the function of that name.
-from flwr_robustcomp.theory.error_floor import convergence_bound, epsilon_1, epsilon_2, error_floor, failure_probability
+from flwr_robustcomp.theory.error_floor import convergence_bound, error_floor
 
 if TYPE_CHECKING:
+    from flwr_robustcomp.compressors.payload import Adversary
     from flwr_robustcomp.privacy.accountant import noise_for, privacy_spent
-    from flwr_robustcomp.theory.catalogue import CATALOGUE, label
-    from flwr_robustcomp.theory.conditions import (
-        Form,
-        Theorem,
-        allowed_trims,
-        contraction,
-        is_covered,
-        largest_alpha,
-        largest_byzantine,
-        needed_delta,
-    )
-    from flwr_robustcomp.theory.cost import Cost, Traffic, downlink, traffic, uplink
-    from flwr_robustcomp.theory.coverage import Adversary, Coverage, cover, shortfall
+    from flwr_robustcomp.theory.conditions import Form, Theorem, needed_delta
     from flwr_robustcomp.theory.error_feedback import ErrorFeedback
-    from flwr_robustcomp.theory.lag import lag_factor, memoryless_floor, replica_lag
-    from flwr_robustcomp.theory.projection import ProjectedDescent, progress
-    from flwr_robustcomp.theory.research.both_ways import ByzEF21BC, FeedbackBothWays
-    from flwr_robustcomp.theory.research.delayed_momentum import DeMoA, sampling_failure
+    from flwr_robustcomp.theory.projection import progress
+    from flwr_robustcomp.theory.research.both_ways import ByzEF21BC
+    from flwr_robustcomp.theory.research.delayed_momentum import DeMoA
     from flwr_robustcomp.theory.research.learnt_hessians import LearntHessians
     from flwr_robustcomp.theory.research.node_estimates import ByzDM21
-    from flwr_robustcomp.theory.research.primal_feedback import PrimalErrorFeedback, sampling_noise
+    from flwr_robustcomp.theory.research.primal_feedback import PrimalErrorFeedback
     from flwr_robustcomp.theory.research.server_momentum import RoSDHB
-    from flwr_robustcomp.theory.research.trimmed_cubic import TrimmedCubic, step_spread
+    from flwr_robustcomp.theory.research.trimmed_cubic import TrimmedCubic
     from flwr_robustcomp.theory.research.trimmed_newton import TrimmedNewton
     from flwr_robustcomp.theory.research.variance_reduction import ByzDashaPage
-    from flwr_robustcomp.theory.spectral_filter import (
-        filtered_contraction,
-        filtered_floor,
-        honest_loss,
-        payload_scatter,
-        rounding_scatter,
-        stopped_bias,
-    )
-    from flwr_robustcomp.theory.trimmed_feedback import TrimmedErrorFeedback, delta_for_feedback, feedback_contraction
+    from flwr_robustcomp.theory.spectral_filter import filtered_contraction, stopped_bias
+    from flwr_robustcomp.theory.trimmed_feedback import TrimmedErrorFeedback
 else:
     __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = [
-    "CATALOGUE",
     "Adversary",
     "ByzDM21",
     "ByzDashaPage",
     "ByzEF21BC",
-    "Cost",
-    "Coverage",
     "DeMoA",
     "ErrorFeedback",
-    "FeedbackBothWays",
     "Form",
     "LearntHessians",
     "PrimalErrorFeedback",
-    "ProjectedDescent",
     "RoSDHB",
     "Theorem",
-    "Traffic",
     "TrimmedCubic",
     "TrimmedErrorFeedback",
     "TrimmedNewton",
-    "allowed_trims",
-    "contraction",
     "convergence_bound",
-    "cover",
-    "delta_for_feedback",
-    "downlink",
-    "epsilon_1",
-    "epsilon_2",
     "error_floor",
-    "failure_probability",
-    "feedback_contraction",
     "filtered_contraction",
-    "filtered_floor",
-    "honest_loss",
-    "is_covered",
-    "label",
-    "lag_factor",
-    "largest_alpha",
-    "largest_byzantine",
-    "memoryless_floor",
     "needed_delta",
     "noise_for",
-    "payload_scatter",
     "privacy_spent",
     "progress",
-    "replica_lag",
-    "rounding_scatter",
-    "sampling_failure",
-    "sampling_noise",
-    "shortfall",
-    "step_spread",
     "stopped_bias",
-    "traffic",
-    "uplink",
 ]

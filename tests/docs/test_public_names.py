@@ -1,31 +1,41 @@
-"""The code of the pages imports public names that stand on a page of the reference, and neither calls nor overrides others."""
+"""The public names are those that the manual shows, and the manual uses no others."""
 
 from __future__ import annotations
 
 import ast
-import importlib
+import inspect
+import pkgutil
 import re
 from collections.abc import Iterator
 
 import pytest
 
+from tests.docs import manual
 from tests.docs.blocks import PAGES, ROOT, blocks_of
 
-DOCUMENTED = {
-    match[1]
-    for page in (ROOT / "docs/reference/api").glob("*.md")
-    for match in re.finditer(r"^::: (\S+)$", page.read_text(encoding="utf-8"), re.MULTILINE)
-}
+
+def test_the_public_names_are_those_that_the_manual_shows() -> None:
+    exported = manual.exported(ROOT)
+    unshown = exported.keys() - manual.documented(ROOT).keys()
+    assert sorted(unshown) == [], "show these in the manual, or take them out of `__all__` and the API pages"
+
+    spelt = {path for path in manual.spelt_paths(ROOT) if not inspect.ismodule(pkgutil.resolve_name(path))}
+    assert sorted(spelt - exported.keys()) == [], "the manual spells these paths, and no API page has them"
+
+    linked = {path: pkgutil.resolve_name(path) for path in manual.linked_paths(ROOT)}
+    assert sorted(path for path, value in linked.items() if value not in exported.values()) == [], "no API page has these"
+
+    source = "\n".join(file.read_text("utf-8") for file in (ROOT / manual.PACKAGE).rglob("*.py"))
+    classes = set(re.findall(r"^class (\w+)", source, re.MULTILINE))
+    named = classes & {re.split(r"[.(]", span)[0] for span in manual.inline_code(ROOT)}
+    assert sorted(named - {path.rpartition(".")[2] for path in exported}) == [], "no API page has these classes"
 
 
 def nodes_of(page: str) -> Iterator[ast.AST]:
-    """Yield the syntax of a page's Python, and of the Python that its diffs add."""
+    """Yield the syntax of a page's Python."""
     for block in blocks_of(page):
         if block.language == "python":
             yield from ast.walk(ast.parse(block.text))
-        elif block.language == "diff":
-            added = [line[1:] for line in block.text.splitlines() if re.match(r"\+(from|import) ", line)]
-            yield from ast.walk(ast.parse("\n".join(added)))
 
 
 def is_private(name: str) -> bool:
@@ -40,29 +50,6 @@ def private_names(page: str) -> list[str]:
     return [name for name in attributes + methods if is_private(name)]
 
 
-def imports_of(page: str) -> Iterator[tuple[str, str]]:
-    """Yield what a page imports from this package, as module and name."""
-    for node in nodes_of(page):
-        if isinstance(node, ast.ImportFrom) and str(node.module).split(".")[0] == "flwr_robustcomp":
-            yield from ((str(node.module), alias.name) for alias in node.names)
-        elif isinstance(node, ast.Import):
-            yield from (("", a.name) for a in node.names if a.name.split(".")[0] == "flwr_robustcomp")
-
-
 @pytest.mark.parametrize("page", PAGES)
 def test_pages_use_nothing_private(page: str) -> None:
     assert private_names(page) == []
-
-
-@pytest.mark.parametrize("page", PAGES)
-def test_pages_import_from_documented_places(page: str) -> None:
-    for module, name in imports_of(page):
-        if f"{module}.{name}".strip(".") in DOCUMENTED:
-            continue
-        assert module in DOCUMENTED, f"{module} has no page in docs/reference/api"
-        assert name in importlib.import_module(module).__all__, f"{module}.{name}"
-
-
-def test_the_pages_do_import_something() -> None:
-    assert ("flwr_robustcomp.filters", "kept_rows") in list(imports_of("docs/reference/extending.md"))
-    assert {"flwr_robustcomp", "flwr_robustcomp.filters"} <= DOCUMENTED

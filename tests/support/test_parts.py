@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from flwr_robustcomp import clients, compressors, filters, rules
+from flwr_robustcomp.clients.attacks import ATTACK_MODS
 from flwr_robustcomp.simulations import attacks, problems
 from flwr_robustcomp.strategies.registry import OURS
 from flwr_robustcomp.theory.catalogue import CATALOGUE
@@ -22,7 +23,7 @@ REGISTRIES: dict[str, tuple[Mapping[str, Any], ModuleType]] = {
     "COMPRESSORS": (compressors.COMPRESSORS, compressors),
     "FILTERS": (filters.FILTERS, filters),
     "RULES": (rules.RULES, rules),
-    "ATTACK_MODS": (clients.ATTACK_MODS, clients),
+    "ATTACK_MODS": (ATTACK_MODS, clients),
     "COLLUSIONS": (attacks.COLLUSIONS, attacks),
     "PROBLEMS": (problems.PROBLEMS, problems),
 }

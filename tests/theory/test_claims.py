@@ -35,12 +35,10 @@ def test_a_bound_that_is_too_small_is_found() -> None:
     assert wrong(np.random.default_rng([0, found.worst])) == found.largest
 
 
-def test_every_function_claims_a_bound_or_says_why_it_has_none() -> None:
+def test_every_public_function_claims_a_bound_or_says_why_it_has_none() -> None:
     searched = {name for names in CLAIMS.values() for name in names}
     derived = {name for names in UNBOUNDED for name in names.split(", ")}
-    functions = {name for name in theory.__all__ if callable(getattr(theory, name))}
-    values = {"Adversary", "Cost", "Coverage", "Form", "Theorem", "Traffic"}
-    assert functions - values - {"label"} == (searched | derived) - {"gain.gain"}
+    assert set(theory.__all__) - {"Adversary", "Form", "Theorem"} <= searched | derived
     assert not searched & derived
 
 

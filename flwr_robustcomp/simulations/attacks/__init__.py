@@ -26,7 +26,6 @@ from flwr_robustcomp.simulations.attacks.weight_aware import WeightAware
 
 __all__ = [
     "ATTACKS",
-    "COLLUSIONS",
     "Accomplice",
     "AttackerData",
     "Bounce",

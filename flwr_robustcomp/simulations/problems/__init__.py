@@ -4,17 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from flwr_robustcomp.simulations.problems.base import (
-    BatchedProblem,
-    MinibatchProblem,
-    Problem,
-    Relabel,
-    RootedProblem,
-    StampedProblem,
-    draws_minibatches,
-    stamped,
-    true_labels,
-)
+from flwr_robustcomp.simulations.problems.base import Problem, Relabel, stamped
 from flwr_robustcomp.simulations.problems.classification import Classification
 from flwr_robustcomp.simulations.problems.digits import Digits
 from flwr_robustcomp.simulations.problems.ill_conditioned import IllConditioned
@@ -25,22 +15,16 @@ from flwr_robustcomp.simulations.problems.second_order import SecondOrder
 
 __all__ = [
     "PROBLEMS",
-    "BatchedProblem",
     "Classification",
     "Digits",
     "IllConditioned",
     "LeastSquares",
     "LogisticRegression",
-    "MinibatchProblem",
     "PhaseRetrieval",
     "Problem",
     "Relabel",
-    "RootedProblem",
     "SecondOrder",
-    "StampedProblem",
-    "draws_minibatches",
     "stamped",
-    "true_labels",
 ]
 
 PROBLEMS: dict[str, Callable[..., Problem]] = {

@@ -26,7 +26,7 @@ def sort_norm(packed: Sequence[tuple[Compressor, Payload]], order: float, report
     2). With it, the result is the larger of the two. Algorithm 1 uses the report alone, which for honest clients is usually the
     larger.
 
-    The report alone is unsafe, because the server averages Q(x) (`theory.contraction`). An attacker can choose the compressor's
+    The report alone is unsafe, because the server averages Q(x) (`theory.conditions`). An attacker can choose the compressor's
     random draws: with `CrossPolytope` at d = 1000, Q(x) can be 15.8 times as long as the smallest report that is accepted.
 
     If a compressor discards the norm (the paper's C_normless), only the report counts: `Sign` always has the norm d^(1/q).

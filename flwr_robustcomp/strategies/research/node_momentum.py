@@ -41,7 +41,7 @@ class NodeMomentum(NodeVectors):
     about 1/256 / (1 - beta): 4 % with ``beta=0.9``, and too much with 0.99.
 
     *Absent nodes.* By default a node that missed the last round restarts from zero, so memory is bounded by one round's nodes.
-    But a small sample can be largely Byzantine by chance (`theory.sampling_failure`). With ``most_absent``, the last momenta of
+    But a small sample can be largely Byzantine by chance (`theory.DeMoA`). With ``most_absent``, the last momenta of
     absent nodes are aggregated too, and a fractional ``trim`` applies to all momenta. That is delayed momentum aggregation
     (Otsuka, Takezawa and Yamada 2026); its step size scales with the participation rate (`theory.DeMoA`). It is off by default,
     because stale momenta can cost accuracy. If you turn it on:

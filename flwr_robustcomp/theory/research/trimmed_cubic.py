@@ -14,7 +14,7 @@ __all__ = ["TrimmedCubic", "step_spread"]
 class TrimmedCubic:
     """Convergence bounds for compressed cubic-regularised Newton steps with norm thresholding.
 
-    Node i sends its compressed cubic step Q(p_i) (`clients.cubic_direction`). The server drops the share beta with the
+    Node i sends its compressed cubic step Q(p_i) (`clients.cubic_weights`). The server drops the share beta with the
     largest norms, and steps by the mean of the rest.
 
     Parameters
@@ -28,7 +28,7 @@ class TrimmedCubic:
     roughness : float
         Lipschitz constant M > 0 of the Hessian: ||H(v) - H(w)|| <= M ||v - w||.
     regularization : float
-        The weight N > 0 of the cubic term in the nodes' steps. `clients.cubic_direction` calls it ``smoothness``.
+        The weight N > 0 of the cubic term in the nodes' steps. `clients.cubic_weights` calls it ``smoothness``.
     projects : bool
         Whether Q never lengthens a vector, as for an orthogonal projection (`Compressor.projects`).
     spread : float
