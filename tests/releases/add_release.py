@@ -1,6 +1,6 @@
 """Add a release to the compatibility tests: ``python tests/releases/add_release.py COMMIT``.
 
-Checks the commit out into a temporary folder, where its own code writes ``COMMIT/surface.txt`` and the archives
+Checks the commit out into a temporary folder, where its own code writes ``COMMIT/documented.txt`` and the archives
 ``stored``, ``objects``, ``entries``, ``folded``, ``aggregators`` and ``package``. A file that is there already stays as it is.
 """
 
@@ -23,7 +23,8 @@ def add(release):
         subprocess.run(["git", "archive", "--output", archive, release], cwd=HERE.parents[1], check=True)
         with zipfile.ZipFile(archive) as files:
             files.extractall(checkout)
-        environment = {**os.environ, "PYTHONPATH": str(checkout), "FLWR_TELEMETRY_ENABLED": "0", "FLWR_LOG_LEVEL": "ERROR"}
+        path = os.pathsep.join([str(checkout), str(HERE.parents[1])])
+        environment = {**os.environ, "PYTHONPATH": path, "FLWR_TELEMETRY_ENABLED": "0", "FLWR_LOG_LEVEL": "ERROR"}
         subprocess.run([sys.executable, "-B", __file__, release, checkout], env=environment, check=True)
     releases = (HERE / "releases.txt").read_text().split()
     (HERE / "releases.txt").write_text("".join(f"{name}\n" for name in dict.fromkeys([*releases, release])))
@@ -41,8 +42,8 @@ def record(release, checkout):
 
     assert Path(flwr_robustcomp.__file__).is_relative_to(checkout), "another copy of the package was imported"
     (target := HERE / release).mkdir(exist_ok=True)
-    if not (target / "surface.txt").exists():
-        (target / "surface.txt").write_text(surface.snapshot(checkout), "utf-8")
+    if not (target / "documented.txt").exists():
+        (target / "documented.txt").write_text(surface.snapshot(checkout), "utf-8")
     pack(target / "package.tar.xz", lambda: shutil.copytree(checkout / "flwr_robustcomp", "flwr_robustcomp"))
     pack(target / "stored.tar.xz", lambda: stored.write(checkout))
     pack(target / "objects.tar.xz", objects.write, stored.write_lone_files)

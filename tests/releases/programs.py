@@ -583,7 +583,7 @@ def low_rank(*, identity=False):
 
 
 def cover(**options):
-    theory = importlib.import_module("flwr_robustcomp.theory")
+    theory = importlib.import_module("flwr_robustcomp.theory.coverage")
     return theory.cover(ours.Sign(), 0.99, nodes=100, byzantine=1, trim=1, theorem=1, **options).obstacles
 
 

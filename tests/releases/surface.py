@@ -1,11 +1,9 @@
-"""Snapshots of a release's public surface, and their check against the imported package.
+"""Snapshots of what a release's manual shows, and their check against the imported package.
 
-Public are the names in the ``__all__`` of a package or of a module with an API page, the modules that define them, import
-paths in the manual and the examples, commands, flags, settings and routes. A snapshot has one line for each fact:
-``kind path detail``. Names are resolved at run time, because packages export them lazily.
+A snapshot has one line for each fact, ``kind path detail``: the documented names with their parameters, those of their members
+that the manual mentions, the registered names, and the commands, flags, settings and routes.
 """
 
-import contextlib
 import dis
 import functools
 import importlib
@@ -20,14 +18,38 @@ from unittest import mock
 import typer
 from pydantic import BaseModel
 
-PACKAGE = "flwr_robustcomp"
+from tests.docs import manual
+from tests.docs.manual import PACKAGE
+
 Parameter = inspect.Parameter
+
+REGISTRIES = {
+    "attacks": ".simulations.attacks:ATTACKS",
+    "choices": ".compressors:CHOICES",
+    "compressors": ".compressors:COMPRESSORS",
+    "downlinks": ".downlink:DOWNLINKS",
+    "filters": ".filters:FILTERS",
+    "problems": ".simulations.problems:PROBLEMS",
+    "rules": ".rules:RULES",
+    "stages": ".strategies.defence.default:STAGES",
+    "steps": ".strategies.registry:STEPS",
+    "strategies": ".strategies.registry:STRATEGIES",
+}
+"""Where the names that settings accept are registered."""
 
 
 def resolve(path):
     """Return the object at ``.module:Name.member``; the module is relative to the package."""
     module, _, names = path.partition(":")
     return functools.reduce(getattr, names.split("."), importlib.import_module(PACKAGE + module.rstrip(".")))
+
+
+def is_importable(path):
+    try:
+        pkgutil.resolve_name(path)
+    except (ImportError, AttributeError):
+        return False
+    return True
 
 
 def is_ours(value):
@@ -99,32 +121,28 @@ def is_served(route):
             return server.answer(route) is not None
 
 
-def public_objects(root):
-    """Return the public objects of the checkout at ``root`` by import path, shortest path first."""
-    files = [root / "README.md", root / "pyproject.toml", *root.glob("examples/**/*.*")]
-    files += [*root.glob("docs/**/*.md"), *root.glob("benchmarks/*.md")]
-    text = "\n".join(file.read_text("utf-8") for file in files if file.suffix in (".md", ".py", ".toml"))
-    packages = [info.name for info in pkgutil.walk_packages([str(root / PACKAGE)], f"{PACKAGE}.") if info.ispkg]
-    pairs = set(re.findall(rf"\b({PACKAGE}(?:\.\w+)*)[.:](\w+)\b(?!\.\w| import)", text))
-    for module in [PACKAGE, *packages, *re.findall(rf"^::: ({PACKAGE}\S*)", text, re.M)]:
-        with contextlib.suppress(ModuleNotFoundError):
-            pairs |= {(module, name) for name in importlib.import_module(module).__all__}
-    for module, names in re.findall(rf"from ({PACKAGE}[\w.]*) import (\([^)]*\)|[\w, ]+)", text):
-        pairs |= {(module, name) for name in re.findall(r"(\w+)(?: as \w+)?", names)}
-    objects = {}
-    for module, name in pairs:
-        value = getattr(importlib.import_module(module), name, inspect)
-        if not inspect.ismodule(value):
-            objects[f"{module.removeprefix(PACKAGE) or '.'}:{name}"] = value
-            if is_ours(value) and value.__qualname__ == name:
-                objects[f"{value.__module__.removeprefix(PACKAGE)}:{name}"] = value
-    return {path: objects[path] for path in sorted(objects, key=lambda path: (len(path), path)) if "._" not in path}
+def documented_objects(root):
+    """Return the objects that the manual at ``root`` shows, under their shortest path and each that it spells."""
+    objects = {path: pkgutil.resolve_name(path) for path in manual.spelt_paths(root)}
+    documented = manual.documented(root)
+    shortest = {id(documented[path]): path for path in sorted(documented, key=_by_length, reverse=True)}
+    objects |= {path: documented[path] for path in shortest.values()}
+    found = {}
+    for path in sorted(objects, key=_by_length):
+        module, _, name = path.removeprefix(PACKAGE).rpartition(".")
+        found[f"{module or '.'}:{name}"] = objects[path]
+    return found
 
 
-def class_facts(path, cls, paths):
+def _by_length(path):
+    return len(path), path
+
+
+def class_facts(path, cls, paths, words):
     bases = [base for base in cls.__mro__[1:] if id(base) in paths]
     covered = {ancestor for base in bases for ancestor in base.__mro__}
     members = {name for base in cls.__mro__ if is_ours(base) and base not in covered for name in declared_members(base)}
+    members &= {*words, *getattr(cls, "__abstractmethods__", ()), "__call__"}
     methods = {name for name in members if is_ours(getattr(cls, name, None)) and inspect.isroutine(getattr(cls, name))}
     yield "bases", path, [paths[id(base)] for base in bases]
     yield "attributes", path, sorted(members - methods)
@@ -137,22 +155,23 @@ def class_facts(path, cls, paths):
 
 def snapshot(root):
     """Return the snapshot of the imported package, whose checkout is at ``root``."""
-    objects = public_objects(root)
+    objects = documented_objects(root)
+    text = manual.text_of(root)
+    shown = manual.code_words(root) | set(re.findall(r"\.(\w+)", text))
     paths = {id(value): path for path, value in reversed(objects.items())}
     facts = [("command", name, flags) for name, flags in commands().items()]
     for module, group in itertools.groupby(sorted(objects), lambda path: path.partition(":")[0]):
         facts.append(("import", module, [path.partition(":")[2] for path in group]))
     for path in paths.values():
         value = objects[path]
-        if isinstance(value, dict):
-            facts.append(("registry", path, sorted(map(str, value))))
-        elif is_ours(value):
+        if is_ours(value):
             is_model = inspect.isclass(value) and issubclass(value, BaseModel)
             facts.append(("settings" if is_model else "call", path, parameters(value)))
-            facts += class_facts(path, value, paths) if inspect.isclass(value) else []
-    if "watch" in commands():
-        routes = set(re.findall(r'"(/[\w.-]*)"', inspect.getsource(resolve(".watch.server:WatchServer"))))
-        facts.append(("routes", "watch", sorted(filter(is_served, routes))))
+            facts += class_facts(path, value, paths, shown) if inspect.isclass(value) else []
+    for kind, path in REGISTRIES.items():
+        facts.append(("registry", kind, sorted(name for name in resolve(path) if name in text)))
+    routes = set(re.findall(r'"(/[\w.-]*)"', inspect.getsource(resolve(".watch.server:WatchServer"))))
+    facts.append(("routes", "watch", sorted(filter(is_served, routes))))
     lines = [f"{kind} {path} {', '.join(words)}".strip() for kind, path, words in facts if words or kind == "call"]
     return "".join(f"{line}\n" for line in sorted(lines, key=lambda line: line.split()[1::-1]))
 
@@ -180,10 +199,10 @@ def fact_breaks(kind, path, words):
         subclass = type("Subclass", (resolve(path),), dict.fromkeys(words, lambda self: None))
         return [f"{name} is newly abstract" for name in sorted(subclass.__abstractmethods__)]
     holds = {
-        "import": lambda name: hasattr(importlib.import_module(PACKAGE + path.rstrip(".")), name),
+        "import": lambda name: is_importable(f"{PACKAGE}{path.rstrip('.')}.{name}"),
         "attributes": lambda name: any(name in declared_members(base) for base in resolve(path).__mro__),
         "bases": lambda base: issubclass(resolve(path), resolve(base)),
-        "registry": lambda key: key in map(str, resolve(path)),
+        "registry": lambda key: key in resolve(REGISTRIES[path]),
         "routes": is_served,
     }[kind]
     return [f"{word} is gone" for word in words if not holds(word)]

@@ -1,4 +1,4 @@
-"""Programs written against the latest release find its names, parameters, flags, settings and routes."""
+"""Programs that follow the latest release's manual find its names, parameters, flags, settings and routes."""
 
 import re
 
@@ -8,29 +8,25 @@ from tests.releases import surface
 from tests.releases.conftest import HERE, RELEASES
 
 CHANGED = (
-    # Deprecated or former names
+    # Members and parameters that only served older programs
     r"attributes \.:ByzFL (centre|step) ",
     r"attributes \.:CompressionMod (compressor|granularity) ",
-    r"attributes \.:RobustCompressed (clipping|step_state) ",
+    r"attributes \.:RobustCompressed clipping ",
     r"attributes \S+:(CompressedStrategy|Decompressed) account ",
-    r"attributes \.stages:(RootWitness|Stage) learns ",
-    r"call \S+:(Filter|RobustCompressed|Rule)\.reach ",
-    r"call \S+:(Compressor\.check_shapes|CompressedStrategy\.conclude|CompressedStrategy\.skip) ",
     r"\w+ \S+:(LowRank vectors|Spectral calm|Directions heterogeneity|Outcome aside) ",
-    r"\w+ \.stages:Survivors (learnt|length_shares|lengths|momentum|root|rows) ",
-    r"\w+ \.stages:Survivors (runs|shortest|silenced|vectors|verdict|weakened) ",
-    r"call \.stages:Survivors \w+ has another position",
+    r"attributes \.stages:Survivors (learnt|momentum|root|rows|runs|vectors|weakened) ",
+    # Only the server builds these.
+    r"call \.stages:Survivors ",
     # Defaults
     r"call \.:Checkpointed the default of keep ",
     r"call \.filters:Spectral the default of resume_slack ",
-    r"call \.strategies\.hosting:Combined the default of raised ",
 )
 """The breaks since the latest release. The changelog has a step for each that the manual showed."""
 
 
 @pytest.mark.slow
 def test_the_surface_of_the_latest_release_still_resolves():
-    breaks = surface.breaks((HERE / RELEASES[-1] / "surface.txt").read_text("utf-8"))
+    breaks = surface.breaks((HERE / RELEASES[-1] / "documented.txt").read_text("utf-8"))
     assert not "\n".join(line for line in breaks if not any(re.match(pattern, line) for pattern in CHANGED))
     assert [pattern for pattern in CHANGED if not any(re.match(pattern, line) for line in breaks)] == []
 
@@ -48,7 +44,7 @@ def test_the_surface_of_the_latest_release_still_resolves():
         "attributes .:QSGD missing",
         "bases .:QSGD .:Filter",
         "abstract .compressors:Compressor delta",
-        "registry .compressors:COMPRESSORS missing",
+        "registry compressors missing",
         "settings .:Settings *, missing=None",
         "command missing",
         "command run <1>, *, --missing=None",
