@@ -13,13 +13,13 @@ CHANGED = (
     r"attributes \.:CompressionMod (compressor|granularity) ",
     r"attributes \.:RobustCompressed clipping ",
     r"attributes \S+:(CompressedStrategy|Decompressed) account ",
-    r"\w+ \S+:(LowRank vectors|Spectral calm|Directions heterogeneity|Outcome aside) ",
+    r"\w+ \S+:(LowRank vectors|Spectral calm|Outcome aside) ",
     r"attributes \.stages:Survivors (learnt|momentum|root|rows|runs|vectors|weakened) ",
     # Settings and stages that only imitated a release
     r"\w+ \.:(Downlink least_error|RandomK legacy_draws) ",
     r"registry stages (length-clipping|coordinate-clipping|strict-coordinate-clipping|excess|extrapolation|learnt-weights) ",
     # Only the server builds these.
-    r"call \.stages:Survivors ",
+    r"call \.stages:(Directions|Survivors) ",
     # Defaults
     r"call \.:Checkpointed the default of keep ",
     r"call \.filters:Spectral the default of resume_slack ",
