@@ -39,38 +39,6 @@ T = TypeVar("T")
 Base = type | tuple[type, ...] | None
 """The class or classes from which a user's ``"package.module:Name"`` must derive; None forbids such import paths."""
 
-_ONCE_FREE = {
-    "search",
-    "faint-backdoor",
-    "boxed-backdoor",
-    "extrapolation",
-    "strict-coordinate-clipping",
-    "learnt-weights",
-    "persistent-search",
-    "norm-limit",
-    "array-limit",
-    "size-fading",
-    "lookalikes",
-    "reputation",
-    "coordinate-limit",
-    "overreach",
-    "catch-up",
-    "root-witness",
-    "leniency",
-    "input-watch",
-    "input-screen",
-    "lookalike-screen",
-    "shaped-backdoor",
-    "comparison",
-    "distributed-backdoor",
-    "edge-case-backdoor",
-    "fang-krum",
-    "fang-trimmed-mean",
-    "model-replacement",
-    "neurotoxin",
-}
-"""Built-in names that a user's class may have, because an earlier release allowed them. None of them travels on the wire."""
-
 
 class Component(BaseModel):
     """A configuration entry that names a class and its parameters: ``{name = "top-k", ratio = 0.01}`` or just ``"top-k"``.
@@ -221,8 +189,7 @@ def resolve(field: str, registry: Mapping[str, Callable[..., T]], name: str, *, 
     if any("name" in annotations_of(cls) for cls in getattr(target, "__mro__", ())):
         class_name = getattr(target, "name", None)
         # The name identifies the class on the wire, in messages and in seeds, so it must be unique.
-        taken = registry.keys() - _ONCE_FREE
-        if not isinstance(class_name, str) or not re.fullmatch("[a-z0-9-]+", class_name) or class_name in taken:
+        if not isinstance(class_name, str) or not re.fullmatch("[a-z0-9-]+", class_name) or class_name in registry:
             allowed = "small letters, digits and dashes, and none that is taken"
             raise ConfigurationError(f"{field} {name!r}: its class attribute name must be {allowed}, got {class_name!r}")
     return typing.cast("Callable[..., T]", target)

@@ -69,7 +69,7 @@ def run(
     from flwr_robustcomp.simulations.records.first_round import Probe
     from flwr_robustcomp.simulations.records.inputs import RunFiles
     from flwr_robustcomp.simulations.records.provenance import note_start
-    from flwr_robustcomp.simulations.records.resolved import as_checkpointed
+    from flwr_robustcomp.simulations.records.resolved import as_checkpointed, lost_by_checkpoint
     from flwr_robustcomp.simulations.records.run_index import Evidence, RunIndex
     from flwr_robustcomp.simulations.runs.run import Engine, run_scenario
     from flwr_robustcomp.simulations.scenario import Scenario
@@ -99,12 +99,20 @@ def run(
         return
     index, runs = RunIndex(out, {config.key: config}), {config.key: as_checkpointed(config, checkpoint)}
     resumes = checkpoint is not None and (checkpoint / CHECKPOINT_FILE).exists() and config.key in index.lines
-    enter = index.resume if resumes else index.begin
+    lost = lost_by_checkpoint(config, checkpoint)
+
+    def enter() -> None:
+        if resumes:
+            index.resume(runs)
+        else:
+            index.begin(runs)
+        index.note_lost(config.key, lost)
+
     if not resumes:  # the index must go on describing the checkpoint
         index.restore(runs)
     stays_current = index.is_current(config.key)  # so the folder stays as it is until this run has finished
     if not stays_current:
-        enter(runs)
+        enter()
     files = RunFiles(config)
     probe = Probe()
     earlier_inputs = files.present(index.lines[config.key].inputs or ()) if resumes else {}
@@ -145,7 +153,7 @@ def run(
             probe=probe if files.is_users else None,
         )
     if stays_current:
-        enter(runs)
+        enter()
     # After resuming with another --out, or after a crash, the early rounds exist only in the checkpoint.
     known = {record["round"] for record in read_curves(out).get(config.key, ())}
     missing = [record for record in records if record["round"] not in known]
@@ -193,7 +201,7 @@ def _notes(scenario: Scenario) -> list[str]:
 
 def _traffic(volume: Volume) -> str:
     """Return a one-line summary of a run's traffic."""
-    if volume.down is None or volume.dense is None:  # rounds of an older checkpoint
+    if volume.down is None or volume.dense is None:
         return f"traffic: {volume.up:,} bytes up; the record does not say how many down"
     ratio = f"; {volume.dense / volume.total:,.3g} times less than dense both ways" if volume.total else ""
     return f"traffic: {volume.up:,} bytes up, {volume.down:,} down, {volume.total:,} in all{ratio} ({volume.dense:,})"

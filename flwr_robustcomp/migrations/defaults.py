@@ -1,11 +1,11 @@
-"""Default settings of versions 0.1.0 and 0.2.0, for reading their run records and checkpoints, which did not store them."""
+"""The default settings that earlier releases left out of their run records and checkpoints."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any, Literal
 
-__all__ = ["Release", "with_former_defaults"]
+__all__ = ["Release", "scenario_settings", "with_former_defaults", "with_former_filters"]
 
 Release = Literal["0.1.0", "0.2.0"]
 
@@ -20,6 +20,39 @@ _FIRST: dict[str, dict[str, Any]] = {
 }
 _SCREENED = ("robust-compressed", "byz-ef21", "fed-nl", "node-momentum")
 _BRANCHES = ("matrices", "vectors", "large", "small", "matching", "others")
+_CHOICES = ("by-name", "by-shape", "by-size")
+
+_DENSE_FILTERS = "loose-clipping+directions+spectral"
+_ARRAYWISE_FILTERS = "loose-clipping+profile+opposition+groups+array-clipping+coordinate-clipping"  # of 0.3.0
+_ROOTED_FILTERS = "fl-trust"  # up to 0.4.0
+
+
+def scenario_settings(stored: Mapping[str, Any] | Release, scenario: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the resolved settings of a scenario's checkpoint, from its ``stored`` settings or the release that wrote it."""
+    tables = with_former_defaults(scenario, stored) if isinstance(stored, str) else stored.get("app")
+    return with_former_filters(tables, scenario) if isinstance(tables, dict) else {}
+
+
+def with_former_filters(settings: Mapping[str, Any], scenario: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's settings with its default filters, which were not stored with a root or a compressor for each array."""
+    strategy, compressor = settings.get("strategy"), settings.get("compressor")
+    if not isinstance(strategy, dict) or strategy.get("name") not in _SCREENED or strategy.get("filters") is not None:
+        return dict(settings)
+    if scenario.get("root_samples"):
+        filters = _ROOTED_FILTERS
+    elif isinstance(compressor, dict) and compressor.get("name") in _CHOICES:
+        filters = _ARRAYWISE_FILTERS if _is_arraywise(compressor) else _DENSE_FILTERS
+    else:
+        return dict(settings)
+    return {**settings, "strategy": strategy | {"filters": filters}}
+
+
+def _is_arraywise(compressor: Any) -> bool:
+    """Whether every array travels by ``arraywise`` or uncompressed."""
+    table = compressor if isinstance(compressor, dict) else {"name": compressor}
+    if table.get("name") in _CHOICES:
+        return all(_is_arraywise(table[branch]) for branch in _BRANCHES if branch in table)
+    return table.get("name") in ("arraywise", "identity")
 
 
 def with_former_defaults(settings: Mapping[str, Any], release: Release) -> dict[str, Any]:
@@ -40,7 +73,7 @@ def _component(written: Any, release: Release, *, rooted: bool = False) -> dict[
     if name == "drive" and table.get("rotate", True):
         return {"name": "non-zeros", "values": table}
     if name in _SCREENED and not rooted:
-        table = {"filters": "loose-clipping+directions+spectral"} | table
+        table = {"filters": _DENSE_FILTERS} | table
     if name in _SCREENED and table.get("trim") in (0, "byzantine"):
         return {"length_screen": 5} | table
     return table

@@ -14,7 +14,7 @@ from flwr_robustcomp.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells, 
 from flwr_robustcomp.records.record import Recorder as Lines
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.records.round_record import deployed_record
-from flwr_robustcomp.records.schema import BY_ROUND, DEPLOYMENT_FORMAT, IDENTITY_FORMAT
+from flwr_robustcomp.records.schema import BY_ROUND, FORMAT
 from flwr_robustcomp.strategies.observer import Metrics, Observer
 from flwr_robustcomp.strategies.report import RoundReport, RunId
 
@@ -65,7 +65,7 @@ class Recorder(Observer):
         require(bool(metric) and metric not in BY_ROUND, "metric", metric, "the name of a metric of your evaluation")
         require(better in ("higher", "lower", None), "better", better, "'higher' or 'lower'")
         direction = better or better_of(metric)
-        if direction is None:  # not refused, since earlier releases promised this default
+        if direction is None:
             LOG.warning("Recorder takes a higher %r for better, since the name does not say: pass better= to be sure", metric)
             direction = "higher"
         self.folder = user_path(folder)
@@ -134,9 +134,9 @@ class Recorder(Observer):
         """Add a new run to the folder's index, and record the following rounds under it."""
         runs = sum(line.deployment is not None for line in read_cells(self.folder))
         name = f"{self._name} {runs + 1}" if runs else self._name
-        line = {"format": DEPLOYMENT_FORMAT, "cell": name, "scenario": {}, "problem": self._facts, "deployment": name}
+        line = {"format": FORMAT, "cell": name, "scenario": {}, "problem": self._facts, "deployment": name}
         if run is not None:
-            line |= {"format": IDENTITY_FORMAT, "identity": run.identity}
+            line["identity"] = run.identity
         with Lines(self.folder / CELLS_FILE) as index:
             index(line)
         self._cell = name

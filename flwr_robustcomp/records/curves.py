@@ -6,10 +6,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.migrations.records import upgraded_cell
 from flwr_robustcomp.records.record import RoundRecord, SkippedLine, read_records
 from flwr_robustcomp.records.schema import FORMAT, CellLine, RoundLine
 
-__all__ = ["CELLS_FILE", "ROUNDS_FILE", "Curves", "Observe", "read_cells", "read_curves"]
+__all__ = ["CELLS_FILE", "ROUNDS_FILE", "Curves", "Observe", "cell_line", "read_cells", "read_curves"]
 
 ROUNDS_FILE = "rounds.jsonl"
 """The file with one line per round of each run, appended as the round ends: ``{"cell": key, "round": t, ...}``."""
@@ -47,7 +48,13 @@ def read_cells(out: Path, skip: Callable[[SkippedLine], None] = lambda line: Non
             newer.append(version)
         CellLine.check(record)
 
-    lines = [CellLine.model_validate(record) for record in read_records(out / CELLS_FILE, check, skip)]
+    lines = [cell_line(record) for record in read_records(out / CELLS_FILE, check, skip)]
     if newer:
         raise ConfigurationError(f"the format of {str(out)!r} must be at most {FORMAT}, got {newer[0]}: upgrade the package")
     return lines
+
+
+def cell_line(stored: RoundRecord) -> CellLine:
+    """Return a stored line of the index in today's format; ValueError if it is invalid."""
+    CellLine.check(stored)
+    return CellLine.model_validate(upgraded_cell(stored))

@@ -6,9 +6,9 @@ from pathlib import Path
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.records.record import Recorder, RoundRecord, read_records
-from flwr_robustcomp.records.schema import DEPLOYMENT_FORMAT as FORMAT
+from flwr_robustcomp.records.schema import FORMAT
 
-__all__ = ["FORMAT", "LoneRecorder"]
+__all__ = ["LoneRecorder"]
 
 
 class LoneRecorder(Recorder):

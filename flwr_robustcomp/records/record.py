@@ -33,8 +33,7 @@ RoundRecord = dict[str, Any]
   replies), ``threshold`` (the largest kept norm), ``skipped`` (why the model was left as it was), and ``delta`` (the
   compression's measured contraction factor).
 - ``bytes`` of the replies, ``bytes_sent`` to the nodes, and ``bytes_dense``, the downlink's size with the dense model.
-  ``forms`` counts the nodes per downlink encoding, and ``resent`` lists those sent the model again. Older records lack the
-  downlink.
+  ``forms`` counts the nodes per downlink encoding, and ``resent`` lists those sent the model again.
 - If computed: ``norms`` (minimum, median and maximum for ``honest`` and ``byzantine`` nodes), ``spread`` (heterogeneity, from
   inner products), and ``excess`` (each trimmed norm divided by the threshold).
 - If they apply: the warnings ``minority_warning``, ``roster_warning`` and ``alarm``, ``abstained_nodes`` (those without

@@ -11,9 +11,7 @@ from flwr_robustcomp.errors import printable
 
 __all__ = [
     "BY_ROUND",
-    "DEPLOYMENT_FORMAT",
     "FORMAT",
-    "IDENTITY_FORMAT",
     "CellLine",
     "CostLine",
     "ProblemFacts",
@@ -22,21 +20,10 @@ __all__ = [
 ]
 
 FORMAT = 8
-"""The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``; absent means 0.
+"""The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``.
 
-Format 2 adds ``node_findings`` and ``node_weights``, and format 3 findings about the root, under the node -1.
-Format 4 adds ``best_so_far`` and ``rolled_back``. Earlier readers would skip every round that has them.
-Format 5 adds a run's ``inputs``, ``warnings`` and ``failure``, without which earlier readers would show a plain figure.
-Format 6 gives each digest a second part, for which earlier releases would delete the run, and adds ``previous-runs``.
-Format 7 adds a run's ``fingerprint``. Its ``inputs`` are only the named files, so earlier releases would reuse a stale run.
-Format 8 has an app's ``config_digest`` instead of its configs' values. Earlier releases would leave such runs out.
+A change raises it, and `flwr_robustcomp.migrations.records` converts the former one.
 """
-
-DEPLOYMENT_FORMAT = 5
-"""The format of a deployment's records and of a lone file. They have no digests, so readers of format 5 can go on with them."""
-
-IDENTITY_FORMAT = 8
-"""The format of a deployment's record with an ``identity``. Earlier releases would write other runs' rounds into it."""
 
 _Count = Annotated[int, Field(ge=0, le=2**63 - 1)]
 _NodeId = Annotated[int, Field(ge=0, le=2**64 - 1)]
@@ -160,7 +147,7 @@ class ProblemFacts(_Line):
 class CellLine(_Line):
     """The schema of a line in ``cells.jsonl``: a run's key and scenario, and facts about its problem and compressor.
 
-    Older records lack those facts. A deployment has a name in ``deployment``, and an empty scenario.
+    Those facts are optional. A deployment has a name in ``deployment``, and an empty scenario.
     """
 
     format: _Count = 0

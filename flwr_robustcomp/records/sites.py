@@ -1,6 +1,6 @@
 """Each node's own evaluation in the round record of an app.
 
-The fields are parallel lists of numbers. Every format allows those as metrics, so earlier releases read these records whole.
+The fields are parallel lists of numbers, which the schema takes for metrics.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Traffic totals from records; older records have the uplink only."""
+"""Traffic totals from records."""
 
 from __future__ import annotations
 

@@ -80,7 +80,7 @@ def test_a_report_reads_it(tmp_path: Path, tape: Tape) -> None:
     page, (words,), _ = report(tmp_path)
     assert re.match(rf"ward 7: (no loss|loss \S+) after {ROUNDS} rounds\. Node partition-\d+ was left out most often", words)
     text = page.read_text(encoding="utf-8")
-    assert "ward 7" in text and "Recorder wrote" in text and "older than the account" not in text
+    assert "ward 7" in text and "Recorder wrote" in text and "no account of commands" not in text
     assert "gaussian-noise" not in text and "error_feedback" not in text, "settings that the record does not tell"
 
 

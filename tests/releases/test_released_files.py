@@ -7,6 +7,7 @@ from flwr_robustcomp.checkpoints.snapshot import read_snapshot
 from flwr_robustcomp.observers import Recorder
 from flwr_robustcomp.records.curves import read_cells, read_curves
 from flwr_robustcomp.simulations import Scenario, run_scenario
+from flwr_robustcomp.simulations.records.resolved import lost_by_checkpoint
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.runs.sweep import run_cells
 from flwr_robustcomp.simulations.scenario.suite import Suite
@@ -26,10 +27,12 @@ def edit(path, old, new):
 def test_checkpoints_resume_on_their_curve_even_after_a_second_stop(release, tmp_path):
     for name, case in release.scenarios.items():
         scenario, folder, seen = Scenario.parse(case["fields"]), tmp_path / "checkpoints" / name, []
+        tolerance = 0.3 if lost_by_checkpoint(scenario, folder) else 1e-5
         stored.run_until(scenario, folder, 3)
         records = run_scenario(scenario, checkpoint=folder, observe=seen.append)
         assert [record["round"] for record in seen] == [4], name
-        assert stored.curve(records) == pytest.approx(case["curve"], rel=1e-5), name
+        assert stored.curve(records)[:3] == pytest.approx(case["curve"][:3], rel=1e-5), name
+        assert stored.curve(records) == pytest.approx(case["curve"], rel=tolerance), name
 
 
 @pytest.mark.slow
@@ -107,7 +110,7 @@ def test_a_folder_that_cannot_be_resumed_is_left_alone(tmp_path, old, new, messa
 def test_a_deployment_record_is_read_and_extended(release, tmp_path):
     stored.federate("", on_round=Recorder(out := tmp_path / "deployment"))
     assert [[record["accuracy"] for record in run] for run in read_curves(out).values()] == [[0.0, 0.1, 0.2]] * 2
-    assert read_cells(out)[-1].format == 5
+    assert read_cells(out)[-1].format == 8
     assert not read_study(out).skipped
 
 

@@ -22,7 +22,7 @@ def with_recorded_app(suite: Suite, out: Path, *, record: bool = True) -> Suite:
         return suite
     content = CONTENTS[app["digest"]]
     versions = [line.get("digest") for line in read_records(out / APPS_FILE) if line.get("content") == content]
-    has_runs = any(line.scenario.get("app") == app for line in read_cells(out))  # as from an earlier release
+    has_runs = any(line.scenario.get("app") == app for line in read_cells(out))  # which the file may not list
     if versions and not has_runs:
         return suite.model_copy(update={"base": suite.base | {"app": app | {"digest": str(versions[0])}}})
     if record and not versions:

@@ -1,4 +1,4 @@
-"""Digests of code and data, as ``BYTES:CONTENT``. The second part ignores comments and line ends; format 5 lacks it."""
+"""Digests of code and data, as ``BYTES:CONTENT``. The second part ignores comments and line ends."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Stamp(NamedTuple):
 
 
 def differing(recorded: Mapping[str, str], present: Mapping[str, str]) -> list[str]:
-    """Return the recorded names whose present digest is missing, or is of other content."""
+    """Return the recorded names whose present digest is missing, or differs in the last part that both have."""
     names = []
     for name, digest in sorted(recorded.items()):
         shared_parts = zip(digest.split(":"), present.get(name, "").split(":"), strict=False)

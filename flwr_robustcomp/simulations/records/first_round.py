@@ -57,7 +57,7 @@ class Probe:
 
 
 class FirstRound(NamedTuple):
-    """The records of a run's rounds 0 and 1, and its fingerprint. Formats before 7 have none."""
+    """The records of a run's rounds 0 and 1, and its fingerprint if it has one."""
 
     records: Sequence[RoundRecord]
     fingerprint: Fingerprint | None

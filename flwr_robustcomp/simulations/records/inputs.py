@@ -12,6 +12,7 @@ from flwr_robustcomp._internal.files import files_below
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.component import Component, flatten
 from flwr_robustcomp.errors import ConfigurationError, printable
+from flwr_robustcomp.migrations.records import files_of_pattern
 from flwr_robustcomp.simulations.problems.sources import data_files
 from flwr_robustcomp.simulations.records import digests
 from flwr_robustcomp.simulations.records.digests import Stamp, stamp_of
@@ -77,8 +78,8 @@ class RunFiles:
         inputs = {label: digests.of_file(module.file) for label, module in self._modules.items()}
         for name in sorted({*self._settings, *recorded} - inputs.keys()):
             path = self._named.get(name, Path(os.path.abspath(name)))
-            if path.name.startswith("*") and os.path.isdir(path.parent):
-                inputs[name] = _of_pattern(path)
+            if (files := files_of_pattern(path)) is not None:
+                inputs[name] = _of_folder(path.parent, files)
             elif name in self._named or (is_local(str(path)) and os.path.isfile(path)):
                 inputs[name] = self._digest(path)
         return inputs
@@ -165,12 +166,6 @@ def _absolute(path: str | Path) -> Path:
     return Path(os.path.abspath(user_path(path)))
 
 
-def _of_pattern(pattern: Path) -> str:
-    """Return the digest that format 6 has under the name ``folder/*.suffix``."""
-    files = sorted(file for file in pattern.parent.glob("*") if file.suffix == pattern.suffix and file.is_file())
-    return digests.of_files({file.name: digests.of_file(file) for file in files})
-
-
 def _all_data(folder: Path) -> list[Path]:
     return [file for file in files_below(folder, skip_beside=RUNS_FILE) if file.suffix not in _NO_DATA]
 
@@ -182,6 +177,6 @@ def _of_folder(folder: Path, files: Iterable[Path]) -> str:
 
 @functools.cache
 def _with_whole_folder(folder: Path, digest: str) -> str:
-    """Replace the first part of a digest by that of the whole folder, which format 5 has recorded."""
+    """Return a folder's digest, whose first part covers all its data, and not only the files that the run reads."""
     whole = _of_folder(folder, _all_data(folder))
     return f"{whole.partition(':')[0]}:{digest.partition(':')[2]}"

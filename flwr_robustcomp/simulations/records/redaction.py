@@ -12,7 +12,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.scenario.flower_app import HIDDEN, VALUES_AGAIN
 
-__all__ = ["check_arguments", "cut_command", "redacted_arguments", "redacted_message", "redacted_round", "redacted_warning"]
+__all__ = ["check_arguments", "redacted_arguments", "redacted_message", "redacted_round", "redacted_warning"]
 
 _CONFIG_OPTIONS = ("--run-config", "--node-config", "-c")
 
@@ -41,12 +41,6 @@ def check_arguments(arguments: Sequence[str]) -> None:
     """Raise `ConfigurationError` for arguments that were copied from a record, and so lack their values."""
     if any(HIDDEN in argument for argument in arguments):
         raise ConfigurationError(VALUES_AGAIN)
-
-
-def cut_command(command: str) -> str:
-    """Return a recorded command up to its first value of an app's configs. The shell that it was quoted for is unknown."""
-    start = re.search(rf""" (?:{"|".join(_CONFIG_OPTIONS)}) | (?=['"]?(?:{_BEFORE_VALUES}))""", command)
-    return command[: start.end()] + HIDDEN if start else command
 
 
 def redacted_message(message: str) -> str:

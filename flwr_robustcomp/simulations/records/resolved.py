@@ -1,7 +1,8 @@
 """Scenario settings with all defaults filled in, so that a stored run resumes with the defaults that it began with.
 
-New runs in the same folder inherit those defaults. Code fixes, and defaults inside filters or a user's own classes, are not
-pinned. Settings stored in a newer file format are refused.
+New runs in the same folder inherit those defaults. The default stages of the defence are always today's, and a setting that
+no longer exists cannot be kept: these are a run's lost defaults. Code fixes, and defaults inside filters or a user's own
+classes, are not pinned.
 """
 
 from __future__ import annotations
@@ -14,25 +15,25 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from flwr_robustcomp.migrations.defaults import with_former_defaults
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints.settings import differences
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, read_settings
 from flwr_robustcomp.component import Component, flatten, with_defaults
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Compressor, Identity
 from flwr_robustcomp.downlink import DOWNLINKS
-from flwr_robustcomp.errors import require
+from flwr_robustcomp.errors import printable, require
+from flwr_robustcomp.migrations.defaults import scenario_settings
 from flwr_robustcomp.packing import Packing, build_compressor
 from flwr_robustcomp.records.schema import CellLine
 from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.strategies.defence.recorded_chain import limited_recipe, staged_defaults
+from flwr_robustcomp.strategies.defence.recorded_chain import limited_recipe
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
-from flwr_robustcomp.strategies.robust_compressed import FORMER, FORMER_ROOTED, RECIPE, default_filters
+from flwr_robustcomp.strategies.robust_compressed import FORMER_ROOTED, RECIPE, default_filters
 
-__all__ = ["as_checkpointed", "as_recorded", "resolved"]
+__all__ = ["as_checkpointed", "as_recorded", "log_lost", "lost_by_checkpoint", "lost_by_run", "resolved"]
 
 _LOG = logging.getLogger(__name__)  # not Flower's, which the command line silences
 
@@ -44,8 +45,6 @@ _REGISTRIES: dict[str, Mapping[str, Callable[..., Any]]] = {
     "strategy": {**OURS, **FLOWER_STRATEGIES},
     "step": STEPS,
 }
-
-_DEFENCES = (*staged_defaults(rooted=False), *staged_defaults(rooted=True))
 
 Tables = dict[str, dict[str, Any]]
 """The name and parameters of each of a scenario's components, keyed by role, such as "strategy" or "compressor"."""
@@ -86,23 +85,6 @@ def _compressors(text: str) -> tuple[Compressor, ...]:
     return Packing(compressor, "array").compressors
 
 
-def _with_filters(stored: Mapping[str, Any], *, rooted: bool) -> Mapping[str, Any]:
-    """Return a run's stored settings, with the strategy's ``filters`` filled in if an older version did not store them.
-
-    Older versions omitted the filters if the compressor was chosen per array, or the server had clean data (``rooted``).
-    """
-    strategy, compressor = stored.get("strategy"), stored.get("compressor")
-    if rooted and isinstance(strategy, dict) and strategy.get("filters") is None and strategy.get("name") in OURS:
-        return {**stored, "strategy": strategy | {"filters": FORMER_ROOTED}}
-    if not isinstance(strategy, dict) or not isinstance(compressor, dict) or compressor.get("name") not in CHOICES:
-        return stored
-    if strategy.get("filters", "") is not None:
-        return stored
-    names = {q.name for q in _compressors(json.dumps(compressor))}
-    filters = FORMER if names and names <= {"arraywise", "identity"} else RECIPE
-    return {**stored, "strategy": strategy | {"filters": filters}}
-
-
 @functools.lru_cache(maxsize=256)
 def _resolved(field: str, text: str) -> str:
     written = json.loads(text)
@@ -123,25 +105,18 @@ def as_recorded(cells: Mapping[str, Scenario], lines: Iterable[CellLine], out: P
     ``lines`` is the folder's index of runs. Defaults that have since changed are logged. A scenario that has not run yet takes
     the defaults of recorded runs with the same strategy, compressor or other component, so that results stay comparable.
     """
-    by_cell: dict[str, Mapping[str, Any]] = {}
-    by_pair: dict[tuple[str, str, bool], dict[str, Any]] = {}
+    by_cell: dict[str, Tables] = {}
     by_component: dict[tuple[str, str, bool], dict[str, Any]] = {}
     for line in {line.cell: line for line in lines}.values():
-        stored = line.settings or with_former_defaults(line.scenario, "0.2.0" if "downlink" in line.scenario else "0.1.0")
-        rooted = bool(line.scenario.get("root_samples"))
-        tables = by_cell[line.cell] = _with_filters(stored, rooted=rooted)
-        by_pair.setdefault(_pair(line.scenario), tables.get("strategy", {}))
+        by_cell[line.cell] = line.settings
         for field, text in _written(line.scenario):
-            # The defence has other stages under another compressor, which therefore does not inherit them.
-            table = {key: value for key, value in tables.get(field, {}).items() if key != "filters" or value not in _DEFENCES}
-            by_component.setdefault((field, text, rooted), table)
+            by_component.setdefault((field, text, bool(line.scenario.get("root_samples"))), line.settings.get(field, {}))
     if not by_cell:
         return dict(cells)
     resumed, mixed = {}, set[str]()
     for key, cell in cells.items():
         written = _written(cell.model_dump())
         shared = {field: by_component.get((field, text, bool(cell.root_samples)), {}) for field, text in written}
-        shared["strategy"] = by_pair.get(_pair(cell.model_dump()), shared["strategy"])
         resumed[key] = _pinned(cell, by_cell.get(key, shared))
         mixed.update(differences(resolved(_pinned(cell, shared)), resolved(resumed[key])))
     _log_changes(out, zip(resumed.values(), cells.values(), strict=True))
@@ -150,29 +125,69 @@ def as_recorded(cells: Mapping[str, Scenario], lines: Iterable[CellLine], out: P
     return resumed
 
 
-def _pair(fields: Mapping[str, Any]) -> tuple[str, str, bool]:
-    """Return what determines a scenario's default filters: strategy, compressor, and whether the server has clean data."""
-    written = dict(_written(fields))
-    return written.get("strategy", ""), written.get("compressor", ""), bool(fields.get("root_samples"))
-
-
 def as_checkpointed(scenario: Scenario, folder: str | Path | None, *, log: bool = False) -> Scenario:
     """Return the scenario with the default settings that were in force when its checkpoint in ``folder`` was made.
 
     If there is no checkpoint, it is returned unchanged. With ``log``, defaults that have changed since are logged.
     """
-    stored = None if folder is None else read_settings(user_path(folder) / CHECKPOINT_FILE, scenario.key)
-    if folder is None or stored is None:
-        return scenario
-    tables = with_former_defaults(scenario.model_dump(), stored) if isinstance(stored, str) else stored.get("app")
-    resumed = _pinned(scenario, _with_filters(tables, rooted=bool(scenario.root_samples)) if isinstance(tables, dict) else {})
-    if log:
+    stored = _of_checkpoint(scenario, folder)
+    resumed = _pinned(scenario, stored)
+    if log and folder is not None:
         _log_changes(folder, [(resumed, scenario)])
+        log_lost(folder, [_lost(scenario, stored)])
     return resumed
+
+
+def lost_by_checkpoint(scenario: Scenario, folder: str | Path | None) -> dict[str, Any]:
+    """Return the defaults of a scenario's checkpoint that it cannot go on with, by dotted name."""
+    return _lost(scenario, _of_checkpoint(scenario, folder))
+
+
+def lost_by_run(line: CellLine) -> dict[str, Any]:
+    """Return the defaults of a recorded run that a repeat of it would not have, by dotted name."""
+    try:
+        return _lost(Scenario.parse(line.scenario), line.settings)
+    except ValueError:  # it cannot be repeated at all
+        return {}
+
+
+def log_lost(folder: str | Path, lost: Iterable[Mapping[str, Any]]) -> None:
+    """Say in one line that a folder goes on without these defaults of its runs, if there are any."""
+    settings = {f"{printable(name)} = {printable(repr(value), 300)}" for of_run in lost for name, value in of_run.items()}
+    if settings:
+        message = "note: %r began with defaults that this release no longer has: %s. What runs now gets the current ones"
+        _LOG.warning(message, str(folder), ", ".join(sorted(settings)))
+
+
+def _of_checkpoint(scenario: Scenario, folder: str | Path | None) -> Mapping[str, Any]:
+    stored = None if folder is None else read_settings(user_path(folder) / CHECKPOINT_FILE, scenario.key)
+    return {} if stored is None else scenario_settings(stored, scenario.model_dump())
+
+
+def _lost(scenario: Scenario, stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the ``stored`` settings that pinning does not bring back. A switch that was off is no loss."""
+    if not stored:
+        return {}
+    kept = flatten(resolved(_pinned(scenario, stored)))
+    kept |= {name.removesuffix(".name"): value for name, value in kept.items()}  # a name alone may stand for its table
+    return {name: value for name, value in flatten(stored).items() if value and kept.get(name) != value}
+
+
+def _kept(stored: Mapping[str, Any], current: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a component's ``current`` table with the ``stored`` value of each parameter that it has, except the filters."""
+    if stored.get("name") != current.get("name"):
+        return dict(stored)
+    table = dict(current)
+    for key in (stored.keys() & current.keys()) - {"filters"}:
+        is_nested = isinstance(stored[key], dict) and isinstance(current[key], dict)
+        table[key] = _kept(stored[key], current[key]) if is_nested else stored[key]
+    return table
 
 
 def _pinned(scenario: Scenario, stored: Mapping[str, Any]) -> Scenario:
     """Return the scenario with an earlier run's ``stored`` settings made explicit, wherever they differ from today's values."""
+    if not stored:
+        return scenario
     changes = {}
     for field, current in resolved(scenario).items():
         table = stored.get(field)
@@ -180,7 +195,7 @@ def _pinned(scenario: Scenario, stored: Mapping[str, Any]) -> Scenario:
             continue
         if table.get("name") != current["name"]:
             changes[field] = table
-        elif pins := {key: value for key, value in table.items() if current.get(key) != value}:
+        elif pins := {key: value for key, value in _kept(table, current).items() if current[key] != value}:
             changes[field] = getattr(scenario, field).model_dump() | pins
     written = [str(value) for value in flatten(scenario.model_dump()).values()]
     for key, value in flatten(changes).items():  # the folder is untrusted

@@ -15,15 +15,16 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 from flwr_robustcomp._internal.files import open_regular, replacing, sync_folder
-from flwr_robustcomp.errors import require
-from flwr_robustcomp.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells, read_curves
+from flwr_robustcomp.errors import printable, require
+from flwr_robustcomp.records.curves import CELLS_FILE, ROUNDS_FILE, cell_line, read_cells, read_curves
 from flwr_robustcomp.records.record import Recorder, RoundRecord, decoded, read_records, writing
 from flwr_robustcomp.records.schema import FORMAT, CellLine, RoundLine
 from flwr_robustcomp.simulations.records.cell_index import cell_lines
-from flwr_robustcomp.simulations.records.digests import OUTDATED, UNCHECKED, differing, newest_digests, of_files
+from flwr_robustcomp.simulations.records.digests import OUTDATED, UNCHECKED, differing, newest_digests
 from flwr_robustcomp.simulations.records.first_round import Fingerprint, FirstRound
 from flwr_robustcomp.simulations.records.inputs import Inputs, checked_files
 from flwr_robustcomp.simulations.records.redaction import redacted_message
+from flwr_robustcomp.simulations.records.resolved import log_lost, lost_by_run
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import too_small_a_trim
 from flwr_robustcomp.strategies.report import listed
@@ -32,8 +33,6 @@ __all__ = ["PREVIOUS_FOLDER", "Evidence", "RunIndex"]
 
 PREVIOUS_FOLDER = "previous-runs"
 """Holds ``KEY.jsonl`` for each finished run whose repeat has not finished: its line of the index, and then its rounds."""
-
-_NO_FILES = of_files({}).partition(":")[0]  # what format 5 has for data in a folder of records
 
 _LOG = logging.getLogger(__name__)  # not Flower's, which the command line silences
 
@@ -73,17 +72,19 @@ class RunIndex:
         return self.is_current(key) or self._restorable(key) is not None
 
     def needs_check(self, key: str) -> bool:
-        """Whether a run is done as far as digests can tell, but has the user's code or data."""
-        return self._files[key].is_users and self.is_done(key)
+        """Whether a run is done as far as digests can tell, but has the user's code or data, and can be repeated."""
+        if not (self._files[key].is_users and self.is_done(key)):
+            return False
+        line, _ = self._done(key)
+        return line is None or not lost_by_run(line)
 
     def first_round(self, key: str) -> FirstRound:
         """Return the first round of a run that was found done, from where `restore` would leave it."""
-        previous = None if self.is_current(key) else self._restorable(key)
-        line, records = previous or (self.lines.get(key), self.curves.get(key, []))
+        line, records = self._done(key)
         return FirstRound(records[:2], line.fingerprint if line else None)
 
     def metric(self, key: str) -> str:
-        """Return the name of a run's main metric; empty if its line is too old to say."""
+        """Return the name of a run's main metric; empty if its line does not say."""
         facts = self.lines[key].problem if key in self.lines else None
         return facts.metric if facts else ""
 
@@ -121,17 +122,16 @@ class RunIndex:
             if line.inputs is None:
                 inputs = self._files[key].used()
                 warnings += _known_ahead(runs[key])
-            unrecorded = [name for name in sorted(inputs) if line.inputs is None or line.inputs.get(name) == _NO_FILES]
-            if unrecorded:
-                files = listed(unrecorded)
-                warnings.append(f"an older release did not record which version of {files} it ran; use another --out")
+                if inputs:
+                    files = listed(sorted(inputs))
+                    warnings.append(f"its record does not say which version of {files} it ran; use another --out")
             if changed := self._changed(line):
                 warnings.append(f"its checkpoint is from before {listed(changed)} changed")
             if inputs or warnings or line.warnings:
                 self._amend(key, warnings, inputs=inputs)
 
     def add_fingerprints(self, fingerprints: Mapping[str, Fingerprint | None]) -> None:
-        """Give the runs that lack a fingerprint, as those of earlier releases do, that of their repeat."""
+        """Give the runs that lack a fingerprint that of their repeat."""
         for key, fingerprint in fingerprints.items():
             if fingerprint and key in self.lines and self.lines[key].fingerprint is None:
                 self._amend(key, self.lines[key].warnings, fingerprint=fingerprint)
@@ -142,6 +142,23 @@ class RunIndex:
         for key, line in list(self.lines.items()):
             if key not in self._scenarios and key not in known and sources & _sources(line):
                 self._amend(key, [*line.warnings, UNCHECKED])
+
+    def mark_lost(self, starting: Collection[str]) -> None:
+        """Warn of the runs with lost defaults, if others are ``starting`` beside them or their first round goes unchecked."""
+        unchecked = {key for key, files in self._files.items() if files.is_users}
+        lost = {line.cell: lost_by_run(line) for line in self.started() if starting or line.cell in unchecked}
+        if starting:
+            log_lost(self._out, lost.values())
+        for key, defaults in lost.items():
+            if key not in starting:
+                self.note_lost(key, defaults)
+
+    def note_lost(self, key: str, defaults: Collection[str]) -> None:
+        """Warn that a run began with these defaults, which no run can have now."""
+        if defaults:
+            names = printable(listed(sorted(defaults)))
+            warning = f"it began with a default of {names} that this release no longer has; use another --out"
+            self._amend(key, [*self.lines[key].warnings, warning])
 
     def note_inputs(self, key: str, inputs: Inputs) -> None:
         """Note what an unfinished run has used so far."""
@@ -167,6 +184,10 @@ class RunIndex:
         self._amend(key, warnings, **fields)
         self._complete(key, records)
 
+    def _done(self, key: str) -> tuple[CellLine | None, list[RoundRecord]]:
+        previous = None if self.is_current(key) else self._restorable(key)
+        return previous or (self.lines.get(key), self.curves.get(key, []))
+
     def _has_last_round(self, key: str) -> bool:
         return key in self.curves and self.curves[key][-1]["round"] >= self._scenarios[key].rounds
 
@@ -190,7 +211,7 @@ class RunIndex:
         """Return the run that was set aside, if it is whole and from the present code and data."""
         try:
             fields, *records = read_records(self._previous(key))
-            line = CellLine.model_validate(fields)
+            line = cell_line(fields)
             for record in records:
                 RoundLine.check({"cell": key, **record})
         except ValueError:  # there is none, or it is damaged

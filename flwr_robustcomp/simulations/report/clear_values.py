@@ -1,25 +1,17 @@
-"""Hides the values of an app's configs in a report of records before format 8, which hold them in clear text."""
+"""Hides the values of an app's configs in a report, whatever the folder holds."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Sequence
 from dataclasses import replace
-from typing import Any
 
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.records.schema import CellLine
-from flwr_robustcomp.simulations.records.redaction import cut_command, redacted_message, redacted_round, redacted_warning
-from flwr_robustcomp.simulations.scenario.flower_app import HIDDEN, FlowerApp
+from flwr_robustcomp.simulations.records.redaction import redacted_message, redacted_round, redacted_warning
+from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 from flwr_robustcomp.simulations.scenario.suite import Suite, SuiteCell
 
-__all__ = ["ClearValues", "redacted_diff", "redacted_run", "redacted_start"]
-
-_WITHOUT_VALUES = re.compile(
-    r"@@ .*|\\ .*|\+\+\+ b/.*|.\s*(\[[\w.-]+\]\s*)?|.dependencies\b.*|"
-    r"""\+\s*("flwr-robustcomp|allow-|(config\.)?robustcomp\.).*"""
-)
-"""Matches the lines in a diff of ``pyproject.toml`` that are markers, empty, headers or dependencies, or that a trial added."""
+__all__ = ["ClearValues", "redacted_run"]
 
 
 class ClearValues:
@@ -55,15 +47,3 @@ def redacted_run(line: CellLine | None, records: Sequence[RoundRecord]) -> tuple
         failure = line.failure and redacted_message(line.failure)
         line = line.model_copy(update={"failure": failure, "warnings": [redacted_warning(text) for text in line.warnings]})
     return line, [redacted_round(record) for record in records]
-
-
-def redacted_start(start: dict[str, Any]) -> dict[str, Any]:
-    """Return a line of ``runs.jsonl`` without values in its command."""
-    return start if HIDDEN in start["command"] else start | {"command": cut_command(start["command"])}
-
-
-def redacted_diff(diff: str) -> str:
-    """Return a trial's diff without the lines of ``pyproject.toml``, its last file, that may have a value."""
-    sources, header, manifest = diff.partition("--- a/pyproject.toml")
-    lines = [line if not line or _WITHOUT_VALUES.fullmatch(line) else line[0] + HIDDEN for line in manifest.split("\n")]
-    return sources + header + "\n".join(lines)

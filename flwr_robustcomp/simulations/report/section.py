@@ -37,7 +37,7 @@ class Run:
     guaranteed : float or None
         The contraction factor that its compressor guarantees; None if there is none, or it was not recorded.
     projects : bool or None
-        Whether its compressor is an orthogonal projection, which needs a smaller contraction factor; None in older records.
+        Whether its compressor is an orthogonal projection, which needs a smaller contraction factor; None if not recorded.
     """
 
     cell: SuiteCell
@@ -92,7 +92,7 @@ class Section:
     metric, better : str
         The problem's metric, and whether "higher" or "lower" is better.
     dimension : int or None
-        The number of floating-point coordinates in the model; None in older records.
+        The number of floating-point coordinates in the model; None if not recorded.
     configuration : mapping
         The suite, or the scenarios if there was no suite.
     caveats : mapping of SuiteCell to sequence of str
@@ -240,7 +240,7 @@ class Study:
     Attributes
     ----------
     starts : sequence of mapping
-        The command, versions and machine of each invocation that wrote to the folder; empty for older records.
+        The command, versions and machine of each invocation that wrote to the folder; empty if only Python calls did.
     unreadable : int
         The number of recorded runs whose scenario this version cannot parse.
     skipped : sequence of SkippedLine

@@ -15,6 +15,7 @@ from pydantic import ValidationError
 
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable
+from flwr_robustcomp.migrations.records import inferred_problem, upgraded_start
 from flwr_robustcomp.records.curves import ROUNDS_FILE, Curves, read_curves
 from flwr_robustcomp.records.record import LONGEST, SkippedLine, decoded, read_records
 from flwr_robustcomp.records.schema import CellLine, CostLine, ProblemFacts, StartLine
@@ -25,7 +26,7 @@ from flwr_robustcomp.simulations.records.cost import COSTS_FILE
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED, as_scenarios, known_settings
 from flwr_robustcomp.simulations.records.digests import differing, newest_digests
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE
-from flwr_robustcomp.simulations.report.clear_values import ClearValues, redacted_run, redacted_start
+from flwr_robustcomp.simulations.report.clear_values import ClearValues, redacted_run
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting, Study
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, Suite, SuiteCell
@@ -41,9 +42,6 @@ _MOST_RUNS = 100_000
 
 _LARGEST, _SMALLEST = 1e100, 1e-100
 """Bounds on recorded magnitudes, so that arithmetic stays finite. Larger ones count as divergence, and smaller ones as 0."""
-
-_KNOWN_METRICS = {"accuracy": "higher", "error": "lower", "loss": "lower"}
-"""The metrics to look for if old records name no main metric, each with whether higher or lower is better."""
 
 
 @dataclass
@@ -64,7 +62,7 @@ def read_study(folder: Path) -> Study:
     the folder holds no readable run.
     """
     skipped: list[SkippedLine] = []
-    starts = list(read_records(folder / RUNS_FILE, StartLine.check, skipped.append))
+    starts = [upgraded_start(start) for start in read_records(folder / RUNS_FILE, StartLine.check, skipped.append)]
     if not starts and not (folder / ROUNDS_FILE).exists():
         raise ConfigurationError(f"folder must hold a record ({ROUNDS_FILE}), got {str(folder)!r}")
     curves = read_curves(folder, skipped.append)
@@ -94,7 +92,7 @@ def read_study(folder: Path) -> Study:
         more = f"; {skipped[0]}" if skipped else ""
         got = f"{unreadable} others" if unreadable else "none"
         raise ConfigurationError(f"folder must hold runs that this version can read, got {got} in {str(folder)!r}{more}")
-    return Study(folder, sections, [redacted_start(start) for start in starts], unreadable, skipped)
+    return Study(folder, sections, starts, unreadable, skipped)
 
 
 def _clean_cells(suite: Suite, point: Suite) -> list[SuiteCell]:
@@ -154,7 +152,7 @@ def _tamed(value: Any) -> Any:
 
 
 def _facts(cells: Sequence[SuiteCell], found: _Found) -> ProblemFacts:
-    """Return the metric and model size of the runs ``cells`` from the records ``found``. For old records, infer the metric."""
+    """Return the metric and model size of the runs ``cells`` from the records ``found``, or else from their problem."""
     for cell in cells:
         line = found.lines.get(cell.scenario.key)
         if line is not None and line.problem is not None:
@@ -163,14 +161,13 @@ def _facts(cells: Sequence[SuiteCell], found: _Found) -> ProblemFacts:
     if made is not None:
         return ProblemFacts(metric=getattr(made, "metric"), better=getattr(made, "better"))  # noqa: B009 (no instance is made)
     measured = {name for cell in cells for record in found.curves.get(cell.scenario.key, [])[:1] for name in record}
-    metric = next((name for name in _KNOWN_METRICS if name in measured), "error")
-    return ProblemFacts.model_validate({"metric": metric, "better": _KNOWN_METRICS[metric]})
+    return ProblemFacts.model_validate(inferred_problem(measured))
 
 
 def _suites(folder: Path, starts: Sequence[Mapping[str, Any]], skip: Callable[[SkippedLine], None]) -> dict[str, Suite]:
     """Return the folder's suites (grids of scenarios) by name. Each unreadable one is reported to the callback ``skip``.
 
-    They are read from ``starts``, the parsed lines of ``runs.jsonl``, or in older folders from a JSON file per suite.
+    They are read from ``starts``, the parsed lines of ``runs.jsonl``, or else from each suite's own JSON file.
     """
     dumps: dict[str, tuple[str, Any]] = {}
     for start in starts:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 from pydantic import BaseModel, Field
 from rich import filesize
 
+from flwr_robustcomp.migrations.records import upgraded_notes
 from flwr_robustcomp.simulations.report.cards import Card
-from flwr_robustcomp.simulations.report.clear_values import redacted_diff
 from flwr_robustcomp.simulations.report.gap import Gap, difference, rounded, shown
 from flwr_robustcomp.simulations.report.link_time import LATENCY, Saving, total
 from flwr_robustcomp.simulations.report.section import Study
@@ -34,7 +35,7 @@ _NOTICED = 0.3
 class Notes(BaseModel):
     """The ``app.json`` of `robustcomp trial`: the plugin's import time, and a source patch and warning per configuration."""
 
-    format: int = Field(default=1, ge=1, le=2)  # in format 1, the context of a diff may have values of the run config
+    format: Literal[2] = 2
     import_seconds: float = Field(ge=0, le=1e6)
     diffs: dict[str, str] = {}
     caveats: dict[str, str] = {}
@@ -65,7 +66,7 @@ class Verdict:
 def verdict_of(study: Study) -> Verdict | None:
     """Return the outcome of `robustcomp trial`; None until the app has finished both without and with the plugin."""
     try:
-        notes = Notes.model_validate(read_document(study.folder / NOTES_FILE))
+        notes = Notes.model_validate(upgraded_notes(read_document(study.folder / NOTES_FILE)))
     except ValueError:
         return None
     if (results := results_of(study)) is None:
@@ -87,8 +88,6 @@ def verdict_of(study: Study) -> Verdict | None:
     if refusal := _refusal(results, best, faster):
         return Verdict("", refusal, findings, tables, "", missing.strip(), results.grades())
     diff, caveat = notes.diffs.get(best.name, ""), (missing + notes.caveats.get(best.name, "")).strip()
-    if notes.format == 1:
-        diff = redacted_diff(diff)
     return Verdict(best.name, _advice(results, best, trade, faster), findings, tables, diff, caveat, results.grades())
 
 

@@ -58,7 +58,8 @@ def run_cells(
     scenarios : iterable of Scenario
         The runs' configurations; equal ones run once.
     out : Path
-        The folder of the records. If its runs were made with other default settings, new runs use those too.
+        The folder of the records. If its runs were made with other default settings, new runs use those too, except
+        for the stages of the defence.
     jobs : int
         The most runs at a time; a cluster may have CPUs for fewer. 1 runs them in this process, without Ray.
     ray_address : str, optional
@@ -104,6 +105,7 @@ def run_cells(
         kept = {key: cell for key, cell in resumed.items() if key not in todo}
         index.restore(kept)
         index.mark_related(reuse.outdated.keys() & todo.keys(), reuse.finished | reuse.confirmed.keys())
+        index.mark_lost(todo)
         index.reuse(kept)
         index.add_fingerprints({key: reuse.confirmed.get(key) for key in kept})
         reuse.reused |= kept.keys() - reuse.finished

@@ -116,7 +116,7 @@ class FlowerApp(BaseModel):
 
     @model_serializer(mode="wrap")
     def _without_empty_fields(self, serialise: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Omit the later fields if they are empty, so that scenarios recorded by earlier releases keep their hash."""
+        """Omit the optional fields if they are empty, so that they do not enter a scenario's hash."""
         return {name: value for name, value in serialise(self).items() if value or name not in ("node_config", "config_digest")}
 
     def __hash__(self) -> int:

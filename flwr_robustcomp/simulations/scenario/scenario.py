@@ -42,11 +42,11 @@ RunConfig = dict[str, str | int | float | bool]
 
 _TIMING = ("asynchronous", "node_seconds", "node_mbit")
 
-_YOUNGER = (
+_HASHED_IF_SET = (
     *("client_momentum", "double_momentum", "root_samples", "root_epochs", "downlink", "sampled", "step", "privacy"),
     *("page_probability", *_TIMING),
 )
-"""Scenario fields added in later releases. A scenario's hash omits those left at their defaults, so old hashes stay valid."""
+"""The fields that a scenario's hash omits at their defaults. Records go by that hash, so a new field must not change it."""
 
 
 class Scenario(BaseModel):
@@ -291,7 +291,7 @@ class Scenario(BaseModel):
     def key(self) -> str:
         """Hash of the whole configuration, 16 hexadecimal digits; equal for equal scenarios in every process."""
         fields = self.model_dump()
-        for name in _YOUNGER:
+        for name in _HASHED_IF_SET:
             if getattr(self, name) == type(self).model_fields[name].default:
                 del fields[name]
         return hashlib.sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()[:16]

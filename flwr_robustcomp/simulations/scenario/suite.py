@@ -15,11 +15,9 @@ from pydantic import (
     BaseModel,
     ConfigDict,
     Field,
-    SerializerFunctionWrapHandler,
     StrictInt,
     ValidationError,
     field_validator,
-    model_serializer,
     model_validator,
 )
 
@@ -135,10 +133,6 @@ class SuiteStrategy(Component):
             require(key not in entry, f"strategy.{key}", entry.get(key), f"given once, as {TABLE}.strategy.{key}")
         return fields | strategy
 
-    @model_serializer(mode="wrap")
-    def _as_earlier_releases_wrote_it(self, dump: SerializerFunctionWrapHandler) -> Any:
-        return {name: value for name, value in dump(self).items() if value is not None or name not in ("policy", "arrivals")}
-
     def sets(self, key: str) -> bool:
         """Whether the strategy has its own value for a scenario's dotted field."""
         own = flatten({**self.model_dump(exclude_none=True), "strategy": self.params})
@@ -239,7 +233,7 @@ class Suite(BaseModel):
             suite = cls.model_validate(data)
         except ValidationError as error:
             raise ConfigurationError(one_line(error)) from error
-        # Not in a validator: older records hold suites that set both a base field and its list, and ran the list.
+        # These checks are for a suite that is to run. A report takes a recorded one as it is.
         for field, axis in _AXES.items():
             allowed = f"left out or among the list {axis}, which says what runs"
             require(field not in suite.base, f"base.{field}", suite.base.get(field), allowed)

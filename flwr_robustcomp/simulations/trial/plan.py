@@ -104,7 +104,7 @@ class Trial:
 
         ``requirement`` is the requirement string for this package that the diffs add to the app's dependencies; None adds none.
         """
-        notes, sizes = Notes(format=2, import_seconds=_import_seconds()), self.facts.examples.values()
+        notes, sizes = Notes(import_seconds=_import_seconds()), self.facts.examples.values()
         for recipe, scenario in {cell.group.strategy: cell.scenario for cell in self.suite.cells()}.items():
             if scenario.strategy.name == UNCHANGED or scenario.root_partition is not None:
                 continue

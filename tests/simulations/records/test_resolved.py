@@ -1,14 +1,12 @@
-"""Recorded runs keep the default filters that they began with, which depend on the compressor."""
+"""Further runs in a folder keep its defaults, and get the default filters of their own compressor."""
 
 import json
-
-import pytest
 
 from flwr_robustcomp.simulations import Scenario
 from flwr_robustcomp.simulations.records.cell_index import read_cells
 from flwr_robustcomp.simulations.records.resolved import resolved
 from flwr_robustcomp.simulations.runs.sweep import run_cells
-from flwr_robustcomp.strategies.robust_compressed import DEFENCE, FORMER, RECIPE
+from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 
 SPARSE = {"name": "top-k", "ratio": 0.2}
 WITHOUT_RANGES = DEFENCE.replace("+coordinate-limit", "")
@@ -29,19 +27,15 @@ def test_further_runs_get_the_default_of_their_own_compressor(tmp_path, caplog):
     assert recorded_filters(tmp_path) == [DEFENCE, WITHOUT_RANGES, WITHOUT_RANGES] and not caplog.text
 
 
-@pytest.mark.parametrize(
-    ("compressor", "stored", "filters"),
-    [
-        ("drive", RECIPE, RECIPE),
-        ({"name": "by-size", "large": "drive", "small": "identity"}, None, RECIPE),
-        ({"name": "by-size", "large": "arraywise", "small": "identity"}, None, FORMER),
-    ],
-)
-def test_a_folder_keeps_the_former_default_of_each_compressor(compressor, stored, filters, tmp_path):
-    assert resolved(scenario(compressor))["strategy"]["filters"] == DEFENCE
-    run_cells([scenario("identity"), scenario(compressor)], tmp_path)
-    lines = [json.loads(line) for line in (tmp_path / "cells.jsonl").read_text().splitlines()]
-    lines[1]["settings"]["strategy"]["filters"] = stored
-    (tmp_path / "cells.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
-    run_cells([scenario("identity", 1), scenario(compressor, 1)], tmp_path)
-    assert recorded_filters(tmp_path) == [DEFENCE, filters]
+def test_a_nested_default_is_kept_and_one_that_is_gone_is_left_out(tmp_path, caplog):
+    compressor = SPARSE | {"values": "qsgd"}
+    run_cells([scenario(compressor)], tmp_path)
+    line = read_cells(tmp_path)[-1].model_dump()
+    line["settings"]["compressor"]["values"] |= {"levels": 2, "switched_off": False, "switched_on": True}
+    (tmp_path / "cells.jsonl").write_text(json.dumps(line) + "\n")
+    run_cells([scenario(compressor, 1)], tmp_path)
+    old, new = ({line.cell: line for line in read_cells(tmp_path)}[scenario(compressor, seed).key] for seed in (0, 1))
+    assert new.settings["compressor"]["values"] == resolved(scenario(compressor))["compressor"]["values"] | {"levels": 2}
+    assert old.settings == line["settings"]
+    for text in (caplog.text, " ".join(old.warnings)):
+        assert "compressor.values.switched_on" in text and "switched_off" not in text

@@ -77,12 +77,12 @@ def test_a_comparison_that_has_only_started_has_a_report(tmp_path: Path) -> None
     assert "4 of 4 runs have not finished" in page.read_text()
 
 
-def test_records_from_before_there_was_an_account_are_read_by_their_own_files(copy: Path) -> None:
+def test_records_without_an_account_are_read_by_their_own_files(copy: Path) -> None:
     (copy / RUNS_FILE).unlink()
     study = read_study(copy)
     assert [section.title for section in study.sections] == ["Tiny digits", "Tiny squares"]
     page, _, _ = report(copy)
-    assert "older than the account of commands and versions" in page.read_text()
+    assert "no account of commands and versions" in page.read_text()
 
 
 def test_runs_of_no_suite_are_grouped_by_problem(tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -13,7 +12,6 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.problems import PROBLEMS, RootedProblem, true_labels
 from flwr_robustcomp.simulations.problems.base import root_sample
-from flwr_robustcomp.simulations.records.resolved import as_recorded, resolved
 from flwr_robustcomp.simulations.scenario.setup import check_components, make_problem, make_strategy
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.strategies import RobustCompressed
@@ -134,13 +132,3 @@ def test_a_suite_gives_each_strategy_its_own_root() -> None:
     assert [cell.scenario.root_samples for cell in cells] == [0, 20]
     strategy = make_strategy(cells[1].scenario)
     assert isinstance(strategy, RobustCompressed) and strategy.defence_stages[0].name == "root-witness"
-
-
-@pytest.mark.parametrize(("stored", "first"), [({"filters": None}, "fl-trust"), ({}, "root-witness")], ids=["0.4.0", "today"])
-def test_a_resumed_sweep_keeps_the_filter_that_it_began_with(stored, first, tmp_path):
-    scenario = Scenario.parse({"nodes": 10, "strategy": "robust-compressed", "root_samples": 20})
-    (settings := resolved(scenario))["strategy"] |= stored
-    line = SimpleNamespace(cell="old", scenario=scenario.model_dump(), settings=settings)
-    for resumed in as_recorded({"old": scenario, "new": scenario.varied(seed=1)}, [line], tmp_path).values():
-        strategy = make_strategy(resumed)
-        assert (*strategy.filters, *strategy.defence_stages)[0].name == first

@@ -8,8 +8,9 @@ import shlex
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.migrations.records import upgraded_start
 from flwr_robustcomp.records.curves import read_cells
-from flwr_robustcomp.simulations.records.redaction import cut_command, redacted_arguments
+from flwr_robustcomp.simulations.records.redaction import redacted_arguments
 from flwr_robustcomp.simulations.report import report
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.report.trial import verdict_of
@@ -118,7 +119,8 @@ def test_no_form_of_an_option_keeps_its_value():
         options = generator.sample(hidden + kept, 3)
         arguments = [word for option in options for word in option]
         stored = list(redacted_arguments(arguments))
-        assert "s3cret" not in " ".join(stored) + cut_command(shlex.join(["robustcomp", *arguments]))
+        start = upgraded_start({"command": shlex.join(["robustcomp", *arguments])})
+        assert "s3cret" not in " ".join(stored) + start["command"]
         assert all(word in stored for option in options if option in kept for word in option)
 
 

@@ -1,0 +1,106 @@
+"""Conversion of the files in a folder of records into today's format, line by line.
+
+The format of a run stands in its line of ``cells.jsonl``, and the first two releases wrote none. Each format adds to the last:
+
+1. A run's resolved ``settings``.
+2. A round's ``node_findings`` and ``node_weights``.
+3. Findings about the root, under the node -1.
+4. A round's ``best_so_far`` and ``rolled_back``.
+5. A run's ``inputs``, ``warnings`` and ``failure``. Its digests have only their first part, which covers a whole folder.
+6. The digests' second part, inputs of the form ``folder/*.suffix``, and ``previous-runs``.
+7. A run's ``fingerprint``. Its ``inputs`` are only the named files.
+8. An app's ``config_digest`` in place of its configs' values, and a deployment's ``identity``.
+
+What was never recorded stays absent, and the schema allows that. So rounds need no conversion.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+from flwr_robustcomp.migrations.defaults import with_former_defaults, with_former_filters
+
+__all__ = ["files_of_pattern", "inferred_problem", "upgraded_cell", "upgraded_notes", "upgraded_start"]
+
+_NO_FILES = hashlib.sha256().hexdigest()[:16]
+"""The digest that format 5 has for data that lie in a folder of records, whatever they are."""
+
+_METRICS = {"accuracy": "higher", "error": "lower", "loss": "lower"}
+"""The main metrics of 0.1.0, which recorded no facts about a problem, each with its good direction."""
+
+_HIDDEN = "<hidden>"
+
+_BEFORE_VALUE = re.compile(
+    r" (?:--run-config|--node-config|-c) |"
+    r""" (?=['"]?(?:--(?:run|node)-config=|-c|(?:--set=)?\s*(?:base|(?:base\.)?app(?:\.(?:run|node)_config[^=]*)?)\s*=))"""
+)
+"""Matches the place in a command before a value of an app's configs."""
+
+_WITHOUT_VALUES = re.compile(
+    r"@@ .*|\\ .*|\+\+\+ b/.*|.\s*(\[[\w.-]+\]\s*)?|.dependencies\b.*|"
+    r"""\+\s*("flwr-robustcomp|allow-|(config\.)?robustcomp\.).*"""
+)
+"""Matches the lines in a diff of ``pyproject.toml`` that are markers, empty, headers or dependencies, or that a trial added."""
+
+
+def upgraded_cell(line: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a valid line of ``cells.jsonl`` with the settings that its release implied. No stored value is lost.
+
+    This goes by the content, since a later release may have amended the line under its own format.
+    """
+    upgraded = dict(line)
+    scenario = line["scenario"]
+    stored = line.get("settings") or with_former_defaults(scenario, "0.2.0" if "downlink" in scenario else "0.1.0")
+    if stored:
+        upgraded["settings"] = with_former_filters(stored, scenario)
+    unknown = sorted(name for name, digest in (line.get("inputs") or {}).items() if digest == _NO_FILES)
+    if unknown:
+        warning = f"its record does not say which version of {', '.join(unknown)} it ran; use another --out"
+        upgraded["warnings"] = list(dict.fromkeys([*line.get("warnings", ()), warning]))
+    return upgraded
+
+
+def inferred_problem(measured: Collection[str]) -> dict[str, str]:
+    """Return the main metric and its direction for runs whose lines name none, from the fields of their first rounds."""
+    metric = next((name for name in _METRICS if name in measured), "error")
+    return {"metric": metric, "better": _METRICS[metric]}
+
+
+def files_of_pattern(recorded: Path) -> list[Path] | None:
+    """Return the present files behind an input ``folder/*.suffix`` of format 6; None for any other input."""
+    if not recorded.name.startswith("*") or not os.path.isdir(recorded.parent):
+        return None
+    return sorted(file for file in recorded.parent.glob("*") if file.suffix == recorded.suffix and file.is_file())
+
+
+def upgraded_start(line: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a valid line of ``runs.jsonl`` without the values of an app's configs, which it has before format 8.
+
+    The command is cut at the first value, because the shell that it was quoted for is unknown.
+    """
+    command = line["command"]
+    start = _BEFORE_VALUE.search(command)
+    if start and _HIDDEN not in command:
+        command = command[: start.end()] + _HIDDEN
+    return {**line, "command": command}
+
+
+def upgraded_notes(notes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a trial's ``app.json`` in its format 2. In format 1, the context of a diff may have values of the run config."""
+    diffs = notes.get("diffs", {})
+    if notes.get("format", 1) != 1 or not isinstance(diffs, dict):
+        return dict(notes)
+    redacted = {name: _redacted(diff) if isinstance(diff, str) else diff for name, diff in diffs.items()}
+    return {**notes, "format": 2, "diffs": redacted}
+
+
+def _redacted(diff: str) -> str:
+    """Return a diff without the lines of ``pyproject.toml``, its last file, that may have a value."""
+    sources, header, manifest = diff.partition("--- a/pyproject.toml")
+    lines = [line if not line or _WITHOUT_VALUES.fullmatch(line) else line[0] + _HIDDEN for line in manifest.split("\n")]
+    return sources + header + "\n".join(lines)
