@@ -317,10 +317,7 @@ class OwnSearch(SignFlip):
     name = "search"
 
 
-def test_a_users_attack_keeps_a_name_that_was_free_in_the_last_release():
-    def curve(attack):
-        fields = {"nodes": 5, "byzantine": 1, "rounds": 2, "attack": attack, "strategy": "fed-avg"}
-        problem = {"name": "least-squares", "samples": 50, "dimension": 4}
-        return [record["error"] for record in run_scenario(Scenario.parse(fields | {"problem": problem}))]
-
-    assert curve(f"{__name__}:OwnSearch") == curve("sign-flip")
+def test_a_users_attack_cannot_take_its_name():
+    fields = {"nodes": 5, "byzantine": 1, "rounds": 2, "attack": f"{__name__}:OwnSearch", "strategy": "fed-avg"}
+    with pytest.raises(ConfigurationError, match="none that is taken"):
+        run_scenario(Scenario.parse(fields))
