@@ -13,7 +13,7 @@
 | 9 | 0.8.0 | The bits that the server has raised, and folded payloads. |
 | 10 | 0.9.0 | The bits of each array, and version 3 of arraywise. |
 | 11 | 0.10.0 | The nodes' last responses and their deviation, and three fields of the downlink. |
-| 12 | | The app's variables, the experiment and the run's identity. The names of the stages are only among the settings. |
+| 12 | | The app's variables, the experiment and the run's identity. A mark of strict runs replaces the names of the stages. |
 """
 
 from __future__ import annotations
@@ -112,6 +112,9 @@ def _defaults_of(release: Release, current: Mapping[str, Any]) -> dict[str, Any]
 
 
 def _upgrade_strategy(state: RecordDict) -> None:
+    stages = set(str(state.config_records.get("robustcomp.chain", {"names": ""})["names"]).split("+"))
+    if stages >= {"lookalike-screen", "input-screen"} and "leniency" not in stages:
+        state["robustcomp.strict"] = ConfigRecord()
     for name in _OBSOLETE_RECORDS:
         state.pop(name, None)
     upgrade_stage_records(state)
@@ -119,6 +122,9 @@ def _upgrade_strategy(state: RecordDict) -> None:
     if ledger is None:
         return
     state[_LEDGER] = ledger = ConfigRecord({**_LEDGER_DEFAULTS, **ledger})
+    if "drops" in ledger:  # up to format 3
+        drops = json.loads(str(ledger.pop("drops")))
+        ledger["held-back"] = json.dumps({"drops": drops["rounds"], "told": ["churn"] if drops["told"] else []})
     highest = TypeAdapter(Annotated[float, Field(ge=0, lt=math.inf)]).validate_python(ledger.pop("accuracy", 0.0), strict=True)
     if highest:  # all that formats 5 and 6 know of the curve
         curve = {"sign": 1, "count": 1, "first": highest, "best": highest, "latest": highest, "latest_round": 0}

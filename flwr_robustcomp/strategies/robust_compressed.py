@@ -406,7 +406,7 @@ class RobustCompressed(CompressedStrategy):
     def state(self) -> RecordDict:
         """Return the checkpoint state. It includes each defence stage's state and any per-node averages of updates."""
         state = super().state()
-        state.update(self._chain.save_states(self._states, self._facts()))
+        state.update(self._chain.save(self._states, self._facts()))
         if self.memory is not None:
             state[self.memory_record] = wire.to_arrays(self.memory.state())
         return state
@@ -414,8 +414,12 @@ class RobustCompressed(CompressedStrategy):
     def restore(self, state: RecordDict) -> None:
         """Resume from a checkpoint. A stage, or the nodes' moving averages, start anew if it has no state of them."""
         memory = memory_in(state, self.memory_record, self.seed_record, self.memory)
-        states = self._chain.load_states(state, self._facts())  # first, because a damaged checkpoint must change nothing
+        chain = self._chain.resumed(state, self._facts())
+        states = chain.load_states(state, self._facts())  # first, because a damaged checkpoint must change nothing
         super().restore(state)
+        if chain.strict and not self.strict:
+            LOG.warning("The checkpoint's run is strict, and stays so until filters lists other stages")
+        self._chain = chain
         self._states = states
         self._before_round = None
         self.memory = memory
@@ -423,7 +427,7 @@ class RobustCompressed(CompressedStrategy):
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless the checkpoint state is valid for this strategy and model."""
         super().check_state(state, model)
-        self._chain.load_states(state, self._facts())
+        self._chain.resumed(state, self._facts()).load_states(state, self._facts())
         memory_in(state, self.memory_record, self.seed_record, self.memory, self.packing.layout(wire.shared_tensors(model)).dim)
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:

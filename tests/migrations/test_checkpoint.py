@@ -19,6 +19,7 @@ CONVERTED = {
     r"strategy/robustcomp\.(chain|combining)/.*": "today's stages and the app's own rule take over",
     r"strategy/robustcomp\.stage\.(length-clipping|extrapolation)/.*": "their successors begin anew",
     r"strategy/robustcomp\.stage\.comparison/atypical": "joined with the typical nodes into the known ones",
+    r"strategy/robustcomp\.ledger/drops/.*": "now among the findings",
     r"strategy/robustcomp\.ledger/accuracy": "the start of the accuracy's curve",
     r"strategy/robustcomp\.downlink\..*|strategy/robustcomp\.stage\.comparison\.updates/.*": "see test_transport.py",
     r"\w+_metrics_\w+app/.*|app/robustcomp\.records/rounds": "the rounds of format 1; see checkpoints/test_format_1.py",
@@ -27,7 +28,7 @@ CONVERTED = {
 
 NOT_RESTORED = {
     r"robustcomp\.(agreement|stage\.array-clipping|stage\.length-screen)/.*": "only where today's default has that stage",
-    r"robustcomp\.ledger/held-back/streaks/.*": "0.4.0 counted rounds towards a warning without their symptoms",
+    r"robustcomp\.ledger/(held-back/)?streaks/.*": "releases up to 0.4.0 counted rounds towards a warning without their symptoms",
     r"robustcomp\.step/(first|second|momentum)|current_arrays/.*": "Flower's optimiser takes them over; see below",
     r"robustcomp\.(downlink\..*|offers/reads|bits/.*)": "see test_transport.py",
 }
@@ -150,3 +151,25 @@ def test_the_highest_accuracy_of_0_5_still_raises_the_alarm(frozen):
     strategy = entries.build("fed-avg", entries.SMALL)
     strategy.restore(records["strategy"])
     assert strategy.history.progress.watch(2, {"accuracy": 0.1}) is not None
+
+
+def test_the_last_drops_of_0_3_are_kept(frozen):
+    path = frozen / V3 / "fed-avg" / CHECKPOINT_FILE
+    ((kept, dropped),) = json.loads(raw(path)[1]["strategy"]["robustcomp.ledger"]["drops"])["rounds"]
+    strategy = entries.build("fed-avg", entries.SMALL)
+    strategy.restore(read_snapshot(path).records["strategy"])
+    assert strategy.history.node_watch.drops == [(set(kept), set(dropped))]
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_a_strict_run_stays_so(frozen, strict):
+    manifest, records = raw(frozen / V8 / "fed-avg" / CHECKPOINT_FILE)
+    chain = records["strategy"]["robustcomp.chain"]
+    if strict:
+        chain["names"] = (
+            chain["names"].replace("leniency+", "").replace("lookalikes", "lookalike-screen").replace("watch", "screen")
+        )
+    upgrade_checkpoint(manifest, records)
+    strategy = entries.build("fed-avg", entries.SMALL)
+    strategy.restore(records["strategy"])
+    assert strategy.strict == strict

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from flwr.app import RecordDict
+from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Compressor
@@ -64,6 +64,8 @@ _EQUAL_WEIGHTS = (
     "The nodes report different sizes, but count equally, because no stage in filters clips norms. "
     'Set weighting to "vouched" or "equal", or remove stages with the option stages'
 )
+
+_STRICT_RECORD = "robustcomp.strict"
 
 _BARE_KEY = re.compile(r"[A-Za-z0-9-]+")
 """A name that a run config takes as it is."""
@@ -350,6 +352,21 @@ class StageChain:
         factor = self._screen(trim, {}).factor_for(nodes) or math.inf
         screened = Bounds(factor, factor, math.inf, min(filtered.count, nodes - trim), nodes)
         return min(bound, self.rule.norm_bound(screened, trim))
+
+    def save(self, states: Mapping[str, Any], facts: RunFacts) -> RecordDict:
+        """Return the checkpoint records of the stages' ``states``, and of whether the run is strict."""
+        records = self.save_states(states, facts)
+        if self.is_strict:
+            records[_STRICT_RECORD] = ConfigRecord()
+        return records
+
+    def resumed(self, records: RecordDict, facts: RunFacts) -> StageChain:
+        """Return the chain for a checkpoint's run. A strict run stays so, unless other stages or another rule are set."""
+        has_default_stages = self.default_filters and type(self.rule) is Mean and not facts.sees_dense
+        if _STRICT_RECORD not in records or self.strict or not has_default_stages:
+            return self
+        chain = replace(self, strict=True)
+        return chain._with_members(chain._default_names(facts), facts)
 
     def save_states(self, states: Mapping[str, Any], facts: RunFacts) -> RecordDict:
         """Return the records of the stages' ``states``."""
