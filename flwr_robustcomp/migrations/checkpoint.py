@@ -124,7 +124,7 @@ def _upgrade_strategy(state: RecordDict) -> None:
     state[_LEDGER] = ledger = ConfigRecord({**_LEDGER_DEFAULTS, **ledger})
     if "drops" in ledger:  # up to format 3
         drops = json.loads(str(ledger.pop("drops")))
-        ledger["held-back"] = json.dumps({"drops": drops["rounds"], "told": ["churn"] if drops["told"] else []})
+        ledger["held-back"] = json.dumps({"drops": drops["rounds"], "told": ["minority"] if drops["told"] else []})
     highest = TypeAdapter(Annotated[float, Field(ge=0, lt=math.inf)]).validate_python(ledger.pop("accuracy", 0.0), strict=True)
     if highest:  # all that formats 5 and 6 know of the curve
         curve = {"sign": 1, "count": 1, "first": highest, "best": highest, "latest": highest, "latest_round": 0}

@@ -28,7 +28,7 @@ CONVERTED = {
 
 NOT_RESTORED = {
     r"robustcomp\.(agreement|stage\.array-clipping|stage\.length-screen)/.*": "only where today's default has that stage",
-    r"robustcomp\.ledger/(held-back/)?streaks/.*": "releases up to 0.4.0 counted rounds towards a warning without their symptoms",
+    r"robustcomp\.ledger/(held-back/)?streaks/.*": "counts towards a warning, which lack their symptoms",
     r"robustcomp\.step/(first|second|momentum)|current_arrays/.*": "Flower's optimiser takes them over; see below",
     r"robustcomp\.(downlink\..*|offers/reads|bits/.*)": "see test_transport.py",
 }
