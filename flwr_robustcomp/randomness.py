@@ -25,7 +25,6 @@ __all__ = [
     "Sampler",
     "check_global_random_state",
     "detach_sampler",
-    "distinct_positions",
     "forked_torch",
     "generator",
     "global_random_state",
@@ -46,6 +45,7 @@ __all__ = [
     "seeded_torch",
     "set_global_random_state",
     "signs_seed",
+    "splitmix64",
     "torch_random_state",
 ]
 
@@ -334,33 +334,6 @@ def _generator_states(state: object) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
     raise ConfigurationError("random must hold the states of Python's and NumPy's Mersenne Twisters")
 
 
-def distinct_positions(seed: int, k: int, d: int) -> npt.NDArray[np.int64]:
-    """Choose k of d positions deterministically from a 64-bit seed, so that the seed can be sent instead of the positions.
-
-    Parameters
-    ----------
-    seed : int
-        In [0, 2**64).
-    k, d : int
-        1 <= k <= d.
-
-    Returns
-    -------
-    numpy.ndarray, shape (k,), int64
-        Ascending, distinct, each in [0, d).
-
-    Notes
-    -----
-    Position i gets the key splitmix64(seed + (i+1) * golden) (Steele, Lea and Flood 2014). The k smallest keys win, and ties go
-    to the smaller position. Unlike NumPy's generators, this is stable between versions and easy to repeat in other languages.
-    """
-    z = _splitmix64(seed, d)
-    threshold = np.partition(z, k - 1)[k - 1]
-    smaller = np.flatnonzero(z < threshold)
-    tied = np.flatnonzero(z == threshold)[: k - smaller.size]
-    return np.sort(np.concatenate([smaller, tied]))
-
-
 def random_signs(seed: int, round_: int, d: int, *, first: int = 0) -> npt.NDArray[np.int8]:
     """Draw d uniform random signs from (seed, round) alone, so that all nodes of a round get the same signs.
 
@@ -383,7 +356,7 @@ def random_signs(seed: int, round_: int, d: int, *, first: int = 0) -> npt.NDArr
     The signs are the bits of splitmix64's 64-bit outputs, seeded by `signs_seed`, lowest bit first; a set bit gives +1. A
     shorter draw is a prefix of a longer one.
     """
-    words = _splitmix64(signs_seed(seed, round_) + first // 64 * int(_GOLDEN) & _MASK, (d + 63) // 64)
+    words = splitmix64(signs_seed(seed, round_) + first // 64 * int(_GOLDEN) & _MASK, (d + 63) // 64)
     bits = np.unpackbits(words.astype("<u8").view(np.uint8), count=d, bitorder="little")
     return bits.view(np.int8) * np.int8(2) - np.int8(1)
 
@@ -409,7 +382,7 @@ def integer_gaussians(seed: int, count: int) -> npt.NDArray[np.int64]:
     Number i is 2 (a + b + c + e) - 262139, where a, b, c, e are the four 16-bit fields of output i + 1 of splitmix64. A sum of
     four uniform numbers is normal enough for random directions. Unlike a logarithm or cosine, it is exact in every language.
     """
-    fields = _splitmix64(seed, count).astype("<u8").view("<u2").reshape(count, 4)
+    fields = splitmix64(seed, count).astype("<u8").view("<u2").reshape(count, 4)
     sums: npt.NDArray[np.int64] = fields.sum(axis=1, dtype=np.int64)
     return 2 * sums - 262139
 
@@ -439,12 +412,12 @@ def hashed_places(seed: int, places: int, count: int, start: int = 0) -> npt.NDA
     out: npt.NDArray[np.unsignedinteger] = np.empty(count, np.uint16 if places <= 2**16 else np.uint32)
     for first in range(0, count, _BLOCK):
         block = out[first : first + _BLOCK]
-        words = _splitmix64(seed + (start + first) * int(_GOLDEN) & _MASK, block.size) >> np.uint64(32)
+        words = splitmix64(seed + (start + first) * int(_GOLDEN) & _MASK, block.size) >> np.uint64(32)
         block[:] = words * np.uint64(places) >> np.uint64(32)
     return out
 
 
-def _splitmix64(seed: int, count: int) -> npt.NDArray[np.uint64]:
+def splitmix64(seed: int, count: int) -> npt.NDArray[np.uint64]:
     """Return the first ``count`` outputs of the splitmix64 generator started at ``seed``."""
     z = np.uint64(seed) + np.arange(1, count + 1, dtype=np.uint64) * _GOLDEN  # wraps modulo 2**64, as splitmix64 asks
     z = (z ^ (z >> np.uint64(30))) * _MIX_1

@@ -6,10 +6,8 @@ import itertools
 
 import numpy as np
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from flwr_robustcomp.randomness import distinct_positions, generator, integer_gaussians, random_signs
+from flwr_robustcomp.randomness import generator, integer_gaussians, random_signs, splitmix64
 
 
 def test_a_golden_stream() -> None:
@@ -20,16 +18,6 @@ def test_each_argument_gives_another_stream() -> None:
     keys = list(itertools.product((0, 1), ("a", "b"), (0, 1), (0, 1)))
     first = {tuple(generator(s, p, round_=r, partition=i).integers(0, 2**62, 2).tolist()) for s, p, r, i in keys}
     assert len(first) == len(keys)
-
-
-@given(seed=st.integers(0, 2**64 - 1), d=st.integers(1, 300), share=st.floats(0, 1))
-def test_positions_are_distinct_ascending_and_repeatable(seed: int, d: int, share: float) -> None:
-    k = max(1, round(share * d))
-    positions = distinct_positions(seed, k, d)
-    assert positions.shape == (k,) and bool((np.diff(positions) > 0).all())
-    assert 0 <= positions[0] and positions[-1] < d
-    assert (positions == distinct_positions(seed, k, d)).all()
-    assert set(distinct_positions(seed, max(1, k - 1), d)) <= set(positions.tolist())
 
 
 def _splitmix64(seed: int, d: int) -> list[int]:
@@ -44,9 +32,8 @@ def _splitmix64(seed: int, d: int) -> list[int]:
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2**63, 2**64 - 1])
-def test_positions_follow_the_documented_keys(seed: int) -> None:
-    keys = _splitmix64(seed, 50)
-    assert distinct_positions(seed, 9, 50).tolist() == sorted(sorted(range(50), key=keys.__getitem__)[:9])
+def test_splitmix64_follows_its_definition(seed: int) -> None:
+    assert splitmix64(seed, 50).tolist() == _splitmix64(seed, 50)
 
 
 def test_splitmix64_is_the_published_one() -> None:

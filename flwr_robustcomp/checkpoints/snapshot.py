@@ -18,6 +18,7 @@ from flwr_robustcomp.checkpoints import fields
 from flwr_robustcomp.checkpoints.history import HISTORIES, Entry, Mark
 from flwr_robustcomp.checkpoints.records import describe, rebuild
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.migrations.transport import upgrade_transport
 from flwr_robustcomp.strategies.defence.recorded_chain import FORMER_RECORD
 from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 
@@ -248,6 +249,7 @@ def _read(members: Members) -> Snapshot:
     members.finish()
     if format_ < 4 and RobustCompressed.state_record in records.get("strategy", ()):
         records["strategy"][FORMER_RECORD] = ConfigRecord()
+    upgrade_transport(records, snapshot.settings)
     return snapshot
 
 

@@ -16,7 +16,7 @@ __all__ = ["doctor_command", "findings", "package_version"]
 _PACKAGE = "flwr-robustcomp"
 
 _EXTRAS = {
-    "constriction": "speed with QSGD above 127 levels and with older payloads; it has no wheel for ARM Linux",
+    "constriction": "speed with QSGD above 127 levels; it has no wheel for ARM Linux",
     "ray": "simulations on Ray: the extra simulation",
     "scikit-learn": "the digits of simulations: the extra simulation",
     "matplotlib": "pictures: the extra simulation",

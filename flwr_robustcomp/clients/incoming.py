@@ -43,6 +43,7 @@ from flwr_robustcomp.downlink.records import (
 from flwr_robustcomp.downlink.replica import Replica, is_fast
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.flower import LOG, private_copy
+from flwr_robustcomp.migrations.node_state import upgraded_replica_record
 from flwr_robustcomp.protocol import bundling
 from flwr_robustcomp.protocol.old_api_records import EVALUATE_MODEL, FIT_MODEL
 from flwr_robustcomp.wire.dense import stored_bytes
@@ -286,19 +287,15 @@ def _verify(parts: Iterable[Replica], header: Header) -> _Version:
         arrays.update(shared_record(snapshot_record(part)))
         model_dtypes.extend(part.dtypes.values())
     replica = read_snapshot(arrays, header.version, model_dtypes)
-    if not _has_hash(replica, header):
-        digest = replica.fast_digest if is_fast(header.digest) else replica.digest
+    digest = replica.fast_digest if is_fast(header.digest) else replica.digest
+    if digest != header.digest:
         raise WireError(f"the message makes {header.target}, this node got {Held(version=replica.version, digest=digest)}")
     dtypes = narrow_dtypes(replica)
     return _Version(arrays, dtypes, model_record(replica) if dtypes else arrays)
 
 
-def _has_hash(replica: Replica, header: Header) -> bool:
-    if is_fast(header.digest):
-        return replica.fast_digest == header.digest
-    if header.checksum is None:
-        return replica.digest == header.digest
-    return replica.checksum == header.checksum
+def _kept_in(state: RecordDict) -> Kept:
+    return Kept.read(upgraded_replica_record(state[HELD]))
 
 
 def _held_version(state: RecordDict) -> Held:
@@ -306,7 +303,7 @@ def _held_version(state: RecordDict) -> Held:
     if HELD not in state:
         return NOTHING
     try:
-        kept = Kept.read(state[HELD])
+        kept = _kept_in(state)
     except WireError as error:
         LOG.warning("Replica dropped, of another format than this version's: %s", error)
         return NOTHING
@@ -320,4 +317,4 @@ def _replica_in(state: RecordDict, held: Held) -> Replica:
     arrays = state.get(ARRAYS)
     if not isinstance(arrays, ArrayRecord):
         raise WireError("the replica is gone")
-    return read_snapshot(arrays, held.version, Kept.read(state[HELD]).dtypes)
+    return read_snapshot(arrays, held.version, _kept_in(state).dtypes)

@@ -50,9 +50,7 @@ class Compressor(ABC):
     name : str
         The name in the registry, in scenarios and on the wire.
     version : int
-        Version of the payload format. Any change increments it, and the old format stays readable (`upgraded`).
-    older_versions : tuple of int
-        Versions that `upgraded` reads.
+        Version of the payload format. Any change increments it, and a payload of another version is rejected.
     later_versions : tuple of int
         Versions that only some settings need (`sent_version`).
     header : str
@@ -90,7 +88,6 @@ class Compressor(ABC):
 
     name: ClassVar[str]
     version: ClassVar[int] = 1
-    older_versions: ClassVar[tuple[int, ...]] = ()
     later_versions: ClassVar[tuple[int, ...]] = ()
     header: ClassVar[str] = "<"
     embeds_norm: ClassVar[bool] = True
@@ -353,17 +350,6 @@ class Compressor(ABC):
     def from_scalars(cls, scalars: Scalars) -> Self:
         """Reconstruct a compressor from a payload's header. Compressors that wrap another override `from_payload` instead."""
         return cls()
-
-    def writer_of(self, scalars: Scalars) -> Compressor:
-        """Return the decoder for this header: ``self``, or a copy with older defaults if an old release wrote the header."""
-        return self
-
-    def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Convert a payload from the older wire format ``version`` to the current one, before `check` validates it.
-
-        Raises `WireError` if the payload is not canonical in its original version.
-        """
-        raise WireError(f"{self.name!r} has no version {version}")
 
     @property
     def plain(self) -> Compressor | None:

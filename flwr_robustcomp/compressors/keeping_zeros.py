@@ -29,7 +29,7 @@ def keeping_zeros(compressor: Compressor, shapes: Sequence[Sequence[int]] = (), 
         from flwr_robustcomp.compressors.masked_drive import MaskedDrive  # noqa: PLC0415 - no other compressor needs it
 
         drive = cast("compressors.Drive", compressor)
-        if drive.rotate and (type(drive) is compressors.Drive or (reading and drive.name == "drive")):  # a server's subclass
+        if drive.rotate and type(drive) is compressors.Drive:  # a subclass may write other bytes
             compressor = MaskedDrive(drive, either_scale=reading and not drive.unbiased_scale)
     if is_instance(compressor, "Arraywise", "MaskedDrive"):
         return compressor.for_shapes(shapes)

@@ -162,7 +162,7 @@ class LowRank(ShapeAware):
     All-zero rows and columns are excluded from the factorisation and stay exactly zero. Other zeros are not preserved.
 
     Wire: the header is u16 r, u8 method (svd 0, atomo 1, power 2) and u8 iterations. The body is P (n x r) and Q (c x r), row
-    by row, in the model's dtype: (n + c) r entries. `coding.legacy` specifies version 1.
+    by row, in the model's dtype: (n + c) r entries.
 
     Q(x) embeds the norm of x. The decoder enforces the configured parameters, finite factors, P with orthonormal columns to the
     dtype's rounding, and entries that do not overflow. Each method can output any matrix of rank r or less. Norms come from the

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, ClassVar, Self, cast
 
@@ -20,7 +20,7 @@ from flwr_robustcomp.compressors.coding.support import Shape
 from flwr_robustcomp.compressors.coding.values import as_numpy, values_in_bytes
 from flwr_robustcomp.compressors.drive import Drive
 from flwr_robustcomp.compressors.eden import Eden
-from flwr_robustcomp.compressors.non_zeros import AsValues, NonZeros, mixed_products
+from flwr_robustcomp.compressors.non_zeros import AsValues
 from flwr_robustcomp.compressors.ops.columns import Columns, Reader, aligned
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes, pack_blocks
 from flwr_robustcomp.compressors.ops.norms import array_norm, squares
@@ -222,7 +222,7 @@ class MaskedForm:
 
 
 # The payload formats, identified by their number of header scalars.
-_PLAIN, _NON_ZEROS, _MASKED = 3, 4, 5
+_PLAIN, _MASKED = 3, 5
 
 
 @dataclass(frozen=True)
@@ -261,9 +261,6 @@ class MaskedDrive(AsValues):
        `Eden` in working precision, with the seed XOR 1. The reader derives the signs and scales of `Drive` from them.
 
     Omitted chunks have scale zero, and untouched segments decode to zero.
-
-    Older clients send ``NonZeros(Drive())``, whose basis depends on their zeros. Such a reply is decoded separately for exact
-    sums and inner products. For a sketch or a coordinate-wise rule it is quantised again in the shared basis.
 
     Examples
     --------
@@ -307,12 +304,12 @@ class MaskedDrive(AsValues):
 
     @property
     def other_forms(self) -> tuple[Compressor, ...]:
-        """The other accepted formats: plain `Drive` for updates without zero rows, and `NonZeros` from older clients."""
-        return self.values, self._non_zeros
+        """The other accepted format: plain `Drive`, for updates without zero rows."""
+        return (self.values,)
 
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
         """Return the compressor whose wire format the payload uses, and the unchanged payload."""
-        return {_PLAIN: self.values, _NON_ZEROS: self._non_zeros, _MASKED: self}[len(payload.scalars)], payload
+        return (self.values if len(payload.scalars) == _PLAIN else self), payload
 
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:
         """Return the largest body size in bytes: a full `Drive` body, plus a mask bit per model row in each block."""
@@ -320,10 +317,7 @@ class MaskedDrive(AsValues):
 
     def check(self, payload: Payload) -> None:
         """Validate the row mask and the body length, then fill in the omitted blocks and apply `Drive.check`."""
-        if len(payload.scalars) == _NON_ZEROS:
-            self._non_zeros.check(payload)
-        else:
-            self._drive(payload).check(self._shared(payload))
+        self._drive(payload).check(self._shared(payload))
 
     # -- one vector -------------------------------------------------------------------------------------------------------
 
@@ -335,15 +329,11 @@ class MaskedDrive(AsValues):
 
     def decode(self, payload: Payload) -> Tensor:
         """Decode with `Drive`, then restore exact zeros in the rows that were all zero before compression."""
-        if len(payload.scalars) == _NON_ZEROS:
-            return self._non_zeros.decode(payload)
         u = self.values.decode(self._shared(payload))
         return self._masked(u.to(working_dtype(u.dtype)), [payload]).to(u.dtype)
 
     def reader(self, payload: Payload) -> Reader | None:
         """Return a function that decodes a coordinate range; None if the inner compressor decodes only whole vectors."""
-        if len(payload.scalars) == _NON_ZEROS:
-            return self._non_zeros.reader(payload)
         unmasked, untouched = self.values.reader(self._shared(payload)), self._untouched([payload])
         if unmasked is None or untouched is None:
             return unmasked
@@ -356,8 +346,7 @@ class MaskedDrive(AsValues):
 
     def unmasked(self, payload: Payload) -> Floats:
         """Decode without clearing the quantisation noise in all-zero rows. Norms and inner products refer to this vector."""
-        earlier = len(payload.scalars) == _NON_ZEROS
-        return as_numpy(self.decode(payload) if earlier else self.values.decode(self._shared(payload)))
+        return as_numpy(self.values.decode(self._shared(payload)))
 
     def subtract(self, rows: Tensor, payloads: Sequence[Payload]) -> None:
         """Subtract each decoded payload from its update in ``rows``, in place. The residual is zero in all-zero model rows."""
@@ -367,14 +356,10 @@ class MaskedDrive(AsValues):
 
     def norm(self, payload: Payload, order: float = 2) -> float:
         """Return the decoded vector's norm, counting quantisation noise in all-zero rows, as that noise can enter a sum."""
-        if len(payload.scalars) == _NON_ZEROS:
-            return self._non_zeros.norm(payload, order)
         return self.values.norm(self._shared(payload), order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
         """Return bounds on the original vector's norm; (0, inf) if any mostly zero block was sent as entries, not signs."""
-        if len(payload.scalars) == _NON_ZEROS:
-            return self._non_zeros.norm_bounds(payload, order)
         if len(payload.scalars) == _MASKED and payload.scalars[-1]:
             return super().norm_bounds(payload, order)
         return self._drive(payload).norm_bounds(self._shared(payload), order)
@@ -383,60 +368,37 @@ class MaskedDrive(AsValues):
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
         """Add the weighted sum to ``out``, leaving unchanged the rows that are zero in every update of non-zero weight."""
-        current, earlier = _by_form(payloads)
-        if counted := [i for i in current if weights[i]]:
-            untouched = self._untouched([payloads[i] for i in counted])
-            segments, total = self._segments(payloads[0].shape), out.numpy()
-            shared = [self._shared(payloads[i]) for i in counted]
-            for part, summed in self._sums(shared, [weights[i] for i in counted], out):
-                if untouched is not None:
-                    segments.runs(untouched, part).clear(summed)
-                with np.errstate(over="ignore", invalid="ignore"):  # a strategy refuses a step that is not finite
-                    total[part] += summed
-        self._non_zeros.accumulate(out, [payloads[i] for i in earlier], [weights[i] for i in earlier])
-
-    def _sums(self, shared: Sequence[Payload], weights: Sequence[float], like: Tensor) -> Iterable[tuple[slice, Floats]]:
-        """Return the weighted sum of the `Drive` payloads ``shared`` as (coordinates, values) slices, in ``like``'s dtype.
-
-        If a `Drive` subclass overrides ``accumulate``, that is used instead, and there is a single slice.
-        """
-        if type(self.values).accumulate is Drive.accumulate:
-            return self.values.sums(shared, weights, like.numpy().dtype)
-        total = torch.zeros_like(like)
-        self.values.accumulate(total, shared, weights)
-        return [(slice(0, len(total)), total.numpy())]
+        counted = [i for i, weight in enumerate(weights) if weight]
+        if not counted:
+            return
+        untouched = self._untouched([payloads[i] for i in counted])
+        segments, total = self._segments(payloads[0].shape), out.numpy()
+        shared = [self._shared(payloads[i]) for i in counted]
+        for part, summed in self.values.sums(shared, [weights[i] for i in counted], total.dtype):
+            if untouched is not None:
+                segments.runs(untouched, part).clear(summed)
+            with np.errstate(over="ignore", invalid="ignore"):  # a strategy refuses a step that is not finite
+                total[part] += summed
 
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
         """Return the Gram matrix, computed from the sign bits. It includes the quantisation noise in an update's all-zero rows.
 
-        `decode` clears that noise, so decoded vectors give other products. Old clients' `NonZeros` payloads are decoded first.
+        `decode` clears that noise, so decoded vectors give other products.
         ``chosen``, if given, indexes runs of 64 coordinates, from which the matrix is estimated.
         """
-        current, earlier = _by_form(payloads)
-        if chosen is not None or not earlier:
-            return self.values.inner_products([self._shared(payload) for payload in payloads], chosen)
-        if not current:
-            return self._non_zeros.inner_products(payloads)
-        return mixed_products(self, payloads, current)
+        return self.values.inner_products([self._shared(payload) for payload in payloads], chosen)
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
         """Return each payload's inner product with x, from its sign bits.
 
         Rows that the update left at zero are not masked out, so the result can differ from ``decompress(payload) @ x``.
         """
-        current, earlier = _by_form(payloads)
-        products = np.zeros(len(payloads))
-        products[current] = self.values.dot([self._shared(payloads[i]) for i in current], x)
-        products[earlier] = self._non_zeros.dot([payloads[i] for i in earlier], x)
-        return products
+        return self.values.dot([self._shared(payload) for payload in payloads], x)
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
-        """Return a view for coordinate-wise aggregation, in the rotated basis unless most payloads are from old clients."""
-        current, earlier = _by_form(payloads)
-        if len(earlier) > len(current):
-            return super().columns(payloads) if current else self._non_zeros.columns(payloads)
+        """Return a view for coordinate-wise aggregation, in the rotated basis."""
         shared = self.values.columns([self._shared(payload) for payload in payloads])
         return replace(shared, to_model=lambda y: self._masked(shared.in_model(y), payloads))
 
@@ -447,19 +409,12 @@ class MaskedDrive(AsValues):
         if len(payload.scalars) == _PLAIN:
             return payload
         if "shared" not in payload.notes:
-            if len(payload.scalars) == _MASKED:
-                payload.notes["shared"] = self._form(payload).expand(payload, self._touched(payload))
-            else:  # with the scale of least error, which lengthens nothing
-                drive = self.values.with_scale(unbiased=False)
-                payload.notes["shared"] = drive.compress(self._non_zeros.decompress(payload))
+            payload.notes["shared"] = self._form(payload).expand(payload, self._touched(payload))
         return cast("Payload", payload.notes["shared"])
 
     def _touched(self, payload: Payload) -> Mask:
         if "touched" not in payload.notes:
-            form, masked = self._form(payload), len(payload.scalars) == _MASKED
-            payload.notes["touched"] = (
-                form.touched(payload) if masked else form.segments.touched(as_numpy(self.decode(payload)))
-            )
+            payload.notes["touched"] = self._form(payload).touched(payload)
         return cast("Mask", payload.notes["touched"])
 
     def _untouched(self, payloads: Sequence[Payload]) -> Mask | None:
@@ -486,13 +441,3 @@ class MaskedDrive(AsValues):
     @functools.cached_property
     def _whole(self) -> Shape:
         return (sum(map(math.prod, self.shapes)),)
-
-    @functools.cached_property
-    def _non_zeros(self) -> NonZeros:
-        return NonZeros(self.values, self.shapes)
-
-
-def _by_form(payloads: Sequence[Payload]) -> tuple[list[int], list[int]]:
-    """Split the payloads' indices by wire format: (plain or masked `Drive`, legacy `NonZeros`)."""
-    earlier = [len(payload.scalars) == _NON_ZEROS for payload in payloads]
-    return [i for i, old in enumerate(earlier) if not old], [i for i, old in enumerate(earlier) if old]

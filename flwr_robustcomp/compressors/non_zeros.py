@@ -17,8 +17,8 @@ from flwr_robustcomp.compressors._sparse import Sparsified
 from flwr_robustcomp.compressors.base import Composed, Compressor, Scalars, ShapeAware
 from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, unpack_bits, view_bytes
 from flwr_robustcomp.compressors.coding.masks import Floats
-from flwr_robustcomp.compressors.coding.nested import Unspoken, check_length, no_scalars, upgraded_with
-from flwr_robustcomp.compressors.coding.support import Shape, largest_support, read_older_support, read_support, write_support
+from flwr_robustcomp.compressors.coding.nested import Unspoken, check_length, no_scalars
+from flwr_robustcomp.compressors.coding.support import Shape, largest_support, read_support, write_support
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.ops.columns import Columns, Reader, Signs, aligned, entries_reader
 from flwr_robustcomp.compressors.ops.products import decoded_products, dense_products
@@ -181,7 +181,7 @@ class NonZeros(AsValues):
     header. The body is the support, then the inner body. A vector without zeros is sent as a plain payload of ``values``, and a
     zero vector has a zeroed inner header and no inner body. An inner `TopK` or `SparseTernary` keeps as many entries as it
     would of d, at most all. `RandomK` keeps at most ``k``, or its ``ratio`` of n. The decoder enforces a canonical support, and
-    applies the checks of ``values`` to the n entries. `coding.legacy` specifies version 1.
+    applies the checks of ``values`` to the n entries.
 
     An array of D entries whose first dimension is r is a matrix of r rows if 1 < r < D, and otherwise one row. The support
     starts with two bits per array: 0 if it has no zeros, 1 if it has only zeros, and 2 if it has some. If any array has form 2,
@@ -210,7 +210,6 @@ class NonZeros(AsValues):
 
     name: ClassVar[str] = "non-zeros"
     version: ClassVar[int] = 2
-    older_versions: ClassVar[tuple[int, ...]] = (1,)
     keeps_zeros: ClassVar[bool] = True
     exact_size = False  # the more zeros, the fewer bytes
 
@@ -266,19 +265,6 @@ class NonZeros(AsValues):
         if payload.scalars[0]:
             return self, payload
         return self.values, Payload(payload.shape, payload.dtype, payload.scalars[1:], payload.body)
-
-    def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Convert a version 1 payload: re-encode the support, and upgrade the inner payload."""
-        length, *scalars = payload.scalars
-        if not 0 < length <= len(payload.body):
-            raise WireError(f"the support must be 1 to {len(payload.body)} bytes, got {length}")
-        arrays = self._arrays(payload.shape)
-        mask = read_older_support(payload.body[: int(length)], arrays)
-        inner = Payload((int(np.count_nonzero(mask)),), payload.dtype, tuple(scalars), payload.body[int(length) :])
-        if inner.size:
-            inner = upgraded_with(inner, self._fitted(inner.size, payload.size))
-        support = write_support(mask, arrays)
-        return replace(payload, scalars=(len(support), *inner.scalars), body=support + inner.body)
 
     def check(self, payload: Payload) -> None:
         """Validate that the support is canonically encoded, then validate the inner payload of the non-zero entries."""

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, cast
 
 import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.compressors._unbucketed import reads_unbucketed
 from flwr_robustcomp.compressors.base import Compressor, Scalars
-from flwr_robustcomp.compressors.coding.legacy import read_older_levels
 from flwr_robustcomp.compressors.coding.levels import Integers, LevelForm, PackedLevels
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.positions import Coding, check_coding
@@ -41,7 +39,6 @@ if TYPE_CHECKING:
 __all__ = ["QSGD"]
 
 
-@reads_unbucketed()
 @dataclass(frozen=True)
 class QSGD(Compressor):
     """Round |x_i| / ||x||_2 stochastically to one of s + 1 levels, bucket by bucket; send the norms, levels and signs.
@@ -76,8 +73,7 @@ class QSGD(Compressor):
     coordinates, and e = 0 means a single bucket; coding is 1 for "entropy". The body is the norms of the other buckets, then
     the signed levels l_i (`LevelForm`), whose fixed form is d integers l_i + s of ceil(log2(2s + 1)) bits. An entry decodes to
     its bucket's norm times l_i / s, divided by c with ``contraction``. With buckets, all norms, the header's too, are float32
-    numbers (float64 for float64 models), rounded up, so that no entry exceeds its norm and nothing is biased. `coding.legacy`
-    specifies version 2.
+    numbers (float64 for float64 models), rounded up, so that no entry exceeds its norm and nothing is biased.
 
     The decoder enforces the configured settings, levels within [-s, s], finite non-negative norms, zero levels for a zero norm,
     and in each bucket levels that some x of that norm rounds to: sum_i max(|l_i| - 1, 0)^2 < s^2 <= sum_i min(|l_i| + 1, s)^2,
@@ -105,7 +101,6 @@ class QSGD(Compressor):
     name: ClassVar[str] = "qsgd"
     keeps_zeros: ClassVar[bool] = True
     version: ClassVar[int] = 3
-    older_versions: ClassVar[tuple[int, ...]] = (2,)
     header: ClassVar[str] = "<Id"
     randomized: ClassVar[bool] = True
     exact_decode = True
@@ -151,14 +146,6 @@ class QSGD(Compressor):
     def body_size(self, d: int, dtype: torch.dtype) -> int:
         """Return the body size in bytes, an upper bound if entropy-coded: d levels and every bucket's norm but the first."""
         return self._norms_size(d, dtype) + self._form.largest(d)
-
-    def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Convert a version 2 payload, which entropy-coded each level as a separate symbol, to the current format."""
-        if self.coding == "fixed":
-            return payload
-        size = self._norms_size(payload.size, payload.dtype)
-        levels = read_older_levels(payload.body[size:], payload.size, self._form.fixed)
-        return replace(payload, body=payload.body[:size] + self._form.write(levels))
 
     def check(self, payload: Payload) -> None:
         """Validate the parameters and the level encoding, and that each bucket's levels are consistent with its stated norm."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar, Self, cast
 
 import numpy as np
@@ -17,15 +17,12 @@ from flwr_robustcomp.compressors.ops.signs import SignCounts, among_zeros, dense
 from flwr_robustcomp.compressors.ops.sparse import Entries
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError, require
-from flwr_robustcomp.randomness import distinct_positions, hashed_places, signs_seed
+from flwr_robustcomp.randomness import hashed_places, signs_seed
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 __all__ = ["RandomK", "drawn_positions"]
-
-_UNBIASED, _BY_KEYS = 1, 2
-"""Two header flag bits: kept values are scaled by d/k; positions come from the old sampler (a random key per coordinate)."""
 
 
 @dataclass(frozen=True)
@@ -44,8 +41,6 @@ class RandomK(Sparsified):
         Let all nodes of a round keep the same entries, which follow from ``seed`` and the round.
     seed : int
         Seed of the shared mask, in [0, 2**64), equal on all nodes.
-    legacy_draws : bool
-        Draw the positions of version 0.1.0, to repeat its runs. They have the same distribution.
 
     Attributes
     ----------
@@ -57,10 +52,9 @@ class RandomK(Sparsified):
     delta = k/d in expectation (Stich et al. 2018, Lemma A.1). With ``unbiased``, E||Q(x) - x||^2 = (d/k - 1) ||x||^2, hence
     delta = 2 - d/k where that is positive. E||Q(x)||^2 is proportional to ||x||^2, so Q counts as embedding the norm.
 
-    Wire: the header is u32 k, u8 unbiased + 2 keys, and u64 seed. The body is the k entries of x by ascending position,
+    Wire: the header is u32 k, u8 unbiased, and u64 seed. The body is the k entries of x by ascending position,
     unscaled. The positions are the first k distinct values of ``((mix(seed, i) >> 32) * d) >> 32`` for i = 1, 2, ..., where
-    mix(seed, i) is output i of splitmix64. If 2 k > d, they are all but the first d - k such values. With keys = 1, they are
-    instead the positions of version 1 (`coding.legacy`).
+    mix(seed, i) is output i of splitmix64. If 2 k > d, they are all but the first d - k such values.
 
     The decoder enforces the configured k and finite values, as an honest client could send any seed and values. With ``shared``
     it enforces the seed of the round too: a sender then chooses values and nothing else, and payloads differ only as the
@@ -81,12 +75,10 @@ class RandomK(Sparsified):
     unbiased: bool = False
     shared: bool = False
     seed: int = 0
-    legacy_draws: bool = field(default=False, repr=False)
     round_: int = field(default=0, init=False)
 
     name: ClassVar[str] = "random-k"
     version: ClassVar[int] = 2
-    older_versions: ClassVar[tuple[int, ...]] = (1,)
     header: ClassVar[str] = "<IBQ"
     exact_decode = True
     keeps_zeros: ClassVar[bool] = True
@@ -110,7 +102,6 @@ class RandomK(Sparsified):
         check_sparsity(type(self).__name__, self.k, self.ratio)
         require(isinstance(self.seed, int) and 0 <= self.seed < 2**64, "seed", self.seed, "an integer in [0, 2**64)")
         require(self.shared or self.seed == 0, "seed", self.seed, "0 unless the choice is shared")
-        require(not (self.shared and self.legacy_draws), "legacy_draws", True, "false where the choice is shared")
 
     def for_round(self, round_: int) -> Self:
         """Return a copy that keeps this round's positions if all nodes share them (``shared``); otherwise ``self``."""
@@ -119,7 +110,7 @@ class RandomK(Sparsified):
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> RandomK:
         """Reconstruct the compressor from k and the ``unbiased`` flag in a header."""
-        return cls(k=int(scalars[0]), unbiased=bool(int(scalars[1]) & _UNBIASED))
+        return cls(k=int(scalars[0]), unbiased=bool(scalars[1]))
 
     def delta(self, d: int) -> float | None:
         """Return the expected contraction factor k/d. If ``unbiased``, it is 2 - d/k, or None if that is not positive."""
@@ -137,21 +128,14 @@ class RandomK(Sparsified):
         return self.kept(d) * dtype.itemsize
 
     def check(self, payload: Payload) -> None:
-        """Validate k, the flags and any shared seed, and that the values stay finite after scaling."""
+        """Validate k, the form and any shared seed, and that the values stay finite after scaling."""
         k, form, seed = payload.scalars
-        if (k, int(form) & ~_BY_KEYS) != (self.kept(payload.size), self.unbiased):
+        if (k, form) != (self.kept(payload.size), self.unbiased):
             wanted = (self.kept(payload.size), int(self.unbiased))
             raise WireError(f"k and form must be {wanted}, as configured, got {(k, form)}")
-        if self.shared and (form, seed) != (int(self.unbiased), self._shared_seed):
+        if self.shared and seed != self._shared_seed:
             raise WireError(f"seed must be {self._shared_seed}, that of round {self.round_}, got {seed}")
         check_finite(self._values(payload))
-
-    def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Convert a version 1 payload by setting the header flag that selects the version 1 position sampler."""
-        k, form, seed = payload.scalars
-        if form not in (0, 1):
-            raise WireError(f"the form must be 0 or 1, got {form}")
-        return replace(payload, scalars=(k, int(form) | _BY_KEYS, seed))
 
     def norm(self, payload: Payload, order: float = 2) -> float:
         """Return ||Q(x)||_q from the k values alone."""
@@ -167,9 +151,8 @@ class RandomK(Sparsified):
 
     def entries(self, payload: Payload) -> Entries:
         """Return the kept positions, regenerated from the payload's seed, and their values."""
-        k, form, seed = map(int, payload.scalars)
-        draw = distinct_positions if form & _BY_KEYS else drawn_positions
-        return draw(seed, k, payload.size), as_numpy(self._values(payload))
+        k, _, seed = map(int, payload.scalars)
+        return drawn_positions(seed, k, payload.size), as_numpy(self._values(payload))
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
         """Draw a seed, and pack the values at the k positions that follow from it."""
@@ -177,9 +160,8 @@ class RandomK(Sparsified):
         if not self.shared:
             seed = int(cast(np.random.Generator, rng).integers(0, 2**64, dtype=np.uint64))
         k = self.kept(flat.numel())
-        draw, form = (distinct_positions, _BY_KEYS) if self.legacy_draws else (drawn_positions, 0)
-        positions = torch.from_numpy(draw(seed, k, flat.numel()))
-        return (k, form | self.unbiased, seed), values_to_bytes(flat[positions])
+        positions = torch.from_numpy(drawn_positions(seed, k, flat.numel()))
+        return (k, int(self.unbiased), seed), values_to_bytes(flat[positions])
 
     @property
     def _shared_seed(self) -> int:

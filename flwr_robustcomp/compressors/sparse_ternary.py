@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
@@ -15,7 +15,6 @@ from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._sparse import Sparsified, check_sparsity, largest_entries
 from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, padding_is_zero, unpack_bits
-from flwr_robustcomp.compressors.coding.legacy import read_older_positions, read_older_signs
 from flwr_robustcomp.compressors.coding.positions import Coding, check_coding, largest_size, read_positions, write_positions
 from flwr_robustcomp.compressors.coding.values import as_numpy, check_scale, round_to
 from flwr_robustcomp.compressors.ops.signs import SignCounts
@@ -54,7 +53,7 @@ class SparseTernary(Sparsified):
     Wire: the header is u32 k, u8 coding (1 for "entropy"), and mu as f64, rounded to the dtype. The body is the signs, then the
     positions, coded as in docs/reference/wire-format.md. Fixed signs are k bits, 1 for positive. Entropy-coded signs are the
     u32 count of positive entries, a u32 size in bytes, and that many bytes with the positions of the positive entries among the
-    k; the size is 0 if there are none. `coding.legacy` specifies version 1.
+    k; the size is 0 if there are none.
 
     The decoder enforces the configured k and coding, canonical codes, and a mu that is finite, non-negative and exact in the
     dtype. An honest client could send any such payload with mu > 0. With mu = 0, the positions must be the first k and the
@@ -75,7 +74,6 @@ class SparseTernary(Sparsified):
 
     name: ClassVar[str] = "sparse-ternary"
     version: ClassVar[int] = 2
-    older_versions: ClassVar[tuple[int, ...]] = (1,)
     header: ClassVar[str] = "<IBd"
     projects: ClassVar[bool] = True
     exact_decode = True
@@ -205,12 +203,3 @@ class SparseTernary(Sparsified):
             if count:
                 positive[read_positions(body[_HEAD.size : stop], count, k, self.coding)] = True
         return read_positions(body[stop:], k, d, self.coding), positive
-
-    def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Convert a version 1 payload: re-encode its signs and positions, or return it unchanged if ``coding`` is "fixed"."""
-        if self.coding == "fixed":
-            return payload
-        k = self.kept(payload.size)
-        positive, rest = read_older_signs(payload.body, k)
-        body = self._body(read_older_positions(rest, k, payload.size, self.coding), positive, payload.size)
-        return replace(payload, body=body)

@@ -11,9 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.compressors._unbucketed import reads_unbucketed
 from flwr_robustcomp.compressors.base import Compressor, Scalars
-from flwr_robustcomp.compressors.coding.legacy import read_older_levels
 from flwr_robustcomp.compressors.coding.levels import Bitmaps, LevelForm, PackedLevels, unpacked
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.positions import Coding, check_coding
@@ -46,7 +44,6 @@ __all__ = ["TernGrad"]
 Scales = npt.NDArray[np.float64]
 
 
-@reads_unbucketed("_planes", "_scales")
 @dataclass(frozen=True)
 class TernGrad(Compressor):
     """Send sign(x_i) with probability |x_i| / s, else 0, and the scale s = ||x||_inf of each bucket (Wen et al. 2017).
@@ -82,8 +79,7 @@ class TernGrad(Compressor):
     Wire: the header is u8 contraction + 2 coding + 4 e, f64 c (0 without clipping), and the scale of the first bucket as f64
     (after any division, rounded to the dtype). Buckets hold 2^e coordinates, and e = 0 means a single bucket; coding is 1 for
     "entropy". The body is the scales of the other buckets, in the dtype, then the ternary symbols (`LevelForm`), whose fixed
-    form is a bitmap of +1 followed by a bitmap of -1. An entry decodes to its bucket's scale times its symbol. `coding.legacy`
-    specifies version 1.
+    form is a bitmap of +1 followed by a bitmap of -1. An entry decodes to its bucket's scale times its symbol.
 
     The scales embed ||x||_inf. The decoder enforces the configured flags and c, canonical symbols, scales that are finite,
     non-negative and exact in the dtype, and that a scale is zero exactly where all symbols of its bucket are. An honest client
@@ -107,7 +103,6 @@ class TernGrad(Compressor):
     name: ClassVar[str] = "tern-grad"
     keeps_zeros: ClassVar[bool] = True
     version: ClassVar[int] = 2
-    older_versions: ClassVar[tuple[int, ...]] = (1,)
     header: ClassVar[str] = "<Bdd"
     randomized: ClassVar[bool] = True
     exact_decode = True
@@ -153,14 +148,6 @@ class TernGrad(Compressor):
     def body_size(self, d: int, dtype: torch.dtype) -> int:
         """Return the body size in bytes, an upper bound if entropy-coded: 2 d bits and every bucket's scale but the first."""
         return self._scales_size(d, dtype) + self._form.largest(d)
-
-    def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Convert a version 1 payload, which entropy-coded each entry as a separate symbol, to the current format."""
-        if self.coding == "fixed":
-            return payload
-        size = self._scales_size(payload.size, payload.dtype)
-        levels = read_older_levels(payload.body[size:], payload.size, self._form.fixed)
-        return replace(payload, body=payload.body[:size] + self._form.write(levels))
 
     def check(self, payload: Payload) -> None:
         """Validate the parameters, scales and symbols. A bucket's scale must be zero exactly if all its symbols are zero."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
@@ -14,8 +14,7 @@ import numpy.typing as npt
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._sparse import Sparsified, check_sparsity, check_values, largest_entries
 from flwr_robustcomp.compressors.base import Composed, Compressor, Scalars
-from flwr_robustcomp.compressors.coding.legacy import read_older_positions
-from flwr_robustcomp.compressors.coding.nested import nest, nested_compressor, unnest, upgraded_with
+from flwr_robustcomp.compressors.coding.nested import nest, nested_compressor, unnest
 from flwr_robustcomp.compressors.coding.positions import Coding, check_coding, largest_size, read_positions, write_positions
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.identity import Identity
@@ -57,7 +56,7 @@ class TopK(Composed, Sparsified):
     Wire: the header is u32 k and u8 coding, which is 1 for "entropy". The body of ``top-k`` is the positions, coded as in
     docs/reference/wire-format.md, then the k values by ascending position. If ``values`` compresses, the codec is ``top-k+``
     and that of ``values``. Its body is the positions' size in bytes as u32, the positions, and the header and body of
-    ``values`` on the k entries. `coding.legacy` specifies version 2.
+    ``values`` on the k entries.
 
     The decoder enforces the configured k and coding, canonical positions, and what ``values`` enforces. An honest client could
     send any such payload, as it has at most k non-zeros.
@@ -78,7 +77,6 @@ class TopK(Composed, Sparsified):
 
     name: ClassVar[str] = "top-k"
     version: ClassVar[int] = 3
-    older_versions: ClassVar[tuple[int, ...]] = (2,)
     header: ClassVar[str] = "<IB"
 
     def __post_init__(self) -> None:
@@ -191,12 +189,6 @@ class TopK(Composed, Sparsified):
     def _body(self, index: npt.NDArray[np.int64], d: int, values: Payload) -> bytes:
         positions = write_positions(index, d, self.coding)
         return (_LENGTH.pack(len(positions)) if self._composed else b"") + positions + nest(values, self.values)
-
-    def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Convert a version 2 payload: re-encode the positions, and upgrade the inner payload."""
-        positions, inner = self._parts(payload)
-        index = read_older_positions(positions, inner.size, payload.size, self.coding)
-        return replace(payload, body=self._body(index, payload.size, upgraded_with(inner, self.values)))
 
     def entries(self, payload: Payload) -> Entries:
         """Return the kept positions and their values, decoded by the inner compressor ``values``."""

@@ -103,9 +103,6 @@ class Downlink:
     initial_arrays : bool
         With `Arraywise`, whether nodes may already have arrays of the first model. The server then sends their digests, and a
         node asks for those that it lacks (docs/reference/codec.md#weights-that-the-nodes-already-have).
-    least_error : bool
-        With `Arraywise`, whether a change is shortened to the length with the least error even if it continues the last one.
-        A step that an optimiser has lengthened then gets no further bit either.
 
     Raises
     ------
@@ -145,7 +142,6 @@ class Downlink:
     uncompressed: tuple[str, ...] = ("*running_mean", "*running_var")
     exact: bool = False
     initial_arrays: bool = False
-    least_error: bool = False
 
     def __post_init__(self) -> None:
         rungs = () if self.replica is None else self.replica
@@ -169,7 +165,7 @@ class Downlink:
         real = isinstance(self.lag, int | float) and not isinstance(self.lag, bool)
         require(real and 0 < self.lag < math.inf, "downlink.lag", self.lag, "positive and finite")
         require(self.keep is None or _is_count(self.keep, 1), "downlink.keep", self.keep, "an integer from 1, or None")
-        for option in ("exact", "initial_arrays", "least_error"):
+        for option in ("exact", "initial_arrays"):
             name = f"downlink.{option}"
             flag = getattr(self, option)
             require(isinstance(flag, bool), name, flag, "True or False")
@@ -206,9 +202,7 @@ def _check(name: str, compressor: Compressor) -> None:
         require(compressor.folds == 1, f"bits of {name}", compressor.bits, "at least 1: it goes below that with the uplink")
 
 
-def negotiated_replica(
-    exact: bool = False, initial_arrays: bool | str = False, bits: int = 2, least_error: bool = False
-) -> Downlink:
+def negotiated_replica(exact: bool = False, initial_arrays: bool | str = False, bits: int = 2) -> Downlink:
     """Return the default downlink: the rounded model once, then two bits per coordinate of each model difference.
 
     Parameters
@@ -220,9 +214,6 @@ def negotiated_replica(
         ``"package.module:function"`` also uses the arrays that this function returns for a node's Context.
     bits : int
         Bits per coordinate of a change: 1, 2, 3 or 4. A whole number in ``robustcomp.bits`` sets this too.
-    least_error : bool
-        Whether every change is shortened to the length with the least error, as up to 0.9.0. The nodes then trail the model.
-        A step that an optimiser has lengthened gets no further bit either.
     """
     if isinstance(initial_arrays, str):
         allowed = "true, false or package.module:function (a path belongs in a SuperNode's --node-config)"
@@ -230,7 +221,7 @@ def negotiated_replica(
     require(_is_count(bits, 1) and bits <= 4, "bits", bits, "1, 2, 3 or 4: it goes below that with the uplink")
     rungs = sorted({bits, max(bits, 2)})  # one bit can leave the replica too far behind
     compressors = [*map(Arraywise, rungs)]
-    return Downlink(compressors, model=None, exact=exact, initial_arrays=bool(initial_arrays), least_error=least_error)
+    return Downlink(compressors, model=None, exact=exact, initial_arrays=bool(initial_arrays))
 
 
 def shared_replica(bits: int = 0, model_bits: int = 4, lag: float = 0.6, keep: int = 0, resends: int = 1) -> Downlink:

@@ -126,7 +126,7 @@ class Acknowledgement(Held):
 class Kept(Held):
     """The metadata that a node stores with its copy of the model: version, hash and the model's dtypes."""
 
-    format: Literal[1, 2] = 2  # format 1 stores every half type as float32
+    format: Literal[2] = 2
     dtypes: Names = ()
 
 
@@ -141,7 +141,7 @@ class Header(TypedRecord):
     version: Version = 0  # the version after decoding; 0 if the node keeps no replica
     digest: Digest = ""
     dtypes: Names = ()  # for a dense replica: see `narrow_dtypes`
-    checksum: int | None = None  # only in format 2, for a node that may be unable to verify the digest quickly
+    checksum: int | None = None  # in format 2, which a server of `wire.release.OLDEST` sends first; not used
 
     @classmethod
     def between(cls, key: str, base: Held, target: Held) -> Self:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import functools
 import hashlib
 import math
-import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -30,6 +29,7 @@ from flwr_robustcomp.compressors.coding.values import (
     is_finite,
     narrowed,
     numpy_dtype,
+    values_in_bytes,
     widened,
 )
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_name
@@ -50,6 +50,7 @@ __all__ = [
     "change_of",
     "change_to",
     "compact",
+    "fingerprint",
     "is_fast",
     "lossy_arrays",
     "packed_sizes",
@@ -63,6 +64,11 @@ _FAST = "x"
 def is_fast(digest: str) -> bool:
     """Whether a digest is a `Replica.fast_digest`."""
     return digest.startswith(_FAST)
+
+
+def fingerprint(tensor: Tensor) -> int:
+    """Return a hash of an array's bytes, to notice that it has changed. It has 63 bits, and is at least 2**32."""
+    return xxhash.xxh3_64_intdigest(values_in_bytes(tensor.reshape(-1))) >> 1 | 1 << 32
 
 
 def compact(values: Values, dtype: str) -> Values:
@@ -186,7 +192,7 @@ class Replica:
         return sum(values.size * np.dtype(working_name(self.dtypes[name])).itemsize for name, values in self.values.items())
 
     def widened(self) -> Replica:
-        """Return the same version with half types as float32, which is how every release can read it."""
+        """Return the same version with half types as float32, as the dense form of a replica has them."""
         return Replica(self.version, {name: widened(values) for name, values in self.values.items()}, self.dtypes)
 
     def after(self, change: Change) -> Replica:
@@ -214,16 +220,11 @@ class Replica:
 
     @functools.cached_property
     def digest(self) -> str:
-        """The slower hash that every release can verify, 16 hexadecimal digits."""
+        """The slower hash of the downlinks other than the default, 16 hexadecimal digits."""
         digest = hashlib.blake2b(digest_size=8)
         for piece in self._hashed():
             digest.update(piece)
         return digest.hexdigest()
-
-    @functools.cached_property
-    def checksum(self) -> int:
-        """CRC-32 of what `digest` covers. A node that reads rounded models, but knows no `fast_digest`, verifies this."""
-        return functools.reduce(lambda crc, piece: zlib.crc32(piece, crc), self._hashed(), 0)
 
     def _hashed(self) -> Iterator[bytes | memoryview]:
         yield str(self.version).encode()

@@ -59,7 +59,7 @@ class Estimate(TypedRecord):
 
     @property
     def half(self) -> bool:
-        """Whether the EF21 estimate is rounded to bfloat16. Nodes of older releases cannot match its digest, and use zeros."""
+        """Whether the EF21 estimate is rounded to bfloat16."""
         return self.digest.startswith("h")
 
     @classmethod

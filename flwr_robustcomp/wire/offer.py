@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from flwr.app import ConfigRecord, RecordDict
 
-from flwr_robustcomp.compressors.arraywise.folding import FEWEST_FOLDS, MOST_FOLDS, Subspace
+from flwr_robustcomp.compressors.arraywise.folding import MOST_FOLDS, Subspace
 from flwr_robustcomp.compressors.arraywise.planes import STEPS
 
 __all__ = [
@@ -88,13 +88,8 @@ def folds_of(subspace: Subspace) -> str:
 
 
 def subspace(content: RecordDict) -> Subspace:
-    """Return the subspace that the server's message asks for; the whole space if it asks for nothing that can be done.
-
-    A server of release 0.8.0 sends one integer, for format version 2.
-    """
+    """Return the subspace that the server's message asks for; the whole space if it asks for nothing that can be done."""
     asked = offered(content, FOLDS)
-    if type(asked) is int and FEWEST_FOLDS <= asked <= MOST_FOLDS:
-        return Subspace(asked)
     if not (isinstance(asked, str) and re.fullmatch(r"[0-9]{1,2},[0-9]{1,10}(,[1-9][0-9]?)+", asked)):
         return Subspace()
     folds, phase, *by_array = map(int, asked.split(","))

@@ -15,6 +15,7 @@ from typing import cast
 from flwr.app import Array
 
 from flwr_robustcomp._internal.lazy import is_instance, torch
+from flwr_robustcomp._internal.version import __version__
 from flwr_robustcomp.component import find_subclass
 from flwr_robustcomp.compressors import COMPRESSORS, Arraywise, Compressor, Identity, Payload, dtype_name
 from flwr_robustcomp.compressors.base import Scalars
@@ -50,19 +51,15 @@ IDENTITY = Identity()
 
 _struct = functools.cache(struct.Struct)
 
-_FRAMED = "robustcomp/low-rank+"
-
 
 def norm_key(order: float) -> str:
     """Return the key under which a client reports its update's norm of this order, such as ``"norm-2"`` or ``"norm-inf"``."""
     return f"norm-{order:g}"
 
 
-def stype_of(compressor: Compressor, version: int | None = None) -> str:
-    """Return the Array stype of a compressor's payloads, for its current wire version or a given older one."""
-    if version is None:
-        version = compressor.sent_version
-    return f"robustcomp/{compressor.codec}/{version}"
+def stype_of(compressor: Compressor) -> str:
+    """Return the Array stype of a compressor's payloads."""
+    return f"robustcomp/{compressor.codec}/{compressor.sent_version}"
 
 
 def pack(payload: Payload, compressor: Compressor) -> Array:
@@ -122,13 +119,11 @@ class PackedReader:
     def _others(self) -> dict[str, PackedReader]:
         """Readers, by stype, for the other payload formats that the server accepts besides its compressor's own."""
         readers = [PackedReader(other, self.shape, self.dtype) for other in self.compressor.other_forms]
-        return {stype: reader for reader in readers for stype in reader._versions}
+        return {reader._stype: reader for reader in readers}
 
     @functools.cached_property
-    def _versions(self) -> dict[str, int]:
-        """Map each Array stype that the compressor can read to its format version, current or older."""
-        versions = (*self.compressor.older_versions, self.compressor.sent_version)
-        return {stype_of(self.compressor, version): version for version in versions}
+    def _stype(self) -> str:
+        return stype_of(self.compressor)
 
     @property
     def _header(self) -> struct.Struct:
@@ -142,20 +137,12 @@ class PackedReader:
             return largest, largest
         return self._header.size, largest
 
-    def _older_sizes(self, data: bytes) -> tuple[int, int]:
-        """Return the (minimum, maximum) valid size in bytes of an older-format payload, given the parameters in its header."""
-        if len(data) < self._header.size or "+" in self.compressor.codec:  # a composed codec checks the length of each part
-            return self._header.size, self._sizes[1]
-        writer = self.compressor.writer_of(self._header.unpack_from(data))
-        return PackedReader(writer, self.shape, self.dtype)._sizes
-
     def read(self, array: Array) -> Payload:
         """Validate an untrusted Array and return its payload, which must be one that the compressor could have produced.
 
         Anything else, even a non-canonical encoding, raises `WireError`, without allocating more than the announced length.
         """
-        array = _without_low_rank_frame(array)
-        if array.stype not in self._versions and array.stype in self._others:
+        if array.stype != self._stype and array.stype in self._others:
             other_form = self._others[array.stype]._parse(array)
             payload = self.compressor.adopted(other_form)
         else:
@@ -163,79 +150,43 @@ class PackedReader:
         self.compressor.check(payload)
         return payload
 
-    def read_reply(self, array: Array) -> Payload:
-        """Like `read`, but also accept `Arraywise` at the default bits, since nodes up to release 0.8.0 ignore `offer.BITS`."""
-        if not isinstance(self.compressor, Arraywise) or array.stype not in self._versions:
-            return self.read(array)
-        payload = self.compressor.requantised(self._parse(array))
-        self.compressor.check(payload)
-        return payload
-
     def _parse(self, array: Array) -> Payload:
-        """Validate an Array's stype, dtype, shape, length and header; return its payload, upgraded to the current version."""
+        """Validate an Array's stype, dtype, shape, length and header; return its payload."""
         compressor = self.compressor
         header = self._header
-        version = self._check_frame(array)
+        self._check_frame(array)
         scalars = header.unpack_from(array.data)
         if header.pack(*scalars) != array.data[: header.size]:
             raise WireError("the header is not canonical")  # for example a boolean that is neither 0 nor 1
 
-        if version == compressor.sent_version:
-            writer = compressor.writer_of(scalars)
-            if writer is not compressor:
-                raise WireError(f"the compressor must be {compressor}, as configured, got {writer}")
-            body = memoryview(array.data)[header.size :]  # a copy would take longer than all the checks
-            payload = Payload(self.shape, self.dtype, scalars, cast("bytes", body))
-        else:
-            older = Payload(self.shape, self.dtype, scalars, array.data[header.size :])
-            payload = compressor.upgraded(older, version)
-
+        body = memoryview(array.data)[header.size :]  # a copy would take longer than all the checks
+        payload = Payload(self.shape, self.dtype, scalars, cast("bytes", body))
         sent_as, _ = compressor.sent_as(payload)
         if sent_as is not compressor and self._others:
             raise WireError(f"this payload must be sent as {sent_as.codec!r}")
         return payload
 
-    def _check_frame(self, array: Array) -> int:
-        """Validate an Array's stype, dtype, shape and length; return the version of its format."""
-        version = self._versions.get(array.stype)
-        if version is None:
+    def _check_frame(self, array: Array) -> None:
+        """Validate an Array's stype, dtype, shape and length."""
+        if array.stype != self._stype:
             named = self.compressor
             if is_instance(named, "AsValues") or named.plain is not None:  # users know the compressor inside a wrapper
                 named = next(iter(named.other_forms), named)
-            raise WireError(f"stype must be {stype_of(named)!r}, got {array.stype[:64]!r}")
+            fault = f"stype must be {stype_of(named)!r}, got {array.stype[:64]!r}"
+            if array.stype.startswith(f"robustcomp/{named.codec}/") and not named.later_versions:
+                fault += f": its sender runs another release than {__version__}, so upgrade the older one"
+            raise WireError(fault)
         if array.dtype != dtype_name(self.dtype):
             raise WireError(f"dtype must be {dtype_name(self.dtype)}, got {array.dtype[:32]!r}")
         if tuple(array.shape) != self.shape:
             raise WireError(f"shape must be {self.shape}, got {tuple(array.shape)[:8]}")
-        if version == self.compressor.sent_version:
-            smallest, largest = self._sizes
-        else:
-            smallest, largest = self._older_sizes(array.data)
+        smallest, largest = self._sizes
         if not smallest <= len(array.data) <= largest:
             if smallest == largest:
                 wanted = f"{largest}"
             else:
                 wanted = f"{smallest} to {largest}"
             raise WireError(f"data must be {wanted} bytes, got {len(array.data)}")
-        return version
-
-
-def _without_low_rank_frame(array: Array) -> Array:
-    """Convert an Array of the legacy stype ``low-rank+<codec>/1`` to stype ``low-rank`` or ``<codec>``; others are unchanged.
-
-    The fifth byte of the legacy header decides which: 1 means that low-rank factors follow, 0 that a ``<codec>`` payload does.
-    """
-    if not (array.stype.startswith(_FRAMED) and array.stype.endswith("/1")):
-        return array
-    codec = array.stype[len(_FRAMED) : -2]
-    kind = array.data[4:5]
-    if kind == b"\1":
-        return Array(array.dtype, tuple(array.shape), "robustcomp/low-rank/2", bytes(array.data[:4]) + array.data[5:])
-    inner = _class_named(codec.partition("+")[0])
-    if kind != b"\0" or inner is None or inner.wants_matrices:
-        raise WireError(f"{array.stype[:64]!r} must frame a matrix, or a vector of a known codec")
-    version = min((inner.version, *inner.older_versions))
-    return Array(array.dtype, tuple(array.shape), f"robustcomp/{codec}/{version}", bytes(array.data[5:]))
 
 
 def _class_named(name: str) -> type[Compressor] | None:
@@ -261,7 +212,6 @@ def compressor_of(array: Array) -> Compressor:
 
     Raises `WireError` if the Array is not compressed, or has an unknown codec or version, or invalid parameters.
     """
-    array = _without_low_rank_frame(array)
     outer, *inner = _classes_in(array.stype)
     header = outer.header_of(inner)
     header_size = struct.calcsize(header)
@@ -288,7 +238,7 @@ def _classes_in(stype: str) -> list[type[Compressor]]:
         if cls is None:
             raise unknown
         classes.append(cls)
-    if version not in map(str, (classes[0].version, *classes[0].older_versions, *classes[0].later_versions)):
+    if version not in map(str, (classes[0].version, *classes[0].later_versions)):
         raise unknown
     return classes
 

@@ -1,4 +1,4 @@
-"""The version handshake: a server asks which release of this package a node runs. Releases before 0.3.0 do not answer."""
+"""The version handshake: a server asks which release of this package a node runs, and each side refuses one that is too old."""
 
 from __future__ import annotations
 
@@ -7,15 +7,19 @@ import re
 from flwr.app import ConfigRecord, RecordDict
 
 from flwr_robustcomp._internal.version import __version__
+from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.wire import offer
 
-__all__ = ["KEY", "RECORD", "answer", "is_asked", "is_older"]
+__all__ = ["KEY", "OLDEST", "RECORD", "answer", "check_node", "check_server", "is_asked", "is_older", "is_too_old"]
 
 KEY = "robustcomp.tell-release"
 """The config key that the server sets to true, in any ConfigRecord of a request, to ask for the node's package version."""
 
 RECORD = "robustcomp.release"
 """Name of the ConfigRecord in which a node reports its release of this package, under ``version``."""
+
+OLDEST = "0.10.0"
+"""The oldest release that this one trains with."""
 
 _NUMBERS = re.compile(r"([0-9]{1,6})\.([0-9]{1,6})\.([0-9]{1,6})")
 
@@ -32,10 +36,37 @@ def answer(content: RecordDict) -> None:
 
 def is_older(content: RecordDict) -> bool:
     """Whether a reply reports an older version of this package than ours, or none although the server asked for it."""
-    if (record := content.get(RECORD)) is None:
-        return True
-    theirs = _numbers(record.get("version")) if isinstance(record, ConfigRecord) else ()
-    return bool(theirs) and theirs < _numbers(__version__)
+    return RECORD not in content or () < _reported(content) < _numbers(__version__)
+
+
+def is_too_old(content: RecordDict) -> bool:
+    """Whether a reply reports a release before `OLDEST`."""
+    return () < _reported(content) < _numbers(OLDEST)
+
+
+def check_node(content: RecordDict) -> None:
+    """Raise `WireError` if a reply reports a release before `OLDEST`."""
+    if is_too_old(content):
+        theirs = ".".join(map(str, _reported(content)))
+        raise WireError(
+            f"it runs flwr_robustcomp {theirs}, and the server's {__version__} needs {OLDEST} or later: upgrade the node"
+        )
+
+
+def check_server(content: RecordDict) -> None:
+    """Raise `ConfigurationError` if a request shows that its server is too old.
+
+    A server does not name its release. Only one gives itself away, by offering folds as a single number.
+    """
+    if type(offer.offered(content, offer.FOLDS)) is int:
+        raise ConfigurationError(
+            f"the server runs flwr_robustcomp 0.8.0, and this node's {__version__} needs {OLDEST} or later: upgrade the server"
+        )
+
+
+def _reported(content: RecordDict) -> tuple[int, ...]:
+    record = content.get(RECORD)
+    return _numbers(record.get("version")) if isinstance(record, ConfigRecord) else ()
 
 
 def _numbers(version: object) -> tuple[int, ...]:

@@ -13,10 +13,7 @@ from flwr_robustcomp.compressors import (
     COMPRESSORS,
     QSGD,
     Compressor,
-    L1Sign,
     LowRank,
-    NonZeros,
-    RandomK,
     SparseTernary,
     TernGrad,
     TopK,
@@ -50,58 +47,6 @@ VERSIONS = {
     **dict.fromkeys(COMPRESSORS, 1),
     **{"low-rank": 2, "non-zeros": 2, "qsgd": 3, "random-k": 2, "sparse-ternary": 2, "tern-grad": 2, "top-k": 3},
 }
-
-OLDER: dict[str, tuple[Compressor, torch.Tensor, int, str]] = {
-    "non-zeros": (NonZeros(), X, 1, "09000000" + "0000000000e00240" + "02" + "01020001" + "01020003" + "b5"),
-    "non-zeros-top-2-signs": (
-        NonZeros(TopK(k=2, values=L1Sign())),
-        X,
-        1,
-        "09000000" + "02000000" + "01" + "02" + "01020001" + "01020003" + "02000000" + "00" + "35" + "0000000000001840" + "01",
-    ),
-    "qsgd-4": (
-        QSGD(levels=4, contraction=True, bucket=None),
-        LONG,
-        2,
-        "13000000" + "baf6f5aa6e782b40" + "01" + "01000500" + "8180600c" + "de5959bedab39db3",
-    ),
-    "tern-grad-clipped": (
-        TernGrad(contraction=True, clip=2.5, bucket=None),
-        LONG,
-        1,
-        "03" + "0000000000000440" + "000000e0a411e33f" + "01" + "00000200" + "0431" + "4c54821b39428591",
-    ),
-    "random-2": (RandomK(k=2), X, 1, "02000000" + "00" + "5f82c2d9cfeb0fa3" + "000000000000003e"),
-    "random-2-unbiased": (RandomK(k=2, unbiased=True), X, 1, "02000000" + "01" + "5f82c2d9cfeb0fa3" + "000000000000003e"),
-    "sparse-ternary-3": (
-        SparseTernary(k=3),
-        X,
-        1,
-        "03000000" + "01" + "0000000000001440" + "02000000" + "01000000" + "03" + "00" + "c400",
-    ),
-    "sparse-ternary-3-fixed": (
-        SparseTernary(k=3, coding="fixed"),
-        X,
-        1,
-        "03000000" + "00" + "0000000000001440" + "03" + "c400",
-    ),
-    "sparse-ternary-18": (
-        SparseTernary(k=18),
-        LONG,
-        1,
-        "12000000" + "01" + "000000801cc70040" + "0c000000" + "03000000" + "6dd702" + "01" + "ff0300807f0000200400",
-    ),
-    "top-2": (TopK(k=2), X, 2, "02000000" + "01" + "00" + "76" + "00008040000000c1"),
-    "top-2-fixed": (TopK(k=2, coding="fixed"), X, 2, "02000000" + "00" + "76" + "00008040000000c1"),
-    "top-3-signs": (
-        TopK(k=3, values=L1Sign()),
-        X,
-        2,
-        "03000000" + "01" + "03000000" + "00" + "c400" + "0000000000001440" + "03",
-    ),
-    "top-4-rice": (TopK(k=4), LONG, 2, "04000000" + "01" + "00" + "8683f90c" + "00008040000000c1" + "00008040000000c1"),
-}
-"""Payloads of older versions: what they were made of, the version, and their bytes."""
 
 DIGESTS = {
     "levels": (QSGD(levels=16), "db380fab"),
@@ -142,18 +87,6 @@ def test_golden_bytes(name: str) -> None:
     array = wire.pack(compressor.compress(X.to(dtype), rng(0)), compressor)
     assert array.data.hex() == golden
     assert array.stype == f"robustcomp/{compressor.codec}/{VERSIONS[compressor.name]}"
-
-
-@pytest.mark.parametrize("name", OLDER)
-def test_older_versions_are_read_as_the_current_one(name: str) -> None:
-    compressor, x, version, golden = OLDER[name]
-    older = Array("float32", tuple(x.shape), wire.stype_of(compressor, version), bytes.fromhex(golden))
-    read = wire.read_packed(older, compressor, tuple(x.shape), x.dtype)
-    if isinstance(compressor, RandomK):  # the seed's positions are those of its version
-        assert compressor.decompress(read).tolist() == [0.0] * 8 + [0.125 * (4.5 if compressor.unbiased else 1)]
-    else:
-        assert wire.pack(read, compressor).data == wire.pack(compressor.compress(x, rng(0)), compressor).data
-    assert wire.compressor_of(older).codec == compressor.codec
 
 
 FACTORS = "0200" + "01" + "01" + "0000803f" + "00000000" * 2 + "0000803f" + "00000000" * 2 + "00004040000000bf0000803e00008040"

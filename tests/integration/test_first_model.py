@@ -66,7 +66,7 @@ def test_the_smallest_arrays_of_a_whole_model_are_exact_and_their_changes_are_no
 
 
 @pytest.mark.parametrize("arrays", [1, 3])
-def test_a_node_checks_the_checksum_and_mends_a_damaged_replica_in_the_same_round(arrays, caplog):
+def test_a_node_checks_the_digest_and_mends_a_damaged_replica_in_the_same_round(arrays, caplog):
     def damaged(message, context, call_next):
         formats.append(message.content[HEADER]["format"] if HEADER in message.content else None)
         if len(formats) in (5, 6):
@@ -76,7 +76,7 @@ def test_a_node_checks_the_checksum_and_mends_a_damaged_replica_in_the_same_roun
     formats, start = [], {f"w{i}": noise(i) for i in range(arrays)}
     federation = Federation(lambda model, node, round_: {n: 0.9 * x for n, x in model.items()}, mod=damaged, nodes=2)
     federation.run(start, rounds=4)
-    assert formats[:6] == [2, 2, 3, 3, 3, 3] and "older release" not in caplog.text
+    assert formats[:6] == [3] * 6 and "cannot read the packed model" not in caplog.text
     assert [(len(r.kept), len(r.resent)) for r in federation.strategy.reports] == [(2, 0), (2, 0), (2, 2), (2, 0)]
 
 
@@ -192,8 +192,8 @@ def test_a_node_without_the_mod_gets_the_exact_model_in_the_same_round_and_one_l
     assert ("evaluate", 1, 0) in federation.received and caplog.text.count("gets the model again") == 1
 
 
-@pytest.mark.parametrize("older", [False, True])
-def test_the_old_api_gets_the_rounded_model_unless_a_client_cannot_read_it(older):
+@pytest.mark.parametrize("unreadable", [False, True])
+def test_the_old_api_gets_the_rounded_model_unless_a_client_cannot_read_it(unreadable):
     class Client(old_apps.Client):
         def fit(self, parameters, config):
             assert not config
@@ -206,10 +206,10 @@ def test_the_old_api_gets_the_rounded_model_unless_a_client_cannot_read_it(older
         return configured_mod(message, context, call_next)
 
     got, start = [], old_apps.parameters([noise(0), np.zeros(3, np.float32)])
-    client = old_apps.client_app([on_node_0(unable) if older else configured_mod], lambda node: Client(node, {}))
+    client = old_apps.client_app([on_node_0(unable) if unreadable else configured_mod], lambda node: Client(node, {}))
     strategy = old_apps.run(client, lambda: configured_strategy(OldFedAvg(initial_parameters=start, accept_failures=False), {}))
-    assert sorted(got[:4]) == [(0, older), (1, False), (2, False), (3, False)] and len(got) == 8
-    assert [(len(r.kept), len(r.resent)) for r in strategy.reports] == [(4, older), (4, 0)]
-    assert strategy.reports[0].bytes_sent < (4 / 3 + older) * DENSE
+    assert sorted(got[:4]) == [(0, unreadable), (1, False), (2, False), (3, False)] and len(got) == 8
+    assert [(len(r.kept), len(r.resent)) for r in strategy.reports] == [(4, unreadable), (4, 0)]
+    assert strategy.reports[0].bytes_sent < (4 / 3 + unreadable) * DENSE
     np.testing.assert_array_equal(strategy.models[-1][0], noise(0))
     np.testing.assert_allclose(strategy.models[-1][1], 2)

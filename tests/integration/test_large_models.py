@@ -226,12 +226,9 @@ def test_a_node_goes_on_from_the_float32_replica_that_an_earlier_release_has_sto
     assert array_bytes(state[ARRAYS]) == rounds.size
 
 
-def test_the_slow_hashes_end_once_the_nodes_have_answered(monkeypatch):
-    rounds = Rounds(torch.float32, 2).play(1)
-    assert {header["format"] for header in rounds.headers} == {2}
+def test_the_default_downlink_needs_no_slow_hash(monkeypatch):
     monkeypatch.setattr(replica, "hashlib", None)
-    monkeypatch.setattr(replica, "zlib", None)
-    rounds.play(2)
+    rounds = Rounds(torch.float32, 2).play(2)
     assert {header["format"] for header in rounds.headers} == {3}
     assert all(len(report.kept) == NODES and not report.resent for report in rounds.strategy.reports)
 

@@ -28,7 +28,7 @@ from tests.support.odd_node import DENSE, on_node_0
 
 
 def deaf(message, context, call_next):
-    """A client from before the offer, which hid that record."""
+    """A client with an outer mod that removes the offer."""
     message.content.pop(wire.ROUND_RECORD, None)
     return configured_mod(message, context, call_next)
 
@@ -62,7 +62,7 @@ def test_without_an_offer_on_either_side_the_run_is_that_of_drive(fraction):
     np.testing.assert_array_equal(old_clients.run(fraction_train=fraction)["w"], expected["w"])
 
 
-def test_a_site_upgrades_in_the_middle_of_a_run():
+def test_a_site_gets_the_offer_from_the_middle_of_a_run():
     def upgrading(message, context, call_next):
         return (deaf if message.content["config"]["server-round"] < 3 else configured_mod)(message, context, call_next)
 

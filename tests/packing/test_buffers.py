@@ -1,4 +1,4 @@
-"""Statistics, constants and ties: how they are recognised, and what a hostile or an older client can do to them."""
+"""Statistics, constants and ties: how they are recognised, and what a hostile client can do to them."""
 
 from __future__ import annotations
 

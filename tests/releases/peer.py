@@ -5,6 +5,7 @@ Flower's protocol buffers.
 """
 
 import base64
+import hashlib
 import importlib
 import json
 import os
@@ -105,10 +106,6 @@ class Peer:
     def version(self):
         return flwr_robustcomp.__version__
 
-    def takes_for_older(self, version):
-        content = RecordDict({"robustcomp.release": ConfigRecord({"version": version})})
-        return importlib.import_module("flwr_robustcomp.wire.release").is_older(content)
-
     def train_uneven(self, table, options):
         return uneven.run(stored.run_config(table), **options)
 
@@ -126,6 +123,17 @@ class Peer:
             return {"content": stored.to_text(app(Message(stored.from_text(content), node, kind), context).content)}
         except Exception as error:  # noqa: BLE001 (the server's side raises it)
             return {"error": repr(error)}
+
+    def state_of(self, node):
+        return stored.to_text(self._contexts[node].state)
+
+    def digest_of(self, content):
+        """Return the digest of the EF21 estimate that consists of one packed update of the whole model."""
+        wire = importlib.import_module("flwr_robustcomp.wire")
+        array = stored.from_text(content)["arrays"]["x"]
+        compressor = wire.compressor_of(array).for_shapes([*SHAPES.values()])
+        update = compressor.decompress(wire.read_packed(array, compressor, tuple(array.shape), torch.float32))
+        return hashlib.blake2b(update.numpy().tobytes(), digest_size=8).hexdigest()
 
     def serve(self, table, remote, rounds, only_on_server="", bfloat16=False):
         """Run a federation in which the first ``remote`` nodes belong to the other side."""
@@ -159,6 +167,7 @@ class Peer:
         return {
             "faults": errors
             + [str(report.rejected or report.skipped) for report in strategy.reports if report.rejected or report.skipped],
+            "rejected": [[grid.partition_of[each.node_id] for each in report.rejected] for report in strategy.reports],
             "resent": [[grid.partition_of[node] for node in report.resent] for report in strategy.reports],
             "forms": sorted(forms),
             "server": distance(model),

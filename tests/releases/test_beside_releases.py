@@ -23,7 +23,6 @@ STAGES_OF_V6 = f'strategy.filters = "{CHAIN_OF_0_6}"'
 FL_TRUST = 'strategy.filters = "fl-trust"'
 NAMED_STAGES = STAGES.replace("strict-", "")
 RECIPE = 'strategy.filters = "loose-clipping+directions+spectral"'
-LEAST_ERROR = "downlink.least_error = true"
 ANY_MOMENTUM = "strategy.stages.catch-up.cancelling = 100"
 EXACT, DENSE = "downlink.exact = true", 'downlink = "dense"'
 DRIVE, IDENTITY = 'compressor = "drive"', 'compressor = "identity"'
@@ -59,9 +58,6 @@ def distance(ours, theirs):
 @pytest.mark.parametrize(
     ("name", "lines", "steps", "options"),
     [
-        case("downlink", V9, [], [ANY_MOMENTUM, LEAST_ERROR], faults=FAILING, rounds=4),
-        case("momentum", V9, [], [LEAST_ERROR, ANY_MOMENTUM], faults=FAILING),
-        case("long steps", V9, [], [ANY_MOMENTUM, LEAST_ERROR], strategy="FedAvgM", rounds=4),
         case("stages", V6, [], [ANY_MOMENTUM, STAGES_OF_V6], faults=FAILING | LONG),
         case("sampling", V6, [DENSE], [ANY_MOMENTUM, STAGES_OF_V6], strategy="Sampling"),
         case("stages", V5, [], [STAGES_OF_V5], faults=FAILING | LONG),
@@ -118,12 +114,6 @@ def distance(ours, theirs):
                 ("tern-grad", "contraction = true, bucket = 0"),
                 ("l1-sign", "plus_zero = true"),
             ]
-        ),
-        case(
-            "draws",
-            V1,
-            [THRESHOLD, 'compressor.name = "random-k"', "compressor.k = 999"],
-            [NO_FEEDBACK, "compressor.legacy_draws = true"],
         ),
     ],
 )
@@ -215,16 +205,6 @@ def test_a_checkpoint_ends_where_the_release_ends_even_if_it_stops_again(running
     for rounds in (2, 3):
         resumed = now(lines + steps, rounds=rounds, checkpoint=tmp_path, **options)
     assert distance(resumed, then(running(name), lines, rounds=3, **options)) < SAME
-
-
-@pytest.mark.parametrize(("strategy", "step"), [("FedAvg", ANY_MOMENTUM), ("FedAvgM", LEAST_ERROR)])
-def test_a_resumed_run_needs_the_step_for_the_former_momentum_or_for_long_steps(running, strategy, step, tmp_path):
-    options = {"strategy": strategy, "faults": FAILING}
-    then(running(V9), [], rounds=1, checkpoint=str(tmp_path / "run"), **options)
-    copy = shutil.copytree(tmp_path / "run", tmp_path / "copy")
-    former = then(running(V9), [], rounds=4, **options)
-    assert distance(now([step], rounds=4, checkpoint=tmp_path / "run", **options), former) < SAME
-    assert distance(now([], rounds=4, checkpoint=copy, **options), former) > OTHER
 
 
 def test_0_9_0_goes_on_from_the_copy_of_a_checkpoint_that_we_have_resumed(running, tmp_path):

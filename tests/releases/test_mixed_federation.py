@@ -1,152 +1,91 @@
-"""The code of a release, in a process of its own, trains with the current code, with either as the server."""
+"""The code of a release, in a process of its own, trains with the current code or is told to upgrade."""
 
-import itertools
-
-import numpy as np
 import pytest
-import torch
-from flwr.app import Message
-from flwr.serverapp.strategy import FedAvg
 
-from flwr_robustcomp import __version__, configured_mod, configured_strategy, to_arrays
-from tests.releases import peer, stored
-from tests.releases.conftest import BESIDE, V2_TRIAL, V3, V4, V8, V9, sample_since, since
-from tests.support.federation import Federation
+from flwr_robustcomp import QuorumError, __version__
+from flwr_robustcomp.wire.release import OLDEST
+from tests.releases import peer
+from tests.releases.conftest import BESIDE, PEERS, V1, V2, V3, V8, V9, sample_since
 
 pytestmark = BESIDE
 
+REPLICA = 'compressor = "l1-sign"\ndownlink = "replica"\nstrategy = { name = "norm-threshold", trim = 1 }'
 TABLES = {
-    "default": "",
-    "drive": 'compressor = "drive"',
-    "replica": 'compressor = "l1-sign"\ndownlink = "replica"\nstrategy = { name = "norm-threshold", trim = 1 }',
+    "default": ("", {"robustcomp/bundle/1", "robustcomp/rounded/1", "robustcomp/arraywise/1", "downlink 3"}),
+    "exact": ("downlink.exact = true", {"robustcomp/arraywise/1"}),
+    "initial arrays": ("downlink.initial_arrays = true", {"robustcomp/reference/1"}),
+    "four bits": ("bits = 4", {"robustcomp/arraywise/1"}),
+    "dense": ('compressor = "drive"', {"robustcomp/masked-drive/1"}),
+    "replica": (REPLICA, {"robustcomp/eden/1", "downlink 1"}),
+    "quantised": ('downlink = "quantised"', {"robustcomp/eden/1", "downlink 1"}),
 }
-FORMS = {
-    "default": {"robustcomp/bundle/1", "robustcomp/rounded/1", "robustcomp/arraywise/1", "downlink 2"},
-    "drive": {"robustcomp/masked-drive/1"},
-    "replica": {"robustcomp/eden/1", "downlink 1"},
-}
-"""What must cross the pipe, so that no run passes by falling back to an older form."""
+"""Each run config, with what must cross the pipe, so that no run passes by falling back to another form."""
 
-GRID = itertools.product(sample_since(V2_TRIAL), TABLES, ["old server", "new server"], [peer.NODES, 2])
-ROLLING_UPGRADES = [(other, "default", "new server", 2) for other in since(V2_TRIAL)]
+TOO_OLD = sorted({V9, *sample_since(V3)} - {*PEERS})
+"""The releases that are too old, and name themselves."""
+
+either_server = pytest.mark.parametrize("server", ["old server", "new server"])
 
 
-@pytest.mark.parametrize(("other", "name", "server", "remote"), sorted({*GRID, *ROLLING_UPGRADES}))
-def test_the_federation_trains_and_every_node_gets_the_model(running, other, name, server, remote, caplog):
-    current, arguments = running(other), (TABLES[name], remote, 4)
-    run = current.serve(*arguments) if server == "new server" else current.call("serve", *arguments)
+def serve(other, server, *arguments):
+    return other.serve(*arguments) if server == "new server" else other.call("serve", *arguments)
+
+
+@either_server
+@pytest.mark.parametrize("name", TABLES)
+@pytest.mark.parametrize("other", PEERS)
+def test_the_federation_trains_and_every_node_gets_the_model(running, other, name, server):
+    table, forms = TABLES[name]
+    run = serve(running(other), server, table, 3, 4)
     assert run["faults"] == []
     assert run["server"] < 0.4
     assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
-    if other in since(V4):
-        assert FORMS[name] <= set(run["forms"])
-        assert not any(run["resent"])
-    elif server == "new server" and name == "default":  # an older node costs one more exchange, once
-        assert [sorted(nodes) for nodes in run["resent"]] == [list(range(remote)), [], [], []]
-    if server == "new server":
-        older = [] if current.call("version") == __version__ else [run["ids"][:remote]]
-        lines = [message for message in caplog.messages if __version__ in message]
-        assert [[node for node in run["ids"] if str(node) in line] for line in lines] == older
-
-
-@pytest.mark.parametrize("other", sample_since(V3))
-def test_an_older_server_compares_versions_as_numbers(running, other):
-    assert running(other).call("takes_for_older", "0.2.0")
-    assert not running(other).call("takes_for_older", "0.100.0")
-
-
-@pytest.mark.parametrize("other", sample_since(V8))
-def test_new_nodes_fold_for_an_older_server(running, other):
-    run = running(other).call("serve", "bits = 0.25", 3, 4)
-    assert run["faults"] == [] and not any(run["resent"])
-    assert run["server"] < 0.7
-    version = 2 if other == V8 else 3
-    assert f"robustcomp/arraywise/{version}" in run["forms"]
-
-
-@pytest.mark.parametrize("remote", [peer.NODES, 2], ids=["other clients", "mixed clients"])
-@pytest.mark.parametrize("other", sample_since(V8))
-def test_older_nodes_keep_their_fraction_of_a_bit_in_the_config_of_a_new_server(running, other, remote):
-    run = running(other).serve("bits = 0.25", remote, 12)
-    assert len(run["faults"]) <= 1 and all("overshoots" in fault for fault in run["faults"])
-    assert run["server"] < 0.25
-    assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
-
-
-@pytest.mark.parametrize("remote", [peer.NODES, 2], ids=["other clients", "mixed clients"])
-@pytest.mark.parametrize("other", sample_since(V2_TRIAL))
-def test_older_nodes_train_with_a_server_below_one_bit(running, other, remote):
-    run = running(other).serve("", remote, 12, only_on_server='bits = "auto"')
-    assert len(run["faults"]) <= 1 and all("overshoots" in fault for fault in run["faults"])  # they train in all directions
-    assert run["server"] < 0.25
-    assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
+    assert forms <= set(run["forms"])
     assert not any(run["resent"][1:])
+    assert bool(run["resent"][0]) == (name == "initial arrays")  # which no node has
 
 
-@pytest.mark.parametrize("other", sample_since(V2_TRIAL))
-def test_older_nodes_get_the_model_in_the_place_of_references(running, other):
-    run = running(other).serve("", 2, 4, only_on_server="downlink.initial_arrays = true")
-    assert run["faults"] == []
-    assert run["server"] < 0.4
-    assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
-    assert not any(run["resent"][1:])
-
-
-@pytest.mark.parametrize(("bits", "remote"), [(1, peer.NODES), (4, 2)])
-@pytest.mark.parametrize("other", sample_since(V2_TRIAL))
-def test_older_nodes_train_with_a_server_at_other_whole_bits(running, other, bits, remote):
-    run = running(other).serve("", remote, 4, only_on_server=f"bits = {bits}")
-    assert run["faults"] == []
-    assert run["server"] < 0.4
-    assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.15)
-    assert not any(run["resent"][1:])
-
-
-@pytest.mark.parametrize("remote", [peer.NODES, 2], ids=["other clients", "mixed clients"])
-@pytest.mark.parametrize("server", ["old server", "new server"])
-@pytest.mark.parametrize(("bits", "dtype"), [('"auto"', "float32"), ('"auto"', "bfloat16"), ("2", "bfloat16")])
-def test_0_9_0_trains_with_us_below_one_bit_and_in_bfloat16(running, bits, dtype, server, remote):
-    arguments = (f"bits = {bits}", remote, 12, "", dtype == "bfloat16")
-    run = running(V9).serve(*arguments) if server == "new server" else running(V9).call("serve", *arguments)
+@either_server
+@pytest.mark.parametrize(("bits", "dtype"), [('"auto"', "float32"), ("0.25", "bfloat16"), ("2", "bfloat16")])
+@pytest.mark.parametrize("other", PEERS)
+def test_it_trains_below_one_bit_and_in_bfloat16(running, other, bits, dtype, server):
+    run = serve(running(other), server, f"bits = {bits}", 3, 12, "", dtype == "bfloat16")
     assert len(run["faults"]) <= 1
     assert all("overshoots" in fault for fault in run["faults"])  # the nodes train in all directions
     assert run["server"] < 0.25
     assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
     assert run["dtypes"] == [f"torch.{dtype}"]
+    assert not any(run["resent"])
+    assert ("robustcomp/arraywise/3" in run["forms"]) == (bits != "2")
+
+
+@pytest.mark.parametrize("table", ["", "downlink.exact = true", REPLICA], ids=["default", "exact", "replica"])
+@pytest.mark.parametrize("other", TOO_OLD)
+def test_a_node_that_is_too_old_is_rejected_with_both_versions_and_the_others_train(running, other, table, caplog):
+    run = running(other).serve("" if "exact" in table else table, 1, 5, table if "exact" in table else "")
+    first_asked = 1 if table == REPLICA else 0  # the question would go into the app's config
+    assert run["rejected"][first_asked:] == [[0]] * (5 - first_asked)
+    assert run["server"] < 0.4
     assert not any(run["resent"][1:])
-    assert ("robustcomp/arraywise/3" in run["forms"]) == (bits == '"auto"')
+    lines = [line for line in caplog.messages if "upgrade" in line.lower()]
+    assert len(lines) == 5 - first_asked and len(set(lines)) == 1
+    assert all(part in lines[0] for part in (str(run["ids"][0]), running(other).call("version"), __version__, OLDEST))
 
 
-def test_a_node_of_0_9_0_names_the_complex_array_and_the_others_train(running):
-    def older_on_node_0(message, context, call_next):
-        if context.node_config["partition-id"] > 0:
-            return configured_mod(message, context, call_next)
-        reply = running(V9).call("answer", "", 1, "train", stored.to_text(message.content))
-        if "error" in reply:
-            raise RuntimeError(reply["error"])
-        return Message(stored.from_text(reply["content"]), reply_to=message)
-
-    running(V9).call("reset")
-    federation = Federation(lambda model, node, round_: {name: x / 2 for name, x in model.items()}, mod=older_on_node_0)
-    federation.run({name: (1j * target).astype(np.complex64) for name, target in peer.TARGET.items()}, 2)
-    for report in federation.strategy.reports:
-        (rejection,) = report.rejected
-        assert "'a'" in rejection.detail and "complex64" in rejection.detail
-        assert len(report.kept) == peer.NODES - 1
+def test_a_run_of_only_such_nodes_ends_with_that_line(running):
+    with pytest.raises(QuorumError, match=r"0\.9\.0.*upgrade the node"):
+        running(V9).serve("policy.patience = 2", peer.NODES, 3)
 
 
-@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
-def test_a_node_of_0_9_0_keeps_the_replica_of_a_half_precision_model(running, dtype):
-    def older_on_node_0(message, context, call_next):
-        if context.node_config["partition-id"] > 0:
-            return configured_mod(message, context, peer.train)
-        reply = running(V9).call("answer", "", 1, "train", stored.to_text(message.content))
-        return Message(stored.from_text(reply["content"]), reply_to=message)
+@pytest.mark.parametrize(("other", "compressor"), [(V1, "qsgd"), (V2, "drive")])
+def test_a_node_that_names_no_release_and_sends_a_former_format_is_named_once(running, other, compressor, caplog):
+    run = running(other).serve(f'compressor = "{compressor}"\nstrategy = {{ name = "norm-threshold", trim = 1 }}', 1, 4)
+    assert run["rejected"] == [[0]] * 4
+    (line,) = (line for line in caplog.messages if "older release" in line)
+    assert all(part in line for part in (str(run["ids"][0]), __version__, OLDEST))
 
-    running(V9).call("reset")
-    federation = Federation(mod=older_on_node_0)
-    start = to_arrays({name: torch.from_numpy(-target).to(dtype) for name, target in peer.TARGET.items()})
-    strategy = configured_strategy(FedAvg(fraction_evaluate=0.0), {})
-    strategy.start(federation.grid, start, 4)
-    assert [report.forms for report in strategy.reports[1:]] == [{"replica": peer.NODES}] * 3
-    assert not any(report.rejected or report.resent for report in strategy.reports)
+
+def test_a_node_refuses_a_server_that_shows_itself_to_be_too_old(running):
+    run = running(V8).call("serve", "bits = 0.25", 1, 1)
+    assert run["rejected"] == [[0]]
+    assert all(part in run["faults"][0] for part in (running(V8).call("version"), __version__, "upgrade the server"))

@@ -94,8 +94,9 @@ def test_a_subclass_that_drops_the_question_names_nobody(named):
     assert named(Rebuilding(compressor=Arraywise(), fraction_evaluate=0.0), [CompressionMod(Arraywise())] * 5) == []
 
 
-def test_a_claim_is_neither_logged_nor_a_fault(named, caplog):
-    versions = ["0.2.9\x1b[2J", "999.0.0", "9" * 5000, "", 3.5, ["0.1.0"]]
+def test_a_claim_is_neither_logged_nor_a_fault(named, caplog, monkeypatch):
+    monkeypatch.setattr(wire.release, "__version__", "0.11.0")
+    versions = ["0.10.0\x1b[2J", "999.0.0", "9" * 5000, "", 3.5, ["0.1.0"]]
     records = [*(ConfigRecord({"version": version}) for version in versions), ConfigRecord()]
     assert named(strategy := server(Arraywise()), [*map(claiming, records)]) == [[0]]
     assert "[2J" not in caplog.text and not any(report.rejected for report in strategy.reports)

@@ -5,14 +5,11 @@ import json
 import re
 from pathlib import Path
 
-import numpy as np
 import pytest
 
-from flwr_robustcomp import CompressionMod, Drive, RobustCompressed
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from tests.releases import objects, stored, surface
 from tests.releases.conftest import RELEASES
-from tests.support.federation import Federation, descend, noise
 
 HERE = Path(__file__).parent
 
@@ -20,20 +17,6 @@ LATEST = RELEASES[-1]
 
 GONE = (".conclude", ".check_shapes", "Sign.check_shape")
 """The hooks of 0.1.0 that the latest release still called. For the signs, only `check_shapes` led to `check_shape`."""
-
-
-class SummingDrive(Drive):
-    def accumulate(self, out, payloads, weights):
-        super().accumulate(out, payloads, weights)
-
-
-def test_a_servers_own_sum_keeps_frozen_arrays():
-    def trained(drive):
-        model = {"w": noise(0), "frozen": np.ones(5, np.float32)}
-        strategy = RobustCompressed(compressor=drive, fraction_evaluate=0.0)
-        return Federation(descend, nodes=9, mod=CompressionMod(Drive())).run(model, rounds=2, strategy=strategy)
-
-    np.testing.assert_equal(trained(SummingDrive()), trained(Drive()))
 
 
 def released_methods(release):

@@ -20,7 +20,6 @@ from tests.releases import stored
     [
         ("caecbb0", "qsgd", 'compressor = { name = "qsgd", levels = 16, contraction = true, bucket = 0 }'),
         ("caecbb0", "tern-grad", 'compressor = { name = "tern-grad", contraction = true, bucket = 0 }'),
-        ("caecbb0", "random-k", "compressor.legacy_draws = true"),
         ("caecbb0", "signs-of-zeros", 'compressor = { name = "l1-sign", plus_zero = true }'),
         ("caecbb0", "default-trim", 'strategy = { trim = 0, filters = "spectral", length_screen = 0 }'),
         ("6b03885", "drive-of-zeros", 'compressor = { name = "non-zeros", values = "drive" }'),
@@ -55,14 +54,6 @@ def sent_arrays(table, **options):
 
     stored.federate(table, tape, rounds=1, **options)
     return sent
-
-
-@pytest.mark.parametrize("release", ["6b03885"], indirect=True)
-def test_clients_with_the_drive_steps_send_what_an_old_server_reads(release):
-    replies = release.federations["default"]["replies"]
-    former = {node: stored.from_text(texts[0])["arrays"][wire.MODEL_ARRAY] for node, texts in enumerate(replies)}
-    assert sent_arrays("") != former
-    assert sent_arrays('compressor = { name = "non-zeros", values = "drive" }') == former
 
 
 def test_error_feedback_on_keeps_the_scale_where_few_nodes_are_sampled():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from io import BytesIO
 from typing import Literal
 
@@ -15,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import L1Sign, Payload, TopK
+from flwr_robustcomp.compressors import L1Sign, TopK
 from flwr_robustcomp.errors import ConfigurationError, WireError
 
 DTYPES = [torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.int64, torch.int32, torch.uint8, torch.bool]
@@ -157,23 +156,14 @@ def test_an_unreadable_model_is_a_configuration_error() -> None:
 
 
 class Doubled(L1Sign):
-    """Version 2 of a compressor whose version 1 wrote the bits of the signs the other way round."""
-
     version = 2
-    older_versions = (1,)
-
-    def upgraded(self, payload: Payload, version: int) -> Payload:
-        return dataclasses.replace(payload, body=bytes(255 - byte for byte in payload.body))
 
 
-def test_an_older_version_is_read_as_the_current_one() -> None:
+@pytest.mark.parametrize("version", [1, 3])
+def test_another_version_is_rejected_with_the_remedy(version: int) -> None:
     new = wire.pack(Doubled().compress(torch.tensor([1.0] * 7 + [-3.0])), Doubled())
-    flipped = new.data[:8] + bytes(255 - byte for byte in new.data[8:])
-    old = Array(new.dtype, tuple(new.shape), new.stype.replace("/2", "/1"), flipped)
-    for array in (new, old):
-        assert wire.read_packed(array, Doubled(), (8,), torch.float32).body == new.data[8:]
-    with pytest.raises(WireError, match="stype must be 'robustcomp/l1-sign/2'"):
-        wire.read_packed(Array(new.dtype, (8,), "robustcomp/l1-sign/3", new.data), Doubled(), (8,), torch.float32)
+    with pytest.raises(WireError, match=rf"stype must be 'robustcomp/l1-sign/2', got '.*/{version}'.*upgrade"):
+        wire.read_packed(Array(new.dtype, (8,), f"robustcomp/l1-sign/{version}", new.data), Doubled(), (8,), torch.float32)
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)

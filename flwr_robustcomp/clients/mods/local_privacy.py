@@ -170,7 +170,7 @@ class LocalPrivacy(TrainingMod):
             ledgers = ledgers_of(OPEN_FOLDER.get(), context.node_config.get("partition-id"))
             if ledgers:
                 cost = (self.clipping_norm / self.deviation) ** 2
-                spend(ledgers[0], cost, self.replies, earlier=earlier, former=ledgers[1:])
+                spend(ledgers[0], cost, self.replies, earlier=earlier, others=ledgers[1:])
         context.state[self.record] = counted
 
     def counted(self, state: RecordDict) -> ConfigRecord:

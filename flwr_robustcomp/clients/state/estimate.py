@@ -12,6 +12,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.clients.state.node_vector import NodeVector
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.migrations.node_state import upgraded_update
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spans import Part
@@ -151,9 +152,9 @@ def _after(
         return None
     try:
         spans = packing.spans(layout, _Sent.read(state.get(reply + _ROUND)).round, reading=True)
-        payloads = [
-            wire.read_packed(arrays[span.name or wire.MODEL_ARRAY], span.compressor, span.shape, span.dtype) for span in spans
-        ]
+        stored = [upgraded_update(arrays[span.name or wire.MODEL_ARRAY], span, layout.shapes) for span in spans]
+        spans = tuple(span for _, span in stored)
+        payloads = [wire.read_packed(array, span.compressor, span.shape, span.dtype) for array, span in stored]
     except (KeyError, WireError):  # of another model, or of an app with another compressor
         return None
     updated = []

@@ -51,7 +51,7 @@ def ledgers_of(state_folder: Path | None, partition: object | None) -> list[Path
     return [ledger_path(folder, partition) for folder in folders]
 
 
-def spend(path: Path, cost: float, replies: int, *, earlier: int = 0, former: Sequence[Path] = ()) -> None:
+def spend(path: Path, cost: float, replies: int, *, earlier: int = 0, others: Sequence[Path] = ()) -> None:
     """Add one reply's cost to the ledger, the file that records a node's spent privacy budget, before the reply is sent.
 
     Parameters
@@ -65,7 +65,7 @@ def spend(path: Path, cost: float, replies: int, *, earlier: int = 0, former: Se
         The budget, in replies of this cost.
     earlier : int
         Replies that the node gave before it had a ledger.
-    former : sequence of Path
+    others : sequence of Path
         Ledgers that count too if they exist, and are not written.
 
     Raises
@@ -75,7 +75,7 @@ def spend(path: Path, cost: float, replies: int, *, earlier: int = 0, former: Se
     """
     budget = cost * replies * (1 + 1e-9)
     try:
-        for other in filter(os.path.exists, former):
+        for other in filter(os.path.exists, others):
             if other.resolve() != path.resolve():
                 with open_regular(other) as reader:
                     budget -= _total(reader, other.name)

@@ -16,6 +16,7 @@ from flwr_robustcomp.compressors.arraywise import queries
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
 from flwr_robustcomp.compressors.arraywise.folding import (
     FEWEST_FOLDS,
+    FOLDED_VERSION,
     LIFETIME,
     MOST_FOLDS,
     PACE,
@@ -44,8 +45,8 @@ __all__ = ["Arraywise", "check_bits"]
 _FIELDS = 6
 """Number of scalars in an `Arraywise` header. A received payload with fewer is in the `Drive` format instead."""
 
-_MARKS = {2: 0, 3: 255}
-"""By format version, what the header of a folded payload has in the place of its bits, which are `_FOLDED_PLANES`."""
+_FOLDED_MARK = 255
+"""What the header of a folded payload has in the place of its bits, which are `_FOLDED_PLANES`."""
 
 _FOLDED_PLANES = 2
 """One plane and half the folds would be about as noisy. But two keep the cosines that the defence is made for."""
@@ -119,7 +120,7 @@ class Arraywise(ShapeAware):
     offered: Subspace | None = field(default=None, init=False, repr=False)
 
     name: ClassVar[str] = "arraywise"
-    later_versions: ClassVar[tuple[int, ...]] = (*_MARKS,)
+    later_versions: ClassVar[tuple[int, ...]] = (FOLDED_VERSION,)
     header: ClassVar[str] = "<QIBIII"
     refuses_non_finite: ClassVar[bool] = True
     exact_size = False
@@ -172,7 +173,7 @@ class Arraywise(ShapeAware):
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Self:
         """Reconstruct the compressor from the seed, round and bit width in a header."""
-        planes = _FOLDED_PLANES if _version_in(scalars) > 1 else int(scalars[2])
+        planes = _FOLDED_PLANES if _is_folded(scalars) else int(scalars[2])
         return cls(bits=planes, seed=int(scalars[0])).for_round(int(scalars[1]))
 
     @property
@@ -241,15 +242,12 @@ class Arraywise(ShapeAware):
             return self.round_ * LIFETIME % 2**32
         if self.offered is None:
             return self.round_ * PACE % 2**32
-        return self.round_ if self.offered.version == 2 else self.offered.phase
+        return self.offered.phase
 
     @property
     def sent_version(self) -> int:
-        """The format version of this compressor's payloads. From one bit on, they stay readable for earlier releases."""
-        chosen = self.subspace or self.offered
-        if chosen is not None:
-            return chosen.version
-        return max(_MARKS) if self.folds > 1 else self.version
+        """The format version of this compressor's payloads. Folded ones have their own."""
+        return FOLDED_VERSION if self.folds > 1 else self.version
 
     @property
     def _has_gain(self) -> bool:
@@ -303,7 +301,7 @@ class Arraywise(ShapeAware):
             return Subspace()
         if self.offered is None:
             by_array = tuple(min(self.folds, most_folds_of(shape)) for shape in shapes)
-        elif len(self.offered.by_array) in (0, len(shapes)):
+        elif len(self.offered.by_array) == len(shapes):
             by_array = self.offered.by_array
         else:
             by_array = (1,) * len(shapes)
@@ -360,7 +358,7 @@ class Arraywise(ShapeAware):
 
     def _write(self, form: Form, coded: Coded) -> tuple[Scalars, bytes]:
         *lengths, body = form.write(coded)
-        return (*self._parameters(len(form.folding.shapes), form.folding.subspace.version), *lengths), body
+        return (*self._parameters(len(form.folding.shapes), folded=form.folding.subspace.folds > 1), *lengths), body
 
     def decode_values(self, scalars: Scalars, body: bytes, shape: tuple[int, ...], dtype: str) -> Floats:
         """Validate and decode a header and body into a NumPy array. A half-precision ``dtype`` is decoded as float32."""
@@ -380,8 +378,7 @@ class Arraywise(ShapeAware):
         _finite(self.coded(payload))
 
     def _check_header(self, scalars: Scalars, shape: Sequence[int]) -> None:
-        version = _version_in(scalars) if self.folds > 1 else 1
-        wanted = self._parameters(len(self._shapes(shape)), version)
+        wanted = self._parameters(len(self._shapes(shape)), folded=self.folds > 1 and _is_folded(scalars))
         if scalars[:4] != wanted:
             raise WireError(f"(seed, round, bits, arrays) must be {wanted}, as configured, got {scalars[:4]}")
 
@@ -463,38 +460,21 @@ class Arraywise(ShapeAware):
 
     @property
     def other_forms(self) -> tuple[Compressor, ...]:
-        """The formats of older clients, which can also be decoded: the variants of `Drive`, and the earlier versions."""
-        earlier = [self._in_version(version) for version in range(1, self.sent_version) if self.folds > 1]
-        return (*earlier, *self._drive.other_forms, self._drive)
+        """The formats of a client that has missed the offer: the variants of `Drive` and, below one bit, two bits."""
+        unfolded = [self.folded(1)] if self.folds > 1 else []
+        return (*unfolded, *self._drive.other_forms, self._drive)
 
     def adopted(self, payload: Payload) -> Payload:
         """Return a payload that came in one of the `other_forms` as it is."""
         return payload
 
-    def requantised(self, payload: Payload) -> Payload:
-        """Validate and repack a payload at the default bits if this compressor has others. Any other is returned as it is."""
-        if _is_drive(payload) or self.planes == Arraywise.bits or payload.scalars[2] != Arraywise.bits:
-            return payload
-        sender = self.with_bits(int(payload.scalars[2]))
-        sender.check(payload)
-        x = as_numpy(sender.decode(payload).nan_to_num()).reshape(payload.shape)
-        encoder = self.sparing(sender.coded(payload).exact)
-        return Payload(payload.shape, payload.dtype, *encoder.encode_values(x, dtype_name(payload.dtype)))
-
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
         """Return the compressor whose wire format the payload uses, and the unchanged payload."""
         if _is_drive(payload):
             return self._drive.sent_as(payload)
-        return self._in_version(_version_in(payload.scalars)), payload
-
-    def _in_version(self, version: int) -> Self:
-        if version == 1 == self.folds or version == self.sent_version:
-            return self
-        if version == 1:
-            return self.folded(1)
-        if version == 2:
-            return self.for_offer(Subspace(MOST_FOLDS))
-        return self.folded(MOST_FOLDS)
+        if _is_folded(payload.scalars) == (self.folds > 1):
+            return self, payload
+        return self.folded(MOST_FOLDS if _is_folded(payload.scalars) else 1), payload
 
     @property
     def _drive(self) -> MaskedDrive:
@@ -539,8 +519,8 @@ class Arraywise(ShapeAware):
     def _shapes(self, shape: Sequence[int]) -> tuple[tuple[int, ...], ...]:
         return self.shapes if tuple(shape) == (_total_size(self.shapes),) else (tuple(shape),)
 
-    def _parameters(self, arrays: int, version: int) -> Scalars:
-        return self.seed, self.round_, _MARKS.get(version, self.planes), arrays
+    def _parameters(self, arrays: int, *, folded: bool) -> Scalars:
+        return self.seed, self.round_, _FOLDED_MARK if folded else self.planes, arrays
 
 
 @functools.lru_cache(maxsize=256)
@@ -572,9 +552,9 @@ def _is_drive(payload: Payload) -> bool:
     return len(payload.scalars) < _FIELDS
 
 
-def _version_in(scalars: Scalars) -> int:
-    return next((version for version, mark in _MARKS.items() if scalars[2] == mark), 1)
+def _is_folded(scalars: Scalars) -> bool:
+    return scalars[2] == _FOLDED_MARK
 
 
 def _subspace_in(scalars: Scalars, body: bytes) -> Subspace:
-    return read_subspace(body, int(scalars[3]), _version_in(scalars))
+    return read_subspace(body, int(scalars[3])) if _is_folded(scalars) else Subspace()

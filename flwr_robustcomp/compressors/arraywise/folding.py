@@ -28,7 +28,20 @@ from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.randomness import random_signs, signs_seed
 
-__all__ = ["FEWEST_FOLDS", "LIFETIME", "MOST_FOLDS", "PACE", "Folding", "Subspace", "can_fold", "most_folds_of"]
+__all__ = [
+    "FEWEST_FOLDS",
+    "FOLDED_VERSION",
+    "LIFETIME",
+    "MOST_FOLDS",
+    "PACE",
+    "Folding",
+    "Subspace",
+    "can_fold",
+    "most_folds_of",
+]
+
+FOLDED_VERSION = 3
+"""The format version of folded payloads."""
 
 LIFETIME = 8
 """A sign lasts so many phases, and the signs take turns to be renewed. The kernel needs a power of two."""
@@ -65,14 +78,7 @@ class Subspace(NamedTuple):
     folds: int = 1  # the most strips of any row
     phase: int = 0  # each step of it renews one sign in `LIFETIME`
     unfolded: tuple[int, ...] = ()  # the ascending indices of the arrays that could fold, but travel exactly
-    by_array: tuple[int, ...] = ()  # k, the strips of each array's rows; format version 2 has none
-
-    @property
-    def version(self) -> int:
-        """The format version of the payloads in this subspace."""
-        if self.folds == 1:
-            return 1
-        return 3 if self.by_array else 2
+    by_array: tuple[int, ...] = ()  # k, the strips of each array's rows
 
 
 class _Rows(NamedTuple):
@@ -81,7 +87,6 @@ class _Rows(NamedTuple):
     number: int
     width: int
     folded_width: int
-    shares_signs: bool = False
 
     @classmethod
     def of(cls, shape: Sequence[int], folds: int) -> Self:
@@ -89,24 +94,10 @@ class _Rows(NamedTuple):
         width = math.prod(shape) // number
         return cls(number, width, math.ceil(width / folds))
 
-    @classmethod
-    def of_version_2(cls, shape: Sequence[int], folds: int) -> Self:
-        """Fold as format version 2 does, in which the shape sets the limits and chooses the signs."""
-        number, width, folded_width, _ = cls.of(shape, folds)
-        folded_width = max(folded_width, math.ceil(16_384 / number), 16)
-        if 2 * folded_width > width:
-            folded_width = width
-        return cls(number, width, folded_width, shares_signs=number >= 16 * width)
-
     @property
     def strips(self) -> int:
         """The number of strips of a row."""
         return math.ceil(self.width / self.folded_width)
-
-    @property
-    def patterns(self) -> int:
-        """The number of rows that have signs of their own."""
-        return 1 if self.shares_signs else self.number
 
     def roots(self, dtype: np.dtype[np.floating]) -> Floats:
         """Return the root of the number of strips that reach each folded column. The last strip may be short."""
@@ -141,12 +132,9 @@ class Folding:
     @functools.cached_property
     def _rows(self) -> dict[int, _Rows]:
         subspace = self.subspace
-        if subspace.version == 1:
+        if subspace.folds == 1:
             return {}
-        if subspace.version == 2:
-            matrices = [_Rows.of_version_2(shape, subspace.folds) for shape in self.shapes]
-        else:
-            matrices = [_Rows.of(shape, folds) for shape, folds in zip(self.shapes, subspace.by_array, strict=True)]
+        matrices = [_Rows.of(shape, folds) for shape, folds in zip(self.shapes, subspace.by_array, strict=True)]
         return {i: rows for i, rows in enumerate(matrices) if rows.folded_width < rows.width and i not in subspace.unfolded}
 
     @property
@@ -181,9 +169,7 @@ class Folding:
 
     def overlaps(self, earlier: Folding) -> npt.NDArray[np.float64]:
         """Return, for each array, the share of its folded coordinates that mean the same as in an earlier folding."""
-        kept_signs = 0.0
-        if self.subspace.version == earlier.subspace.version:
-            kept_signs = max(0.0, 1 - abs(self.subspace.phase - earlier.subspace.phase) / LIFETIME)
+        kept_signs = max(0.0, 1 - abs(self.subspace.phase - earlier.subspace.phase) / LIFETIME)
         shares = np.ones(len(self.shapes))
         for array in {*self.arrays, *earlier.arrays}:
             shares[array] = kept_signs if self._rows.get(array) == earlier._rows.get(array) else 0.0
@@ -239,7 +225,7 @@ class Folding:
         strip, folded_column = np.divmod(column, rows.folded_width)
         factors = 1 / rows.roots(np.dtype(np.float32))[folded_column]
         for band in np.split(np.arange(len(places)), 1 + np.flatnonzero(np.diff(places) > MAX_BLOCK)):
-            pattern = row[band] % rows.patterns
+            pattern = row[band]
             signs = self._signs(rows, range(pattern[0], pattern[-1] + 1))
             factors[band] *= signs[strip[band], pattern - pattern[0], folded_column[band]]
         return row * rows.folded_width + folded_column, factors
@@ -283,8 +269,6 @@ class Folding:
         because `carry` needs the subspaces of different folds to be independent.
         """
         renewals = [(self.subspace.phase + turn) // LIFETIME for turn in range(LIFETIME)]
-        if self.subspace.version == 2:
-            return [(_FIRST_DRAW + renewal, 0) for renewal in renewals]
         return [(_FIRST_DRAW + rows.strips, _walsh_function(renewal % MOST_FOLDS)) for renewal in renewals]
 
     def _add(self, x: Floats, y: Floats, rows: _Rows, *, unfolds: bool) -> None:
@@ -295,13 +279,13 @@ class Folding:
         if kernel is not None:
             draws = np.array([(signs_seed(self.seed, draw), flips) for draw, flips in self._draws(rows)], np.uint64)
             sides = (rows.number, rows.width, rows.folded_width)
-            kernel(*map(kernels.address, (matrix, folded, draws)), LIFETIME, *sides, rows.patterns, unfolds)
+            kernel(*map(kernels.address, (matrix, folded, draws)), LIFETIME, *sides, rows.number, unfolds)
             return
         starts = range(0, rows.width, rows.folded_width)
         rows_at_once = math.ceil(_SIGNS_AT_ONCE / (rows.width + WORD * rows.strips))
         for first in range(0, rows.number, rows_at_once):
             batch = slice(first, first + rows_at_once)
-            patterns = range(1) if rows.shares_signs else range(rows.number)[batch]
+            patterns = range(rows.number)[batch]
             for start, signs in zip(starts, self._signs(rows, patterns), strict=True):
                 strip = matrix[batch, start : start + rows.folded_width]
                 reached = slice(strip.shape[1])

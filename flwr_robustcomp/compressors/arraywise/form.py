@@ -320,10 +320,8 @@ def _subspace_bytes(subspace: Subspace) -> bytes:
     return bytes([subspace.folds]) + numbers.tobytes() + bytes(subspace.by_array)
 
 
-def read_subspace(body: bytes, arrays: int, version: int) -> Subspace:
-    """Parse the start of a payload's body, for so many ``arrays``. Raise `WireError` if it is out of range."""
-    if version == 1:
-        return Subspace()
+def read_subspace(body: bytes, arrays: int) -> Subspace:
+    """Parse the start of a folded payload's body, for so many ``arrays``. Raise `WireError` if it is out of range."""
     cursor = _Cursor(body)
     folds = cursor.take(1, "u1").item()
     phase, count = cursor.take(2, "<u4").tolist()
@@ -332,8 +330,6 @@ def read_subspace(body: bytes, arrays: int, version: int) -> Subspace:
     if count > arrays:
         raise WireError(f"unfolded arrays must be at most {arrays}, got {count}")
     unfolded = tuple(cursor.take(count, "<u4").tolist())
-    if version == 2:
-        return Subspace(folds, phase, unfolded)
     by_array = cursor.take(arrays, "u1")
     if not (arrays and 1 <= by_array.min() <= by_array.max() <= folds):
         raise WireError(f"the folds of each array must be in [1, {folds}], got {by_array[:8].tolist()}")

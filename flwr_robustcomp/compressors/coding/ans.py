@@ -1,6 +1,6 @@
 """An ANS coder in plain Python, for platforms without a wheel of ``constriction``, such as ARM Linux.
 
-Both coders write the same bytes. ANS is needed only for QSGD with more than 127 levels and for older wire versions.
+Both coders write the same bytes. ANS is needed only for QSGD with more than 127 levels.
 """
 
 from __future__ import annotations

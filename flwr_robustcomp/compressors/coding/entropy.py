@@ -158,9 +158,7 @@ def _backend(counts: npt.NDArray[np.int64]) -> tuple[Any, Any]:
 
 @functools.cache
 def _warn_of_slow_coder() -> None:
-    logging.getLogger("flwr").warning(
-        "constriction is not installed: QSGD above 127 levels and older payloads are coded in Python, which is slow"
-    )
+    logging.getLogger("flwr").warning("constriction is not installed: QSGD above 127 levels is coded in Python, which is slow")
 
 
 def _width(n: int) -> int:

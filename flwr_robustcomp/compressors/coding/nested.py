@@ -16,7 +16,7 @@ from flwr_robustcomp.errors import WireError
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["Unspoken", "check_length", "nest", "nested_compressor", "no_scalars", "unnest", "upgraded_with"]
+__all__ = ["Unspoken", "check_length", "nest", "nested_compressor", "no_scalars", "unnest"]
 
 
 def nest(payload: Payload, compressor: Compressor) -> bytes:
@@ -30,8 +30,6 @@ def unnest(body: bytes, compressor: Compressor, shape: tuple[int, ...], dtype: t
     Raises `WireError` if the length is invalid for this compressor, shape and dtype, or the header is not canonical.
     """
     size = struct.calcsize(compressor.header)
-    if len(body) >= size:
-        compressor = compressor.writer_of(struct.unpack_from(compressor.header, body))
     largest = size + compressor.body_size_of(shape, dtype)
     if not (largest if compressor.exact_size else size) <= len(body) <= largest:
         raise WireError(
@@ -41,15 +39,6 @@ def unnest(body: bytes, compressor: Compressor, shape: tuple[int, ...], dtype: t
     if struct.pack(compressor.header, *scalars) != body[:size]:
         raise WireError("the nested header is not canonical")
     return Payload(shape, dtype, scalars, body[size:])
-
-
-def upgraded_with(payload: Payload, compressor: Compressor) -> Payload:
-    """Convert a payload of ``compressor``, which was nested in an old-format payload, to the current wire format.
-
-    Only the outer codec's version is sent, and it is incremented whenever an inner format changes. So the nested payload is
-    taken to be in the previous format of ``compressor``.
-    """
-    return compressor.upgraded(payload, compressor.older_versions[-1]) if compressor.older_versions else payload
 
 
 def no_scalars(compressor: Compressor) -> Scalars:

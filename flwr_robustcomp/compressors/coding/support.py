@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 import cachetools
 import numpy as np
@@ -28,15 +28,13 @@ from flwr_robustcomp.compressors.coding.bits import (
     packed_size,
     unpack_uints,
 )
-from flwr_robustcomp.compressors.coding.legacy import read_older_positions
-from flwr_robustcomp.compressors.coding.positions import Coding, Positions, largest_size, read_positions, write_positions
+from flwr_robustcomp.compressors.coding.positions import largest_size, read_positions, write_positions
 from flwr_robustcomp.errors import WireError
 
-__all__ = ["Shape", "largest_support", "read_older_support", "read_support", "write_support"]
+__all__ = ["Shape", "largest_support", "read_support", "write_support"]
 
 Shape = tuple[int, ...]
 Mask = npt.NDArray[np.bool_]
-Read = Callable[[bytes, int, int, Coding], Positions]
 
 _ALL, _NONE, _SOME = 0, 1, 2
 _FORM_BITS = 2
@@ -82,16 +80,7 @@ def read_support(data: bytes, shapes: tuple[Shape, ...]) -> Mask:
     Recent results are cached, since each payload is read several times and many nodes send the same support. Raises `WireError`
     unless the encoding is canonical. Allocates at most O(d) memory.
     """
-    return _read(data, shapes, read_positions)
-
-
-def read_older_support(data: bytes, shapes: tuple[Shape, ...]) -> Mask:
-    """Decode a support mask like `read_support`, but with its indices in the legacy position format."""
-    return _read(data, shapes, read_older_positions)
-
-
-def _read(data: bytes, shapes: tuple[Shape, ...], positions: Read) -> Mask:
-    rest = _Reader(data, positions)
+    rest = _Reader(data)
     forms = rest.uints(len(shapes), _FORM_BITS)
     if (forms > _SOME).any():
         raise WireError(f"forms of arrays must be 0, 1 or 2, got {int(forms.max())}")
@@ -137,8 +126,8 @@ def _fill(some: Sequence[Mask], rest: _Reader) -> None:
 class _Reader:
     """A sequential parser of an encoded support (the positions of an update's non-zero entries), from `write_support`."""
 
-    def __init__(self, data: bytes, positions: Read) -> None:
-        self._data, self._positions = data, positions
+    def __init__(self, data: bytes) -> None:
+        self._data = data
 
     def uints(self, count: int, width: int) -> npt.NDArray[np.uint32]:
         data = self._take(packed_size(count, width))
@@ -153,7 +142,7 @@ class _Reader:
             raise WireError(f"zeros must be at most {n}, got {count}")
         if count:
             size = self._whole(largest_size(count, n, "entropy"))
-            left[self._positions(self._take(size), count, n, "entropy")] = False
+            left[read_positions(self._take(size), count, n, "entropy")] = False
         return left
 
     def _whole(self, most: int) -> int:

@@ -14,7 +14,7 @@ from flwr_robustcomp.packing.spared import can_fold_model
 from flwr_robustcomp.strategies.bits.rate import BitRate, Step
 from flwr_robustcomp.strategies.bits.reasons import Signals, reasons_for_two_bits
 from flwr_robustcomp.strategies.bits.statistics import UpdateStatistics
-from flwr_robustcomp.strategies.bits.subspaces import align, who_folds
+from flwr_robustcomp.strategies.bits.subspaces import align
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 
@@ -62,10 +62,8 @@ class BitController:
         if request.subspace.folds == 1:
             self.downlink = {}
             return Observed()
-        older = list(who_folds(screened, request).values()).count(False)
-        mostly_older = 2 * older > len(screened.accepted)
         small_arrays = not can_fold_model(request.layout.shapes)
-        signals = replace(signals, mostly_older=mostly_older, small_arrays=small_arrays)
+        signals = replace(signals, small_arrays=small_arrays)
         self._raise_bits(plan, signals)  # first, because a run that stops folding is not searched for harm
 
         compressor = cast("Arraywise", request.spans[0].compressor)

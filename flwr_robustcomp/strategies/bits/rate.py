@@ -59,10 +59,8 @@ class Step(NamedTuple):
 
 
 class _Stored(TypedRecord):
-    model_config = ConfigDict(extra="ignore")  # checkpoint format 9 describes its last step in a subspace of version 2
-
     most_folds: _Folds
-    rate: str = "{}"  # a `BitRate` as JSON
+    rate: str  # a `BitRate` as JSON
 
 
 @with_config(ConfigDict(ser_json_inf_nan="constants"))

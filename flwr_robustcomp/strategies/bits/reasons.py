@@ -21,7 +21,6 @@ class Signals:
 
     adaptive_optimiser: bool = False  # whether the app's strategy, which gets the replies, is FedAdam or like it
     arrays_replaced: bool = False  # whether most nodes overwrite some arrays, as with SCAFFOLD's control variates
-    mostly_older: bool = False  # whether most nodes have ignored the offer to fold
     small_arrays: bool = False  # whether no array can fold
     overshoots: Mapping[str, float] = field(default_factory=dict)  # by array, the share of its last step that is undone
     grown: int = 0  # how many nodes fail or send far longer updates after a folded step
@@ -54,8 +53,6 @@ def reasons_for_two_bits(packing: Packing, plan: RoundPlan, signals: Signals) ->
         yield Rise("differential privacy would clip the noise of fewer bits along with the update")
     if signals.arrays_replaced:
         yield Rise("the nodes replace some of the model's arrays")
-    if signals.mostly_older:
-        yield Rise("most nodes run an older release", rounds=1)
     if signals.small_arrays:
         yield Rise("the model has no array that is large enough for fewer; small ones still travel exactly")
 

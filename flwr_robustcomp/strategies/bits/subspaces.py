@@ -4,29 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import cast
 
 from flwr_robustcomp.compressors import Arraywise, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.strategies.replies.common import common_to_most
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
 
-__all__ = ["align", "who_folds"]
-
-
-def who_folds(screened: Screened, request: RoundRequest) -> dict[int, bool]:
-    """Return, by node id, whether a fresh update took the offer to fold; nothing if the round had no such offer."""
-    if request.subspace.folds == 1:
-        return {}
-    compressor = cast("Arraywise", request.spans[0].compressor)
-    fresh = [update for update in screened.accepted if update.node_id not in screened.staleness]
-    return {update.node_id: compressor.subspace_of(update.payloads[0]).folds > 1 for update in fresh}
+__all__ = ["align"]
 
 
 def align(screened: Screened, expected: RoundRequest, compressor: Arraywise) -> Subspace:
     """Repack the accepted updates that lie outside the majority's subspace, in place, and return that subspace.
 
-    They come from an older release, or from a node that alone sends a large array exactly. So no attacker escapes the folding.
+    They come from a node that has missed the offer, or alone sends a large array exactly. So no attacker escapes the folding.
     """
     payloads = {
         index: update.payloads[0]

@@ -10,13 +10,12 @@ place of the arrays that it has. What a node has decides only how its own messag
 from __future__ import annotations
 
 import math
-import zlib
+import operator
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import compress
 from typing import Annotated, Literal, cast
 
 import numpy as np
-import xxhash
 from flwr.app import Array, ArrayRecord, RecordDict
 from pydantic import Field
 from torch import Tensor
@@ -25,10 +24,10 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._internal.heap import is_huge
 from flwr_robustcomp.compressors import Arraywise, dtype_name, vector_norm
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
-from flwr_robustcomp.compressors.coding.values import Values, as_tensor, as_view, values_in_bytes
+from flwr_robustcomp.compressors.coding.values import Values, as_tensor, as_view
 from flwr_robustcomp.downlink import Form, cheapest
 from flwr_robustcomp.downlink.records import NOTHING, Header, Names, Version, array_bytes, change_record
-from flwr_robustcomp.downlink.replica import Change, Replaced, Replica, change_of, is_fast, lossy_arrays
+from flwr_robustcomp.downlink.replica import Change, Replaced, Replica, change_of, fingerprint, is_fast, lossy_arrays
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing.buffers import same_values
@@ -63,9 +62,6 @@ _CLOSE_TO_WEIGHTS = 1 / 128
 _CLOSE_TO_LAG = 1 / 4
 """It also gets them until the errors of all paused arrays take at most this share of the error that ``lag`` allows."""
 
-_BEYOND_CRC = 1 << 32
-"""This bit is set in every `_fingerprint`, and in no CRC-32."""
-
 _REFERENCES = "robustcomp.downlink.references"
 """Name of the checkpoint record with the references that can stand for Arrays of the kept changes."""
 
@@ -81,20 +77,18 @@ _UNFOLDED = (
 class _Checksums(TypedRecord):
     """The default downlink's state: a hash of each model array, which arrays may be compressed, and when it last rounded."""
 
+    format: Literal[2] = 2
     arrays: Annotated[tuple[int, ...], Field(strict=False)] = ()
     lossy: Names = ()
     frozen: Names = ()  # unchanged by the last step, held exact or rounded, and safe to round
     frozen_rounded: bool = False  # whether the nodes hold them rounded
     decaying: Names = ()  # found to hold moving sums, and exact from then on
     signs: Annotated[tuple[Literal[-1, 0, 1], ...], Field(strict=False)] = ()  # of the last change, in `sampled_change`
-    keeps_up: bool = False  # whether a change that continues the last one keeps its length; not in a run begun up to 0.9.0
     gap: float = 0.0  # ||w - v||
     rounded_at: Version = 0  # the last version that was rounded
-    coded_at: Version = 0  # the last version whose change has an Array of `wire.rounded`, or a folded one
-    folded_at: Version = 0  # the last version whose change has a folded one
 
 
-_NO_CHECKSUMS = _Checksums(keeps_up=True)
+_NO_CHECKSUMS = _Checksums()
 
 
 class NegotiatedRing(Ring):
@@ -110,7 +104,6 @@ class NegotiatedRing(Ring):
     _checksums = _NO_CHECKSUMS
     _references: Mapping[str, Array] = {}  # by the label of the Array that each can stand for, ``<version>:<name>``
     _uncoded: Mapping[str, Replaced] = {}  # the initial arrays, by label, that no node has needed so far
-    _serves_older = False  # whether some node verifies only the slow digest
     _has_unfolded = False  # whether a change has not fitted into the subspace
 
     def _note(self, **fields: object) -> None:
@@ -133,14 +126,6 @@ class NegotiatedRing(Ring):
             return ()
         return self._checksums.frozen
 
-    def is_plain_since(self, version: int) -> bool:
-        """Whether no model diff after ``version`` is folded or uses ten bits, which nodes on older releases cannot decode."""
-        return version >= self._checksums.coded_at
-
-    def is_folded_since(self, version: int) -> bool:
-        """Whether a model diff after ``version`` is folded."""
-        return version < self._checksums.folded_at
-
     def follow(
         self,
         model: Mapping[str, Tensor],
@@ -149,18 +134,15 @@ class NegotiatedRing(Ring):
         in_use: Collection[int],
         *,
         settled: bool = True,
-        serves_older: bool = False,
     ) -> None:
         """Move the shared model copy towards ``model`` if that changed, and drop the diffs that no node needs.
 
         ``in_use`` lists the versions that nodes hold. ``step`` is the largest recent step norm, which scales the allowed error.
         ``whole`` bounds the buffer of diffs, in bytes. Rounded frozen arrays become exact only if the federation has
-        ``settled``, because the next newcomer would have them rounded again. If it ``serves_older`` nodes, the coming versions
-        get the digest that every release can verify.
+        ``settled``, because the next newcomer would have them rounded again.
         """
-        self._serves_older = serves_older
-        checksums = tuple(each_array(lambda name: _fingerprint(model[name]), model).values())
-        unchanged = map(_is_unchanged, model.values(), checksums, self._checksums.arrays)
+        checksums = tuple(each_array(lambda name: fingerprint(model[name]), model).values())
+        unchanged = map(operator.eq, checksums, self._checksums.arrays)
         resting = set(compress(model, unchanged))
         if len(resting) == len(model):
             return
@@ -198,8 +180,7 @@ class NegotiatedRing(Ring):
             del self._changes[version], self._digests[version - 1]
 
     def _digest_of(self, replica: Replica) -> str:
-        """Return the fast digest, unless a node is known to be older. An exact downlink never finds that out."""
-        return replica.digest if self._serves_older or self.downlink.exact else replica.fast_digest
+        return replica.fast_digest
 
     def _close_copies(self, paused: Mapping[str, Tensor], step: float | None) -> dict[str, float]:
         """Return the errors, by name, of the ``paused`` arrays whose copies are so close that they need no further diff."""
@@ -313,16 +294,12 @@ class NegotiatedRing(Ring):
             gap = 0.0
             replica = self.replica.after(change)
         self._note(gap=gap)
-        if any(compressor.folds > 1 for compressor in compressors.values()):
-            self._note(coded_at=replica.version, folded_at=replica.version)
         if self.was_rounded:
             change.update(self._rests(change, replica))
         return change, replica
 
     def _moves_on(self, model: Mapping[str, Tensor]) -> bool:
         """Note the direction of the change towards ``model``, and return whether it continues the last one."""
-        if self.downlink.least_error or not self._checksums.keeps_up:
-            return False
         last_signs = self._checksums.signs
         change = sampled_change(model, self.replica.values, self._checksums.lossy)
         self._note(signs=signs_of(change))
@@ -354,7 +331,6 @@ class NegotiatedRing(Ring):
                 continue
             if nearest(new.values[name]).tobytes() == self.replica.values[name].tobytes():
                 rests[name] = Replaced(new.values[name], part.dtype, Kind.REST)
-                self._note(coded_at=new.version)
         return rests
 
     def roundable(self) -> list[str]:
@@ -381,7 +357,7 @@ class NegotiatedRing(Ring):
         replica = self.replica.after(change)
         self._append(change, replica)
         gap = distance({name: model[name] for name in model if name not in self._checksums.frozen}, replica.arrays)
-        self._note(rounded_at=replica.version, coded_at=replica.version, gap=gap, frozen_rounded=True)
+        self._note(rounded_at=replica.version, gap=gap, frozen_rounded=True)
 
     def state(self) -> RecordDict:
         """Return the shared model copy, its recent diffs and its rounding state as records for a checkpoint."""
@@ -408,15 +384,9 @@ def _rounded_size(entries: int) -> int:
     return entries * 6 // 5
 
 
-def _fingerprint(tensor: Tensor) -> int:
-    """Return a hash of an array's bytes. It has 63 bits, and lies beyond the CRC-32 that a checkpoint up to format 10 has."""
-    return xxhash.xxh3_64_intdigest(values_in_bytes(tensor.reshape(-1))) >> 1 | _BEYOND_CRC
-
-
-def _is_unchanged(tensor: Tensor, fingerprint: int, last: int) -> bool:
-    if last < _BEYOND_CRC:
-        return zlib.crc32(values_in_bytes(tensor.reshape(-1))) == last
-    return fingerprint == last
+def _with_format(header: Header) -> Header:
+    """Return a header in the format that its digest needs."""
+    return header.model_copy(update={"format": 3}) if is_fast(header.digest) else header
 
 
 def _has_noise(tensor: Tensor, copy: Values) -> bool:
@@ -498,8 +468,7 @@ class NegotiatedContents(Contents):
         if ring.downlink.initial_arrays and ring.chain(NOTHING) is not None:
             in_use.add(1)  # by the nodes that are still to come
             bound += self._dense_size
-        serves_older = any(node.older for node in nodes.by_id.values())
-        ring.follow(model, step, bound, in_use, settled=self._is_settled(nodes, asked), serves_older=serves_older)
+        ring.follow(model, step, bound, in_use, settled=self._is_settled(nodes, asked))
         if begins and ring.downlink.initial_arrays:
             ring.begin_with_model(model)
 
@@ -510,7 +479,7 @@ class NegotiatedContents(Contents):
     def _is_settled(self, nodes: Nodes, asked: Collection[int]) -> bool:
         """Whether most nodes seen so far hold the current model copy, and none of the ``asked`` is a newcomer."""
         joining = (nodes.by_id[id_] for id_ in asked)
-        if any(not (node.version or node.older or node.pause or node.rounded_for) for node in joining):
+        if any(not (node.version or node.needs_dense or node.pause or node.rounded_for) for node in joining):
             return False
         return 2 * sum(node.version == self.ring.replica.version for node in nodes.by_id.values()) > len(nodes.by_id)
 
@@ -529,17 +498,13 @@ class NegotiatedContents(Contents):
 
     def _cheapest(self, node: Node, *, whole: bool = False) -> Form:
         """Return the smallest encoding of the model that a node can decode; ``whole`` rules out diffs to its copy."""
+        if node.needs_dense:
+            return Form.DENSE
         sizes = self._sizes(node.version)
-        suits_older = self.ring.is_plain_since(node.version) and not is_fast(self.ring.held.digest)
-        if whole or (node.older and not suits_older):
-            sizes[Form.REPLICA] = None
-        cannot_unfold = not node.folds and self.ring.is_folded_since(node.version)
-        if cannot_unfold:
+        if whole:
             sizes[Form.REPLICA] = None
         size = sizes[Form.QUANTISED]
-        if node.older or cannot_unfold:
-            sizes[Form.QUANTISED] = None
-        elif node.version and sizes[Form.REPLICA] is not None and size is not None:
+        if node.version and sizes[Form.REPLICA] is not None and size is not None:
             # A whole model would round the frozen arrays, so it also costs the bytes that make them exact again.
             sizes[Form.QUANTISED] = size + sum(self.ring.replica.values[name].nbytes for name in self.ring.exact_frozen)
         form = cheapest(sizes)
@@ -559,17 +524,7 @@ class NegotiatedContents(Contents):
         """
         if header.form is Form.QUANTISED and not self.ring.age:
             header = header.model_copy(update=self.ring.held.model_dump())
-        return super()._with_model(content, self._verifiable(header, node), arrays, node)
-
-    def _verifiable(self, header: Header, node: Node) -> Header:
-        """Return a header in the latest format that a node is known to read. Format 2 adds the replica's CRC."""
-        if not header.version or node.older:
-            return header
-        if is_fast(header.digest) and node.checks_fast:
-            return header.model_copy(update={"format": 3})
-        if is_fast(header.digest) or self.ring.was_rounded:
-            return header.model_copy(update={"format": 2, "checksum": self.ring.replica.checksum})
-        return header
+        return super()._with_model(content, _with_format(header), arrays, node)
 
     def _dense(self, content: RecordDict, ring: Ring, node: Node) -> RecordDict:
         """Return ``content`` with the shared model copy as ordinary dense arrays, and a note that the node may cache it."""
@@ -578,6 +533,6 @@ class NegotiatedContents(Contents):
             model = wire.shared_tensors(self._snapshot)
             lagging = {name: v for name, v in ring.replica.model().items() if v.data_ptr() != model[name].data_ptr()}
             self._snapshot.update(wire.to_arrays(lagging))
-        header = self._verifiable(Header(form=Form.DENSE, key=self.key, **ring.held.model_dump()), node)
+        header = _with_format(Header(form=Form.DENSE, key=self.key, **ring.held.model_dump()))
         offer = {wire.offer.KEEP: header.model_dump_json(exclude_defaults=True)}
         return wire.offer.with_offer(RecordDict({**content, self.key: self._snapshot}), offer)

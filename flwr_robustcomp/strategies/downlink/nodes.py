@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, Literal, Self
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from pydantic import Field
@@ -31,7 +31,7 @@ class Handler:
 
         ``packed`` says that the failed message needed the mod, and ``again`` that it was already a resend.
         """
-        self.bundles = False  # it may have been downgraded
+        self.bundles = False  # it may have lost the mod
         if packed and not self.unpacks and reason != self.error:
             self.blind = True
         elif again and self.blind:
@@ -64,7 +64,7 @@ class Node:
 
     version: int = 0  # of the replica that it holds
     logged: int = 0  # its version when it was last logged as behind
-    older: bool = False  # it runs an older release, which could not decode a form; until it names this one
+    needs_dense: bool = False  # it could not decode a whole model; until it names a release that can
     rounded_for: bool = False  # it has already triggered a rounding of the replica
     losses: int = 0  # consecutive times that it had lost its replica
     pause: int = 0  # number of coming messages that carry the whole model
@@ -72,8 +72,6 @@ class Node:
     debt: int = 0  # extra bytes spent on whole models instead of changes
     handlers: defaultdict[str, Handler] = field(default_factory=lambda: defaultdict(Handler))  # by the kind of message
     lacks: frozenset[str] = frozenset()  # the digests of the initial arrays that it has asked for
-    folds: bool = True  # whether its latest update was folded as offered, so that it can read folded changes
-    checks_fast: bool = False  # whether it has said that it verifies a fast digest, and so needs no checksum beside that
 
     def built_on_replica(self, *, could: bool) -> None:
         """Record whether the node ``could`` apply model diffs. Each further failure suspends its diffs for longer."""
@@ -98,14 +96,14 @@ _Pair = Annotated[str, Field(pattern=r"^\S+ -?[0-9]{1,20}$")]
 
 
 class _NodesRecord(TypedRecord):
+    format: Literal[2] = 2
     model: str
     nodes: list[int]
     versions: list[Version]
     seen: list[_Pair]
     blind: list[_Pair]
-    older: list[int] = Field(default=[])
-    rounded_for: list[int] = Field(default=[])
-    unfolded: list[int] = Field(default=[])
+    needs_dense: list[int]
+    rounded_for: list[int]
 
 
 class _DebtsRecord(TypedRecord):
@@ -143,9 +141,8 @@ class Nodes:
             versions=[node.version for node in nodes],
             seen=[pair for pair, handler in handlers.items() if handler.unpacks],
             blind=[pair for pair, handler in handlers.items() if handler.blind],
-            older=[id_ for id_ in ids if self.by_id[id_].older],
+            needs_dense=[id_ for id_ in ids if self.by_id[id_].needs_dense],
             rounded_for=[id_ for id_ in ids if self.by_id[id_].rounded_for],
-            unfolded=[id_ for id_ in ids if not self.by_id[id_].folds],
         )
         debts = _DebtsRecord(nodes=ids, versions=[node.asked for node in nodes], owed=[node.debt for node in nodes])
         return {_NODES: known.record(), _DEBTS: debts.record()}
@@ -157,8 +154,7 @@ class Nodes:
         if (known := _NodesRecord.in_checkpoint(state, _NODES)) is not None:
             nodes.model = known.model
             for id_, version in _rows(_NODES, known.nodes, known.versions):
-                nodes.by_id[id_] = Node(version, older=id_ in known.older, rounded_for=id_ in known.rounded_for)
-                nodes.by_id[id_].folds = id_ not in known.unfolded
+                nodes.by_id[id_] = Node(version, needs_dense=id_ in known.needs_dense, rounded_for=id_ in known.rounded_for)
             for pair in known.seen:
                 nodes._handler(pair).unpacks = True
             for pair in known.blind:

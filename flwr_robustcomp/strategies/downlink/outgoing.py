@@ -121,7 +121,6 @@ class Traffic:
 _PERHAPS_BLIND = (
     "it fails on its first packed message (%s). List the mod for these messages, and before any mod that reads their arrays"
 )
-_OLDER = "it cannot read the packed model, so it seems to run an older release (%s)"
 _LOSES_STATE = (
     "\t> node %s keeps losing its state, so it mostly gets the whole model. Unless restarts are the cause, give it a "
     "robustcomp.state_folder that lasts"
@@ -227,7 +226,7 @@ class Outgoing:
             if sent is None or sent.message.metadata is not message.metadata:
                 continue
             node, handler = self._nodes.by_id[sent.node], self._handler(sent)
-            reads = handler.bundles or (sent.compressed and not node.older)
+            reads = handler.bundles or sent.compressed
             # An app without the mod would see the offer, so it is only added to an existing one.
             known = reads or wire.ROUND_RECORD in message.content or node.handlers["train"].bundles
             sent.bundled = reads and not handler.blind and bundling.saves_requests(message.content)
@@ -250,15 +249,6 @@ class Outgoing:
     def model_of(self, node: int) -> ArrayRecord | None:
         """Return the decoded model that a node trains from; None if the downlink did not process this round's messages."""
         return self.contents.model_of(self._sent[node].message) if node in self._sent and self.traffic.forms else None
-
-    def note_folding(self, folds: Mapping[int, bool]) -> None:
-        """Note, by node id, whether the latest update was folded. A node that does not fold cannot read folded changes."""
-        for id_, has_folded in folds.items():
-            node = self._nodes.by_id[id_]
-            if node.folds and not has_folded:
-                label = self.history.label(id_)
-                LOG.warning("\t> node %s seems to run an older release: while others fold, it gets the whole model", label)
-            node.folds = has_folded
 
     def take_back(self, messages: Sequence[Message]) -> None:
         """Deduct messages that were packed but never sent from the traffic."""
@@ -339,7 +329,7 @@ class Outgoing:
         The arrays that are ``folded`` on the uplink bear noise well, and do without the further bit.
         """
         downlink = cast("Downlink", self.downlink)
-        if not downlink.negotiates or downlink.least_error or self.history.stretch < _LONG_STEP:
+        if not downlink.negotiates or self.history.stretch < _LONG_STEP:
             return folded
         coarsest = cast("Arraywise", downlink.rungs[0])
         if coarsest.planes == _MOST_BITS:
@@ -360,10 +350,10 @@ class Outgoing:
         for id_, form in forms.items():
             sent, node = self._sent[id_], self._nodes.by_id[id_]
             sent.base = self.contents.held(node.version) if form is Form.REPLICA else None
-            encoding = (id(sent.plain), form, sent.base, node.older, node.checks_fast, node.lacks)
+            encoding = (id(sent.plain), form, sent.base, node.needs_dense, node.lacks)
             if encoding not in shared:
                 content = self.contents.of(sent.plain, form, node)
-                if node.older and wire.ROUND_RECORD in content:  # it may have been upgraded
+                if node.needs_dense and wire.ROUND_RECORD in content:  # it may have been upgraded
                     content = wire.offer.with_offer(content, {wire.release.KEY: True})
                 shared[encoding] = content, references_in(content)
             content, sent.references = shared[encoding]
@@ -429,10 +419,8 @@ class Outgoing:
         self._handler(sent).answered(packed=sent.packed, bundles=reads_bundles)
         if self.downlink is None:
             return None
-        if node.older and not wire.release.is_older(content):
-            node.older = False
-        if RESEND in content:
-            node.checks_fast = False  # it may have gone back to an earlier release
+        if wire.release.RECORD in content and not wire.release.is_too_old(content):
+            node.needs_dense = False
         if RESEND in content and (why := self._read_lacks(Resend.read(content[RESEND]), sent)) is not None:
             return why
         needs_replica = sent.base is not None and sent.base.version > 0
@@ -443,15 +431,13 @@ class Outgoing:
         if RESEND in content:
             asks = Resend.read(content[RESEND])
             node.version, why = self._known(asks), printable(asks.why, 200)
-            if (sent.bundled and not reads_bundles) or (self.negotiates and sent.compressed and not needs_replica):
-                node.older = True
-                return _OLDER % why
+            if self.negotiates and sent.compressed and not needs_replica:
+                node.needs_dense = True  # it can then reply, and name its release
+                return f"it cannot read the packed model ({why})"
             return why
         if HELD in content:
-            acknowledgement = Acknowledgement.read(content.pop(HELD))
-            reported = acknowledgement.held
+            reported = Acknowledgement.read(content.pop(HELD)).held
             node.version = self._known(reported)
-            node.checks_fast = acknowledgement.format is not None
             if self.contents.ring is not None and not self.contents.ring.made(reported) and reported != sent.header.target:
                 label = self.history.label(sent.node)
                 LOG.warning("\t> node %s says that it holds %s, which was never sent: it gets the whole model", label, reported)
@@ -459,17 +445,14 @@ class Outgoing:
 
     def _read_lacks(self, asks: Resend, sent: Sent) -> str | None:
         """Note the initial arrays that a node asks for, and return its reason; None if it asks for none."""
-        if not asks.lacks and not asks.resolved:
-            lacks, why = sent.references, "it runs an older release, which has no initial arrays"
-        else:
-            lacks, why = sent.references.intersection(asks.lacks), printable(asks.why, 200)
+        lacks = sent.references.intersection(asks.lacks)
         if not lacks:
             return None
         node = self._nodes.by_id[sent.node]
         node.lacks |= lacks
         node.version = self._known(asks)
         sent.lacked = True
-        return why
+        return printable(asks.why, 200)
 
     def _known(self, said: Held) -> int:
         return 0 if self.contents.ring is None else self.contents.ring.known(said)

@@ -1,4 +1,4 @@
-"""Detection of nodes that run an older release than the server. It only feeds the log, since a node can claim any release."""
+"""Detection of nodes that run an older release than the server. A node can claim any release, but only to its own harm."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._internal.version import __version__
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.replies.screening import Screened
-from flwr_robustcomp.strategies.report import listed, node_label
+from flwr_robustcomp.strategies.report import Reason, listed, node_label
 
 __all__ = ["Releases"]
 
@@ -20,7 +20,7 @@ _TRIES = 2
 
 _OLDER = (
     "These nodes run an older release of flwr_robustcomp than the server's %s, or pack their replies without its mod: %s. "
-    "Their replies still count; upgrade them when you can"
+    "Upgrade them when you can, and at once if they run one before %s"
 )
 
 
@@ -31,18 +31,20 @@ class Releases:
         self._tries: Counter[int] = Counter()
         self._known: set[int] = set()
         self._asked: set[int] = set()
+        self._too_old: set[int] = set()  # asked in every round, until they are upgraded
         self._unnamed: set[int] = set()
+        self._named: set[int] = set()
         self._named_in = 0  # the round of the last warning
 
     def ask(self, messages: Sequence[Message], config_key: str, *, first: bool) -> None:
         """Edit a round's messages to ask which release of this package each node runs, if that is unknown for any of them.
 
-        The query goes into this package's own ConfigRecord if there is one, or else into the app's config, ``config_key``. An
-        older client mod leaves it in that config, which may crash the app. So the app's config is never used in the ``first``
-        round, when failures can end the run.
+        The query goes into this package's own ConfigRecord if there is one, or else into the app's config, ``config_key``.
+        Without the client mod it stays in that config, which may crash the app. So the app's config is never used in the
+        ``first`` round, when failures can end the run.
         """
         nodes = {message.metadata.dst_node_id for message in messages} - self._known
-        wanted = any(self._tries[node] < _TRIES for node in nodes)
+        wanted = any(self._tries[node] < _TRIES or node in self._too_old for node in nodes)
         for message in messages:
             config = message.content.get(config_key)
             if isinstance(config, ConfigRecord):
@@ -65,9 +67,13 @@ class Releases:
         self._tries.update(asked)
         replied = {update.node_id for update in (*screened.accepted, *screened.abstentions) if update.payloads}
         answered = asked & replied - screened.staleness.keys()
+        unreadable = asked & {rejection.node_id for rejection in screened.rejected if rejection.reason is Reason.WIRE}
         self._known |= answered
-        self._unnamed |= answered & screened.older
+        self._too_old = (self._too_old - answered) | (asked & screened.too_old)
+        self._unnamed |= (answered | unreadable) & screened.older - self._named
         if self._unnamed and not self._named_in <= server_round < 2 * self._named_in:
-            LOG.warning(_OLDER, __version__, listed([node_label(node, names) for node in sorted(self._unnamed)], most=100))
+            labels = listed([node_label(node, names) for node in sorted(self._unnamed)], most=100)
+            LOG.warning(_OLDER, __version__, labels, wire.release.OLDEST)
+            self._named |= self._unnamed
             self._unnamed = set()
             self._named_in = server_round

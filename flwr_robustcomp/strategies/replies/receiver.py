@@ -287,7 +287,7 @@ class UpdateReceiver:
         self._expected = apply_padding(screened, self.expected, trim)
 
     def _warn_of_compressed_statistics(self, screened: Screened) -> None:
-        """Warn once if nodes compress the model's running statistics, as clients of earlier releases do."""
+        """Warn once if nodes compress the model's running statistics, as those do that reply with an update."""
         if self._statistics_checked or not screened.accepted or not self.packing.uncompressed:
             return
         if nodes := [update.node_id for update in screened.accepted if not update.exact]:
@@ -295,7 +295,7 @@ class UpdateReceiver:
             if names := sorted(statistics_of(self.model) & {slot.name for slot in self.expected.layout.compressed}):
                 LOG.warning(
                     "Nodes %s do not send the arrays %s exactly. If these are BatchNorm statistics that the nodes share, "
-                    "variances can turn negative: upgrade flwr_robustcomp there, or list them in robustcomp.uncompressed",
+                    "variances can turn negative: list them in robustcomp.uncompressed",
                     listed([node_label(node, self.names) for node in nodes]),
                     names[:8],
                 )

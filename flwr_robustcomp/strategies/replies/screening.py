@@ -138,6 +138,7 @@ class Screened:
     timing: Timing | None = None
     abstentions: list[Update] = field(default_factory=list)
     older: set[int] = field(default_factory=set)  # nodes that name no release, or an older one (`wire.release`)
+    too_old: set[int] = field(default_factory=set)  # nodes whose release is so old that they are rejected instead
     full_norms: dict[int, float] = field(default_factory=dict)  # the l2 norms of shortened stand-ins, as they were sent
     spent: set[int] = field(default_factory=set)  # the nodes whose stand-in was shortened to zero
     left_out: AbstractSet[int] = frozenset()  # the asked nodes that the operator has left out; nothing of theirs is kept
@@ -179,9 +180,11 @@ def screen(
         request = expected.of(node_id)
         size = size_of(message, request.limits)
         screened.bytes_received += size.arrays
-        update = _read_update(node_id, message, size, request)
-        if wire.release.is_older(message.content):
+        if wire.release.is_too_old(message.content):
+            screened.too_old.add(node_id)
+        elif wire.release.is_older(message.content):
             screened.older.add(node_id)
+        update = _read_update(node_id, message, size, request)
         if expected.sort_order is not None:
             screened.norms[node_id] = request.norm(update, expected.sort_order)
         return overflow.put(update)
@@ -205,13 +208,14 @@ def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequ
     key, metrics = _model_and_metrics(size, expected.arrays_key)
     arrays = size.array_records[key]
     try:
+        wire.release.check_node(message.content)
         exact_names, tied = wire.exact.read(message.content, expected.layout)
         padding = wire.padding.read(message.content, expected.layout, offered=expected.reads_padding)
         names = expected.names.union(exact_names.values())
         if arrays.keys() != names:
             got = heapq.nsmallest(8, (name[:64] for name in arrays))
             raise Rejected(Reason.ARRAYS, f"arrays must be {sorted(names)[:8]}, got {got} ({len(arrays)})")
-        payloads = tuple([reader.read_reply(arrays[name]) for name, reader in expected.readers.items()])
+        payloads = tuple([reader.read(arrays[name]) for name, reader in expected.readers.items()])
         buffers = {
             s.name: _read_buffer(s.name, arrays[s.name], s.shape, s.dtype, expected.model.get(s.name))
             for s in expected.layout.uncompressed

@@ -15,7 +15,6 @@ from flwr_robustcomp.strategies.bits.controller import BitController
 from flwr_robustcomp.strategies.bits.rate import BitRate, Step
 from flwr_robustcomp.strategies.bits.reasons import Signals
 from flwr_robustcomp.strategies.bits.savings import Savings
-from flwr_robustcomp.strategies.bits.subspaces import who_folds
 from flwr_robustcomp.strategies.core.moves import measure_moves
 from flwr_robustcomp.strategies.core.round import NextModel
 from flwr_robustcomp.strategies.flower.private import check_buffers, check_model, enclosing_wrapper, wrapper_in
@@ -167,7 +166,6 @@ class Server:
         request = transport.receiver.expected
         self._one_model = not (arrays_replaced or request.personal)
 
-        transport.outgoing.note_folding(who_folds(screened, request))
         most_expected = max(trim_of(each, screened.voters) for each in self._trims)
         self._bound_metrics([*screened.accepted, *screened.abstentions], most_expected)
         signals = Signals(

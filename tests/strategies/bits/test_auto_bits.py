@@ -252,22 +252,7 @@ def test_an_extended_run_has_the_model_of_one_that_was_planned_longer(fit, pause
     assert folds(parted, 6) > (1,)
 
 
-@pytest.mark.parametrize("older", [1, 4])
-@pytest.mark.parametrize("pauses", [[], [3]], ids=["running", "resumed"])
-def test_what_the_server_knows_of_a_release_follows_the_latest_reply(older, pauses, tmp_path):
-    def mod(message, context, call_next):
-        if context.node_config["partition-id"] < older and message.content["config"]["server-round"] <= 3:
-            wire.offer.withdraw(message.content, wire.offer.FOLDS)
-        return configured_mod(message, context, call_next)
-
-    federation = Federation(drift(0.001), mod=mod, bits="auto")
-    for rounds in (*pauses, 7):
-        federation.run({"w": WEIGHTS}, rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
-    downloads = [8 * federation.bytes_down("train", round_, 0) / WEIGHTS.size for round_ in (4, 7)]
-    assert downloads == pytest.approx([32 if older == 1 else 2, 1 / 16], rel=0.1)
-
-
-def test_so_does_what_it_knows_of_a_node_that_could_not_read_the_rounded_model():
+def test_a_node_that_once_could_not_read_the_rounded_model_gets_changes_again():
     def mod(message, context, call_next):
         header = message.content.get(HEADER)
         if header and context.node_config["partition-id"] == 0 and message.content["config"]["server-round"] == 1:

@@ -280,10 +280,10 @@ def test_what_needs_two_bits_gets_them_with_one_line(feature, caplog):
     assert bits(federation, 1)[0] == pytest.approx(2, rel=0.03)
 
 
-@pytest.mark.parametrize(("older", "bits_up"), [(1, (2 + 4 * 0.25) / 5), (3, 2)])
-def test_nodes_that_do_not_fold_count_in_full_and_only_a_majority_raises_the_bits(older, bits_up):
+@pytest.mark.parametrize("unfolded", [1, 3])
+def test_nodes_that_miss_the_offer_to_fold_count_in_full(unfolded):
     def mod(message, context, call_next):
-        if context.node_config["partition-id"] < older:
+        if context.node_config["partition-id"] < unfolded:
             wire.offer.withdraw(message.content, wire.offer.FOLDS)
         return configured_mod(message, context, call_next)
 
@@ -292,7 +292,7 @@ def test_nodes_that_do_not_fold_count_in_full_and_only_a_majority_raises_the_bit
     assert not federation.faults
     norms = federation.strategy.reports[0].norms.values()
     assert max(norms) < 1.1 * min(norms)
-    assert bits(federation, 6)[0] == pytest.approx(bits_up, rel=0.03)
+    assert bits(federation, 6)[0] == pytest.approx((2 * unfolded + 0.25 * (5 - unfolded)) / 5, rel=0.03)
     assert have_equal_replicas(federation, 6)
 
 

@@ -32,7 +32,6 @@ CAUSES = [
     ({"nodes_clip": True}, "ab", math.inf),
     ({"arrays_replaced": True}, "ab", math.inf),
     ({"small_arrays": True}, "ab", math.inf),
-    ({"mostly_older": True}, "ab", 1),
     ({"overshoots": {"a": 0.7}}, "a", math.inf),
     ({"grown": 2}, "ab", 8),
 ]

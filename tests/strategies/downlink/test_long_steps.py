@@ -56,7 +56,6 @@ def bits_down(federation, round_=4):
         pytest.param(lambda: Stepping(1.2), {}, 2, id="hardly longer"),
         pytest.param(lambda: FedAvg(fraction_evaluate=0.0), {"strategy": {"step_size": 3.0}}, 2, id="plain step"),
         pytest.param(lambda: Krum(fraction_evaluate=0.0), {}, 2, id="one update"),
-        pytest.param(with_momentum, {"downlink": {"least_error": True}}, 2, id="former downlink"),
     ],
 )
 def test_the_bits_of_a_change(make, table, bits):

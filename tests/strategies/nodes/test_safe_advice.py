@@ -116,7 +116,6 @@ def test_following_a_line_makes_the_run_no_worse(line, site, caplog):
 @pytest.mark.slow
 @pytest.mark.parametrize("site", ["input scale", "labels"])
 def test_an_array_may_be_listed_as_uncompressed(site):
-    """That line is for clients of earlier releases."""
     sites = Sites({0: SITES[site]})
     assert replace(sites, table={"uncompressed": "out"}).run()[1] > sites.run()[1] - NOISE
 

@@ -1,0 +1,106 @@
+"""Conversion of what a checkpoint holds of the traffic with the nodes: the downlink, the bits, and the last updates."""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Mapping, Sequence
+from typing import Any, cast
+
+from flwr.app import ArrayRecord, ConfigRecord, RecordDict
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.compressors.coding.values import values_in_bytes
+from flwr_robustcomp.downlink.replica import fingerprint
+from flwr_robustcomp.migrations.payloads import ARRAYWISE_2, upgraded_arraywise
+from flwr_robustcomp.packing.layout import Layout
+
+__all__ = ["upgrade_transport"]
+
+_NODES = "robustcomp.downlink.nodes"
+_CHECKSUMS = "robustcomp.downlink.checksums"
+_CHANGES = "robustcomp.downlink.changes"
+_BITS = "robustcomp.bits"
+_UPDATES = "robustcomp.stage.comparison.updates"
+
+
+def upgrade_transport(records: Mapping[str, RecordDict], settings: object) -> None:
+    """Convert a checkpoint's ``strategy`` records in place. Those in today's formats stay as they are.
+
+    ``records`` also holds the ``model``. ``settings`` are the checkpoint's own, which say which arrays were compressed.
+    """
+    state = records.get("strategy", RecordDict())
+    model = records.get("model", RecordDict()).array_records.get("arrays", ArrayRecord())
+    configs = state.config_records
+    if _NODES in configs and "format" not in configs[_NODES]:
+        state[_NODES] = _upgraded_nodes(configs[_NODES])
+    if _CHECKSUMS in configs and "format" not in configs[_CHECKSUMS]:
+        state[_CHECKSUMS] = _upgraded_checksums(configs[_CHECKSUMS], model)
+    if "undone" in configs.get(_BITS, ()):
+        state[_BITS] = _upgraded_bits(configs[_BITS])
+    if _has_version_2(state, _CHANGES):
+        state[_CHANGES] = _upgraded_arrays(state.array_records[_CHANGES], ())
+    if _has_version_2(state, _UPDATES):
+        uncompressed = cast("Mapping[str, Any]", settings).get("uncompressed", ())
+        layout = Layout.of(wire.shared_tensors(model), tuple(uncompressed))
+        state[_UPDATES] = _upgraded_arrays(state.array_records[_UPDATES], layout.shapes)
+
+
+def _upgraded_nodes(record: ConfigRecord) -> ConfigRecord:
+    """Convert the nodes' record of releases up to 0.10.0.
+
+    The ``older`` nodes got the dense model, and still do until they name a release that reads the packed one. ``unfolded``
+    listed the nodes that could not read folded changes, as none can be that still trains.
+    """
+    fields: dict[str, Any] = {"rounded_for": [], **record, "format": 2}
+    fields["needs_dense"] = fields.pop("older", [])
+    fields.pop("unfolded", None)
+    return ConfigRecord(fields)
+
+
+def _upgraded_checksums(record: ConfigRecord, model: ArrayRecord) -> ConfigRecord:
+    """Convert the default downlink's record of releases up to 0.10.0.
+
+    ``coded_at`` and ``folded_at`` named the changes that some releases could not read. Without ``keeps_up``, a run that began
+    up to 0.9.0 shortened every change. It now goes on like any other.
+    """
+    fields: dict[str, Any] = {**record, "format": 2}
+    for name in ("coded_at", "folded_at", "keeps_up"):
+        fields.pop(name, None)
+    hashes = fields.get("arrays", [])
+    if any(each < 2**32 for each in hashes):
+        fields["arrays"] = _fingerprints(hashes, model)
+    return ConfigRecord(fields)
+
+
+def _fingerprints(crcs: Sequence[int], model: ArrayRecord) -> list[int]:
+    """Replace the CRC-32 that releases up to 0.9.0 kept of each array of the model that was last sent.
+
+    They only tell which arrays of the checkpoint's model have changed since. Those get zero, which is no array's fingerprint.
+    """
+    fingerprints = []
+    for crc, tensor in zip(crcs, wire.shared_tensors(model).values(), strict=False):
+        is_unchanged = zlib.crc32(values_in_bytes(tensor.reshape(-1))) == crc
+        fingerprints.append(fingerprint(tensor) if is_unchanged else 0)
+    return fingerprints
+
+
+def _upgraded_bits(record: ConfigRecord) -> ConfigRecord:
+    """Convert the record of release 0.8.0, which had one share ``undone`` for all ``folded`` arrays.
+
+    ``folds``, ``phase`` and ``step`` describe the last step in a subspace that no later update can be compared with.
+    """
+    shares = dict.fromkeys(cast("list[str]", record.get("folded", [])), record["undone"])
+    return ConfigRecord({"most_folds": record["most_folds"], "rate": json.dumps({"undone_shares": shares})})
+
+
+def _has_version_2(state: RecordDict, name: str) -> bool:
+    return any(array.stype == ARRAYWISE_2 for array in state.array_records.get(name, ArrayRecord()).values())
+
+
+def _upgraded_arrays(arrays: ArrayRecord, shapes: Sequence[tuple[int, ...]]) -> ArrayRecord:
+    upgraded = arrays.copy()
+    for name, array in arrays.items():
+        if array.stype == ARRAYWISE_2:
+            upgraded[name] = upgraded_arraywise(array, shapes)
+    return upgraded

@@ -1,0 +1,164 @@
+"""Every field that a release's checkpoint holds of the downlink, the bits and the last updates, through its migration."""
+
+import copy
+import json
+import shutil
+import zlib
+
+import numpy as np
+import pytest
+import torch
+from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
+
+from flwr_robustcomp import Checkpointed, Downlink, WireError, wire
+from flwr_robustcomp.checkpoints.records import rebuild
+from flwr_robustcomp.checkpoints.snapshot import Members, read_snapshot, write_snapshot
+from flwr_robustcomp.clients.incoming import ARRAYS, receive
+from flwr_robustcomp.downlink.config import negotiated_replica
+from flwr_robustcomp.downlink.records import HEADER, HELD, Header, Held
+from flwr_robustcomp.downlink.replica import fingerprint
+from flwr_robustcomp.migrations.payloads import ARRAYWISE_2, upgraded_arraywise
+from flwr_robustcomp.migrations.transport import upgrade_transport
+from flwr_robustcomp.strategies.bits.rate import BitRate
+from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedRing
+from flwr_robustcomp.strategies.downlink.nodes import Nodes
+from flwr_robustcomp.strategies.downlink.ring import Ring
+from tests.releases import folded, stored
+from tests.releases.conftest import HERE, V2, V8, since, unpack
+
+NODES, CHECKSUMS, CHANGES, VERSION = (f"robustcomp.downlink.{name}" for name in ("nodes", "checksums", "changes", "version"))
+BITS, UPDATES = "robustcomp.bits", "robustcomp.stage.comparison.updates"
+
+FOR_FORMER_PEERS = {"unfolded", "coded_at", "folded_at", "keeps_up"}
+"""The fields that end with the migration."""
+
+
+def as_stored(path):
+    """Return a checkpoint's records without any migration."""
+    with path.open("rb") as file:
+        members = Members(file)
+        records = json.loads(members.take("manifest.json"))["records"]
+        return {name: rebuild(entry, lambda number: members.take(f"{number}.npy")) for name, entry in records.items()}
+
+
+def decoded(array, shapes=()):
+    compressor, payload = wire.unpack_trusted(array, shapes)
+    return compressor.decompress(payload)
+
+
+@pytest.fixture
+def below_one_bit(tmp_path):
+    unpack(V8, "folded", tmp_path)
+    return tmp_path / "checkpoint/checkpoint.npz"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", since(V2))
+def test_every_field_of_the_downlink_is_saved_again(name, tmp_path):
+    for kind in ("stored", "entries", "folded"):
+        if (HERE / name / f"{kind}.tar.xz").exists():
+            unpack(name, kind, tmp_path / kind)
+    paths = [path for path in tmp_path.rglob("checkpoint.npz") if NODES in as_stored(path)["strategy"]]
+    assert paths
+    for path in paths:
+        before, state = as_stored(path)["strategy"], read_snapshot(path).records["strategy"]
+        ring = NegotiatedRing(negotiated_replica()) if CHECKSUMS in before else Ring(Downlink())
+        ring.restore(state)
+        after = {**ring.state(), **Nodes.restored(state).state()}
+        for key in (key for key in before if key.startswith("robustcomp.downlink.")):
+            for field, value in before[key].items():
+                if isinstance(value, Array):
+                    assert after[key][field] == value or value.stype == ARRAYWISE_2
+                elif field in FOR_FORMER_PEERS:
+                    assert field not in after[key]
+                elif (key, field) != (CHECKSUMS, "arrays") or min(value, default=0) >= 2**32:
+                    assert after[key].get("needs_dense" if field == "older" else field, []) == value, (path, key, field)
+
+
+def test_the_fields_that_no_frozen_checkpoint_fills_arrive():
+    nodes = {"model": "", "nodes": [7, 8], "versions": [2, 3], "seen": ["train 7"], "blind": ["evaluate 8"]}
+    checksums = {"frozen": ["a"], "frozen_rounded": True, "decaying": ["b"], "signs": [1, -1], "gap": 0.5, "rounded_at": 2}
+    state = RecordDict({NODES: ConfigRecord(nodes | {"older": [7], "rounded_for": [8], "unfolded": [7]})})
+    state[CHECKSUMS] = ConfigRecord(checksums | {"keeps_up": False, "coded_at": 3, "folded_at": 3})
+    upgrade_transport({"strategy": state}, {})
+    assert dict(Nodes.restored(state).state()[NODES]) == nodes | {"format": 2, "needs_dense": [7], "rounded_for": [8]}
+    ring = NegotiatedRing(negotiated_replica())
+    ring.restore(state)
+    assert dict(ring.state()[CHECKSUMS]) == checksums | {"format": 2}
+
+
+def test_a_crc_still_tells_which_arrays_have_changed():
+    model = {"same": torch.ones(3), "changed": torch.zeros(3)}
+    state = RecordDict({CHECKSUMS: ConfigRecord({"arrays": [zlib.crc32(torch.ones(3).numpy())] * 2})})
+    upgrade_transport({"strategy": state, "model": RecordDict({"arrays": ArrayRecord(model)})}, {})
+    assert [fingerprint(x) == kept for x, kept in zip(model.values(), state[CHECKSUMS]["arrays"], strict=True)] == [True, False]
+
+
+def test_converted_records_are_left_alone(below_one_bit):
+    snapshot = read_snapshot(below_one_bit)
+    before = copy.deepcopy(snapshot.records["strategy"])
+    upgrade_transport(snapshot.records, snapshot.settings)
+    assert snapshot.records["strategy"] == before
+
+
+@pytest.mark.parametrize("name", since(V8))
+def test_folded_payloads_decode_as_they_did(name, tmp_path):
+    unpack(name, "folded", tmp_path)
+    for label, case in json.loads((tmp_path / "folded.json").read_text())["payloads"].items():
+        array, shapes = stored.from_text(case["sent"])["arrays"]["x"], [*map(tuple, case["shapes"])]
+        assert array.stype == (ARRAYWISE_2 if name == V8 else "robustcomp/arraywise/3")
+        if name == V8:
+            array = upgraded_arraywise(array, shapes)
+        configured = folded.compressor(case)
+        payload = wire.read_packed(array, configured, tuple(array.shape), getattr(torch, array.dtype))
+        for x in (configured.decompress(payload), decoded(array, shapes)):
+            assert stored.fingerprint(x.double()) == pytest.approx(case["decoded"], abs=1e-5), label
+
+
+@pytest.mark.parametrize("size", [0, 25, 30, 40, -1])
+def test_a_truncated_folded_payload_is_refused(below_one_bit, size):
+    array = as_stored(below_one_bit)["strategy"][CHANGES]["3:tall"]
+    with pytest.raises(WireError):
+        upgraded_arraywise(Array(array.dtype, tuple(array.shape), array.stype, array.data[:size]))
+
+
+def test_a_node_that_is_behind_gets_the_very_replica_from_converted_changes(below_one_bit):
+    assert as_stored(below_one_bit)["strategy"][CHANGES]["3:tall"].stype == ARRAYWISE_2
+    ring = NegotiatedRing(negotiated_replica())
+    ring.restore(read_snapshot(below_one_bit).records["strategy"])
+    initial = ArrayRecord({name: Array(np.zeros(shape, np.float32)) for name, shape in folded.SHAPES.items()})
+    node = RecordDict({ARRAYS: initial, HELD: ConfigRecord({**ring.at(1).record(), "format": 1})})
+    header = Header.between("arrays", ring.at(1), ring.held)
+    received = receive(RecordDict({"arrays": ring.chain(ring.at(1)), HEADER: header.record()}), node)
+    assert received.held == Held(version=3, digest=as_stored(below_one_bit)["strategy"][VERSION]["digests"][-1])
+
+
+def test_the_last_updates_are_the_nodes_steps(below_one_bit):
+    before, after = as_stored(below_one_bit)["strategy"][UPDATES], read_snapshot(below_one_bit).records["strategy"][UPDATES]
+    assert [*after] == [*before] and {array.stype for array in before.values()} == {ARRAYWISE_2}
+    step = np.concatenate([folded.draw(name, 0).ravel() for name in folded.SHAPES])
+    for array in after.values():
+        assert -decoded(array, [*folded.SHAPES.values()]).numpy() @ step / (step @ step) == pytest.approx(1, abs=0.25)
+
+
+@pytest.mark.slow
+def test_the_first_resumed_round_compares_with_them(below_one_bit, tmp_path):
+    snapshot = read_snapshot(below_one_bit)
+    updates = snapshot.records["strategy"][UPDATES]
+    updates.update({name: Array(array.dtype, tuple(array.shape), "unknown", b"0") for name, array in updates.items()})
+    without = shutil.copytree(below_one_bit.parent, tmp_path / "without")
+    write_snapshot(without / below_one_bit.name, snapshot)
+    consistencies = []
+    for folder in (below_one_bit.parent, without):
+        folded.run(Checkpointed(strategy := folded.build(), folder), folded.STOPPED + 1)
+        consistencies.append(strategy.state()["robustcomp.stage.comparison"]["consistency"].numpy().tolist())
+    assert consistencies[0] != consistencies[1]
+
+
+def test_the_bits_keep_their_limit_and_the_share_that_was_undone(below_one_bit):
+    records = as_stored(below_one_bit)
+    before = records["strategy"][BITS]
+    assert set(before) == {"most_folds", "undone", "folded", "folds", "phase", "step"}  # the last three end here
+    before.update(most_folds=4, undone=0.125)
+    upgrade_transport(records, read_snapshot(below_one_bit).settings)
+    assert BitRate.restored(records["strategy"]) == BitRate(most_folds=4, undone_shares={"tall": 0.125, "wide": 0.125})
