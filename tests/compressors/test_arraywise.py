@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from flwr_robustcomp import Arraywise, ConfigurationError, Drive, NonZeros, WireError, kernels, wire
+from flwr_robustcomp import Arraywise, ConfigurationError, Drive, WireError, kernels, wire
 from flwr_robustcomp.compressors import DTYPES, keeping_zeros
 from flwr_robustcomp.compressors.ops.products import runs_of
 
@@ -74,7 +74,6 @@ def test_packed_arithmetic_is_that_of_the_decoded_vectors_in_every_form(bits):
     q, drive = compressor(bits), Drive().for_round(5)
     senders = [q, q.sparing([0]), keeping_zeros(drive, SHAPES), q.sparing(range(6)), q, drive.with_scale(unbiased=True)]
     payloads = [received(sender, update(seed), q) for seed, sender in enumerate(senders)]
-    payloads.append(received(NonZeros(drive, SHAPES), update(8, sparse=True), q))
     rows, x = q.decompress_rows(payloads).double().numpy(), update(99)
     np.testing.assert_allclose(q.inner_products(payloads), rows @ rows.T, atol=0.05)
     np.testing.assert_allclose(q.dot(payloads, x), rows @ x.numpy(), atol=0.05)

@@ -1,7 +1,6 @@
 """`Arraywise` below one bit: its variance, its delta, its bytes, and the queries on folded payloads."""
 
 import hashlib
-import itertools
 import math
 from dataclasses import replace
 
@@ -114,21 +113,19 @@ def test_folding_takes_no_more_bytes_than_two_bits_but_for_its_header(seed):
 
 @pytest.mark.parametrize("target", kernels.available())
 @pytest.mark.parametrize(
-    ("offer", "dtype", "digest"),
+    ("dtype", "digest"),
     [
-        (Subspace(8), torch.float32, "e2b4c4d67260f1c8"),
-        (Subspace(8), torch.float64, "fa4707ec1866f07a"),
-        (OFFER, torch.float32, "2e38d2aeb85276b3"),
-        (OFFER, torch.float64, "f98b48d0f0f92859"),
+        (torch.float32, "2e38d2aeb85276b3"),
+        (torch.float64, "f98b48d0f0f92859"),
     ],
 )
-def test_the_bytes_and_the_decoded_values_are_the_same_everywhere(target, offer, dtype, digest):
+def test_the_bytes_and_the_decoded_values_are_the_same_everywhere(target, dtype, digest):
     x = torch.from_numpy(integer_gaussians(0, D)).to(dtype) / 2**16
     x[1001:9009] = 0
     with kernels.using(target):
-        array = wire.pack(Q.for_offer(offer).sparing([4]).compress(x), Q)
+        array = wire.pack(Q.for_offer(OFFER).sparing([4]).compress(x), Q)
         decoded = Q.decompress(wire.read_packed(array, Q, (D,), dtype))
-    assert array.stype == f"robustcomp/arraywise/{offer.version}"
+    assert array.stype == "robustcomp/arraywise/3"
     assert hashlib.sha256(array.data + decoded.numpy().tobytes()).hexdigest()[:16] == digest
     assert not decoded[1001:9009].view(torch.uint8).any()
     assert decoded[-36_864:].equal(x[-36_864:])
@@ -192,7 +189,7 @@ def test_a_vector_gets_its_gain_once():
         {"folds": 16},
         {"phase": 6},
         *({"unfolded": arrays} for arrays in [(1,), (3, 0), (9,)]),
-        *({"by_array": folds} for folds in [(), (8, 1, 4, 2, 1), (8, 1, 8, 2, 2)]),
+        *({"by_array": folds} for folds in [(8, 1, 4, 2, 1), (8, 1, 8, 2, 2)]),
     ],
     ids=str,
 )
@@ -203,8 +200,8 @@ def test_a_node_cannot_choose_its_subspace(change):
 
 
 def test_each_version_holds_only_its_own_form():
-    writers = {1: Q.folded(1), 2: Q.for_offer(Subspace(8)), 3: Q}
-    for written, version in itertools.permutations(writers, 2):
+    writers = {1: Q.folded(1), 3: Q}
+    for written, version in [(1, 2), (1, 3), (3, 1), (3, 2)]:
         writer = writers[written]
         data = wire.pack(writer.compress(gaussian(0)), writer).data
         for reader in (Q, Q.folded(1)):

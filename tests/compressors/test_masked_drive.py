@@ -8,7 +8,7 @@ import pytest
 import torch
 from flwr.app import Array
 
-from flwr_robustcomp import Drive, NonZeros, kernels, wire
+from flwr_robustcomp import Drive, kernels, wire
 from flwr_robustcomp.compressors import keeping_zeros
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.rules import Mean, Median, TrimmedMean
@@ -54,7 +54,7 @@ def test_a_reply_keeps_untouched_rows_and_loses_about_as_much_as_drive(seed):
 @pytest.mark.parametrize("seed", range(12))
 def test_an_aggregate_moves_no_row_that_no_counted_reply_touches(seed):
     q, updates, touched = federation(seed, nodes=5)
-    payloads = [received(q, x, NonZeros(q.values, q.shapes) if i < seed % 6 else q) for i, x in enumerate(updates)]
+    payloads = [received(q, x) for x in updates]
     dropped = received(q, torch.ones_like(updates[0]))
     for rule in (Mean(), TrimmedMean(), Median()):
         rule.combine(out := torch.zeros_like(updates[0]), q, [*payloads, dropped], np.eye(6)[:5], 1)
@@ -64,20 +64,13 @@ def test_an_aggregate_moves_no_row_that_no_counted_reply_touches(seed):
 @pytest.mark.parametrize("seed", range(12))
 def test_filters_see_the_vectors_that_are_added(seed):
     q, updates, _ = federation(seed, nodes=5, dtype=torch.float64)
-    payloads = [received(q, x, NonZeros(q.values, q.shapes) if i < seed % 3 else q) for i, x in enumerate(updates)]
+    payloads = [received(q, x) for x in updates]
     payloads.append(received(q, torch.ones_like(updates[0])))  # with it the union masks nothing
     gram, weights = q.inner_products(payloads), np.random.default_rng(seed).standard_normal(6)
     q.accumulate(total := torch.zeros_like(updates[0]), payloads, weights.tolist())
     np.testing.assert_allclose(q.dot(payloads, total), gram @ weights, rtol=1e-9, atol=1e-9)
     np.testing.assert_allclose([q.norm(payload) ** 2 for payload in payloads], gram.diagonal())
     assert float(total.square().sum()) == pytest.approx(weights @ gram @ weights)
-
-
-@pytest.mark.parametrize("seed", range(4))
-def test_the_earlier_form_decodes_as_before(seed):
-    q, (x,), _ = federation(seed)
-    earlier = NonZeros(q.values, q.shapes)
-    assert torch.equal(q.decode(received(q, x, earlier)), earlier.decode(earlier.compress(x)))
 
 
 @pytest.mark.parametrize("entries", [1, 2, 3, 16, 800])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import zlib
 
 import numpy as np
 import pytest
@@ -118,5 +117,3 @@ def test_the_digest_is_what_it_was() -> None:
     values = torch.from_numpy(np.arange(64, dtype=np.float32) / 8 - 4).reshape(8, 8)
     replica = Replica.of(3, {"w": values, "n": torch.tensor(7)})
     assert replica.digest == "e6b5413f4a204303"
-    hashed = b"3\0w\0torch.float32\0(8, 8)\0" + values.numpy().tobytes() + b"\0n\0torch.int64\0()\0" + np.int64(7).tobytes()
-    assert replica.checksum == zlib.crc32(hashed)

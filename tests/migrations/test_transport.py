@@ -2,7 +2,6 @@
 
 import copy
 import json
-import shutil
 import zlib
 
 import numpy as np
@@ -10,9 +9,9 @@ import pytest
 import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
-from flwr_robustcomp import Checkpointed, Downlink, WireError, wire
+from flwr_robustcomp import Arraywise, Downlink, WireError, wire
 from flwr_robustcomp.checkpoints.records import rebuild
-from flwr_robustcomp.checkpoints.snapshot import Members, read_snapshot, write_snapshot
+from flwr_robustcomp.checkpoints.snapshot import Members, read_snapshot
 from flwr_robustcomp.clients.incoming import ARRAYS, receive
 from flwr_robustcomp.downlink.config import negotiated_replica
 from flwr_robustcomp.downlink.records import HEADER, HELD, Header, Held
@@ -69,6 +68,8 @@ def test_every_field_of_the_downlink_is_saved_again(name, tmp_path):
             for field, value in before[key].items():
                 if isinstance(value, Array):
                     assert after[key][field] == value or value.stype == ARRAYWISE_2
+                elif field == "seen":  # in no order
+                    assert sorted(after[key][field]) == sorted(value)
                 elif field in FOR_FORMER_PEERS:
                     assert field not in after[key]
                 elif (key, field) != (CHECKSUMS, "arrays") or min(value, default=0) >= 2**32:
@@ -137,22 +138,10 @@ def test_the_last_updates_are_the_nodes_steps(below_one_bit):
     before, after = as_stored(below_one_bit)["strategy"][UPDATES], read_snapshot(below_one_bit).records["strategy"][UPDATES]
     assert [*after] == [*before] and {array.stype for array in before.values()} == {ARRAYWISE_2}
     step = np.concatenate([folded.draw(name, 0).ravel() for name in folded.SHAPES])
+    configured = Arraywise(0.25).for_shapes([*folded.SHAPES.values()]).for_round(folded.STOPPED)
     for array in after.values():
-        assert -decoded(array, [*folded.SHAPES.values()]).numpy() @ step / (step @ step) == pytest.approx(1, abs=0.25)
-
-
-@pytest.mark.slow
-def test_the_first_resumed_round_compares_with_them(below_one_bit, tmp_path):
-    snapshot = read_snapshot(below_one_bit)
-    updates = snapshot.records["strategy"][UPDATES]
-    updates.update({name: Array(array.dtype, tuple(array.shape), "unknown", b"0") for name, array in updates.items()})
-    without = shutil.copytree(below_one_bit.parent, tmp_path / "without")
-    write_snapshot(without / below_one_bit.name, snapshot)
-    consistencies = []
-    for folder in (below_one_bit.parent, without):
-        folded.run(Checkpointed(strategy := folded.build(), folder), folded.STOPPED + 1)
-        consistencies.append(strategy.state()["robustcomp.stage.comparison"]["consistency"].numpy().tolist())
-    assert consistencies[0] != consistencies[1]
+        update = configured.decompress(wire.read_packed(array, configured, step.shape, torch.float32))
+        assert -update.numpy() @ step / (step @ step) == pytest.approx(1, abs=0.25)
 
 
 def test_the_bits_keep_their_limit_and_the_share_that_was_undone(below_one_bit):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flwr_robustcomp import QuorumError, __version__
+from flwr_robustcomp import ConfigurationError, __version__
 from flwr_robustcomp.wire.release import OLDEST
 from tests.releases import peer
 from tests.releases.conftest import BESIDE, PEERS, V1, V2, V3, V8, V9, sample_since
@@ -73,8 +73,8 @@ def test_a_node_that_is_too_old_is_rejected_with_both_versions_and_the_others_tr
 
 
 def test_a_run_of_only_such_nodes_ends_with_that_line(running):
-    with pytest.raises(QuorumError, match=r"0\.9\.0.*upgrade the node"):
-        running(V9).serve("policy.patience = 2", peer.NODES, 3)
+    with pytest.raises(ConfigurationError, match=r"0\.9\.0.*upgrade the node\. Install"):
+        running(V9).serve("", peer.NODES, 3)
 
 
 @pytest.mark.parametrize(("other", "compressor"), [(V1, "qsgd"), (V2, "drive")])

@@ -31,8 +31,9 @@ def our_answer(state, table, content):
     return peer.app(Message(content, 1, "train"), Context(1, 1, {}, state, stored.run_config(table))).content
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float16], ids=str)
-@pytest.mark.parametrize("name", sorted({V9, *sample_since(V2)}))
+@pytest.mark.parametrize(
+    ("name", "dtype"), [*((name, torch.float32) for name in sample_since(V2)), (V9, torch.float16), (PEERS[0], torch.float16)]
+)
 def test_the_replica_keeps_its_version_digest_dtypes_and_values(running, name, dtype):
     def on_their_node(message, context, call_next):
         first.append(message.content.copy())

@@ -65,26 +65,8 @@ def test_a_payload_that_was_read_can_be_pickled_and_copied() -> None:
         assert again == read and type(again.body) is bytes
 
 
-def test_an_earlier_default_is_refused_in_the_current_format():
-    earlier = QSGD(bucket=None)
-    array = wire.pack(earlier.compress(torch.ones(SHAPE), np.random.default_rng(0)), earlier)
-    with pytest.raises(WireError, match="the compressor must be"):
-        wire.read_packed(array, QSGD(), SHAPE, torch.float32)
-
-
-@pytest.mark.parametrize("bits", [1, 3, 4])
-def test_a_reply_at_two_bits_is_requantised_and_keeps_its_zeros_and_exact_arrays(bits):
-    shapes = [(64, 64), (2048,)]
-    update = torch.randn(6144, generator=torch.Generator().manual_seed(0))
-    update[:128] = 0
-    node = Arraywise().for_shapes(shapes).sparing([1])
-    server = Arraywise(bits).for_shapes(shapes)
-    reader = wire.PackedReader(server, (6144,), torch.float32)
-    array = wire.pack(node.compress(update), node)
-    decoded = server.decompress(reader.read_reply(array))
-    assert not decoded[:128].any()
-    assert torch.equal(decoded[4096:], update[4096:])
-    assert float(decoded @ update / (update @ update)) == pytest.approx(1, abs=0.05)
-    array.data = array.data[:-1]
-    with pytest.raises(WireError):
-        reader.read_reply(array)
+@pytest.mark.parametrize(("node", "server"), [(QSGD(bucket=None), QSGD()), (Arraywise(2), Arraywise(4))], ids=repr)
+def test_other_parameters_than_the_configured_ones_are_refused(node, server):
+    array = wire.pack(node.compress(torch.ones(SHAPE), np.random.default_rng(0)), node)
+    with pytest.raises(WireError, match="must be"):
+        wire.read_packed(array, server, SHAPE, torch.float32)

@@ -460,5 +460,7 @@ def _advice(rejection: Rejection) -> str:
     if rejection.reason is Reason.WIRE:
         if "got 'numpy.ndarray'" in rejection.detail:
             return _LIST_THE_MOD
+        if "upgrade the" in rejection.detail:
+            return "Install the same release of flwr_robustcomp on all machines"
         return _SAME_COMPRESSOR
     return _ADVICE[rejection.reason]
