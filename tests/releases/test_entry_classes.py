@@ -1,23 +1,15 @@
-"""Every way to build a server gives the models and reports that a release gave, also from its checkpoints."""
+"""Every way to build a server resumes a checkpoint of a release, and ends with its model."""
 
 import json
 
 import pytest
 
 from flwr_robustcomp import Checkpointed
-from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_5, CHAIN_OF_0_6
 from tests.releases import entries
-from tests.releases.conftest import FILTERS_OF_V3, V2_TRIAL, V3, V5, V6, sample_since, sampled, unpack
-
-CHAINS = {V3: FILTERS_OF_V3, V5: CHAIN_OF_0_5, V6: CHAIN_OF_0_6}
-
-OLD_MEANS = ("old.fed-avg", "old.fed-avg-m", "old.fed-adam", "old.reading")
+from tests.releases.conftest import V2_TRIAL, sample_since, unpack
 
 ROUNDING = {"rel": 1e-4, "abs": 1e-4}
 """Single precision, summed in another order."""
-
-COMPRESSION = {"abs": 0.01}
-"""A last bit can flip signs in the next round's two-bit code, which moves a projection of the large model by thousandths."""
 
 
 @pytest.fixture(scope="module", params=sample_since(V2_TRIAL))
@@ -31,27 +23,6 @@ def noted(release, name, file=""):
     if name not in results or not (folder / file).exists():
         pytest.skip("the release could not do this")
     return results[name]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("release", "chain"),
-    sampled([pytest.param(name, chain, id=name) for name, chain in CHAINS.items()]),
-    indirect=["release"],
-)
-@pytest.mark.parametrize("name", entries.ENTRIES)
-def test_a_new_run_gives_what_a_release_gave_with_its_stages(release, chain, name, monkeypatch):
-    config = entries.ENTRIES[name][0]
-    if getattr(entries.build(name, entries.LARGE), "weighting", None) == "vouched" or name in OLD_MEANS:
-        monkeypatch.setitem(config, "robustcomp.strategy.filters", chain)
-    if config.get("robustcomp.compressor") is None:
-        monkeypatch.setitem(config, "robustcomp.downlink.least_error", True)
-        monkeypatch.setitem(config, "robustcomp.downlink.exact", chain == CHAINS[V3])
-    expected = noted(release, name)
-    strategy = entries.build(name, entries.LARGE)
-    assert entries.run(name, strategy, entries.LARGE) == pytest.approx(expected["large"], **COMPRESSION)
-    assert entries.counts(strategy) == expected["counts"]
-    assert entries.run(name, entries.build(name, entries.SMALL), entries.SMALL) == pytest.approx(expected["small"], **ROUNDING)
 
 
 @pytest.mark.slow

@@ -15,8 +15,8 @@ HERE = Path(__file__).parent
 
 LATEST = RELEASES[-1]
 
-GONE = (".conclude", ".check_shapes", "Sign.check_shape")
-"""The hooks of 0.1.0 that the latest release still called. For the signs, only `check_shapes` led to `check_shape`."""
+GONE = (".requantised", ".writer_of", ".conclude", ".check_shapes", "Sign.check_shape")
+"""The hooks of 0.1.0 and for its peers that the latest release still called. For the signs, only `check_shapes` led to `check_shape`."""
 
 
 def released_methods(release):

@@ -20,6 +20,9 @@ CHANGED = (
     r"\w+ \.stages:Survivors (learnt|length_shares|lengths|momentum|root|rows) ",
     r"\w+ \.stages:Survivors (runs|shortest|silenced|vectors|verdict|weakened) ",
     r"call \.stages:Survivors \w+ has another position",
+    # Former peers
+    r"\w+ \S+:\w+[. ](upgraded|writer_of|older_versions|requantised|read_reply|least_error|legacy_draws) ",
+    r"call \.wire:stype_of version ",
     # Defaults
     r"call \.:Checkpointed the default of keep ",
     r"call \.filters:Spectral the default of resume_slack ",
