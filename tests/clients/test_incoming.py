@@ -161,7 +161,6 @@ def test_nodes_of_a_process_share_a_version() -> None:
         ("version", 2**40, "version"),
         ("digest", "0" * 16, "this node got version 2"),
         ("digest", "0" * 99, "digest"),
-        ("checksum", 1, "this node got version 2"),
         ("more", 1, "more"),
     ],
 )

@@ -8,7 +8,7 @@ import pytest
 from flwr_robustcomp import QuorumError
 from flwr_robustcomp.strategies.defence.recorded_chain import CHAIN_OF_0_6
 from tests.releases import stored, uneven
-from tests.releases.conftest import BESIDE, FILTERS_OF_V3, HERE, V1, V2, V2_TRIAL, V3, V4, V5, V6, V9, sample_since
+from tests.releases.conftest import BESIDE, FILTERS_OF_V3, HERE, PEERS, V1, V2, V2_TRIAL, V3, V4, V5, V6, V9, sample_since
 from tests.support.earlier_defences import STAGES_OF_V4
 
 pytestmark = [*BESIDE, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -201,10 +201,11 @@ def test_a_private_run_outlasts_a_failing_node_unless_the_quorum_needs_it(runnin
 )
 def test_a_checkpoint_ends_where_the_release_ends_even_if_it_stops_again(running, name, lines, options, tmp_path):
     then(running(name), lines, rounds=1, checkpoint=str(tmp_path), **options)
-    steps = [ANY_MOMENTUM] if name in sample_since(V6) else []
+    steps = [ANY_MOMENTUM] if name in sample_since(V6) and name not in PEERS else []
     for rounds in (2, 3):
         resumed = now(lines + steps, rounds=rounds, checkpoint=tmp_path, **options)
-    assert distance(resumed, then(running(name), lines, rounds=3, **options)) < SAME
+    most = SAME if name in PEERS or DENSE in lines else 0.01  # an earlier run goes on with today's downlink
+    assert distance(resumed, then(running(name), lines, rounds=3, **options)) < most
 
 
 def test_0_9_0_goes_on_from_the_copy_of_a_checkpoint_that_we_have_resumed(running, tmp_path):

@@ -16,7 +16,7 @@ HERE = Path(__file__).parent
 LATEST = RELEASES[-1]
 
 GONE = (".requantised", ".writer_of", ".conclude", ".check_shapes", "Sign.check_shape")
-"""The hooks of 0.1.0 and for its peers that the latest release still called. For the signs, only `check_shapes` led to `check_shape`."""
+"""The former hooks that the latest release still called. For the signs, only `check_shapes` led to `check_shape`."""
 
 
 def released_methods(release):

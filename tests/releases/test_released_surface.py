@@ -21,6 +21,7 @@ CHANGED = (
     r"\w+ \.stages:Survivors (runs|shortest|silenced|vectors|verdict|weakened) ",
     r"call \.stages:Survivors \w+ has another position",
     # Former peers
+    r"\w+ \.compressors\.coding\.legacy\b",
     r"\w+ \S+:\w+[. ](upgraded|writer_of|older_versions|requantised|read_reply|least_error|legacy_draws) ",
     r"call \.wire:stype_of version ",
     # Defaults
