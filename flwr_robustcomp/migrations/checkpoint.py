@@ -29,6 +29,7 @@ from pydantic import BaseModel, Field, Json, NonNegativeInt, TypeAdapter
 
 from flwr_robustcomp.migrations.defaults import Release, with_former_defaults
 from flwr_robustcomp.migrations.stages import upgrade_stage_records
+from flwr_robustcomp.migrations.transport import upgrade_transport
 
 __all__ = ["Inherited", "comparable_settings", "stored_settings", "upgrade_checkpoint"]
 
@@ -37,8 +38,8 @@ _RELEASES_WITHOUT_SETTINGS: dict[int, Release] = {1: "0.1.0", 2: "0.2.0"}
 _LEDGER = "robustcomp.ledger"
 _LEDGER_DEFAULTS: dict[str, Any] = {"steps": [], "stretch": 1.0, "peak": 0.0, "changes": "{}", "judged": True}
 
-_OBSOLETE_RECORDS = ("robustcomp.chain", "robustcomp.combining", "robustcomp.former-stages")
-"""They let a run go on with the stages and the rule of its release."""
+_OBSOLETE_RECORDS = ("robustcomp.chain", "robustcomp.combining", "robustcomp.former-stages", "robustcomp.offers")
+"""They let a run go on with the stages, the rule and the compressor of its release."""
 
 _DEFENCE_SETTINGS = ("strategy.filters", "strategy.weighting", "strategy.length_screen", "filters.", "stages.")
 """Those whose defaults have changed since 0.10.0."""
@@ -77,6 +78,7 @@ def upgrade_checkpoint(manifest: dict[str, Any], records: dict[str, RecordDict])
     manifest["experiment"] = {}  # so the first resume takes the app's current settings
     if "strategy" in records:
         _upgrade_strategy(records["strategy"])
+        upgrade_transport(records, manifest.get("settings", {}))
     changed_defaults = _ANY_SETTING if format_ < 11 else _DEFENCE_SETTINGS
     if format_ > 1:
         return Inherited(changed_defaults=changed_defaults)

@@ -16,12 +16,12 @@ from tests.releases import entries
 from tests.releases.conftest import RELEASES, V2_TRIAL, V3, V5, V8, since, unpack
 
 CONVERTED = {
-    r"strategy/robustcomp\.(chain|combining)/.*": "today's stages and the app's own rule take over",
+    r"strategy/robustcomp\.(chain|combining|offers)/.*": "today's stages, compressor and the app's own rule take over",
     r"strategy/robustcomp\.stage\.(length-clipping|extrapolation)/.*": "their successors begin anew",
     r"strategy/robustcomp\.stage\.comparison/atypical": "joined with the typical nodes into the known ones",
     r"strategy/robustcomp\.ledger/drops/.*": "now among the findings",
     r"strategy/robustcomp\.ledger/accuracy": "the start of the accuracy's curve",
-    r"strategy/robustcomp\.downlink\..*|strategy/robustcomp\.stage\.comparison\.updates/.*": "see test_transport.py",
+    r"strategy/robustcomp\.(downlink\..*|bits|stage\.comparison\.updates)/.*": "see test_transport.py",
     r"\w+_metrics_\w+app/.*|app/robustcomp\.records/rounds": "the rounds of format 1; see checkpoints/test_format_1.py",
 }
 """The stored fields that reading the file changes or removes, by their path."""
@@ -30,7 +30,6 @@ NOT_RESTORED = {
     r"robustcomp\.(agreement|stage\.array-clipping|stage\.length-screen)/.*": "only where today's default has that stage",
     r"robustcomp\.ledger/(held-back/)?streaks/.*": "counts towards a warning, which lack their symptoms",
     r"robustcomp\.step/(first|second|momentum)|current_arrays/.*": "Flower's optimiser takes them over; see below",
-    r"robustcomp\.(downlink\..*|offers/reads|bits/.*)": "see test_transport.py",
 }
 """The fields that a resumed strategy may hold in another form, or not at all."""
 

@@ -28,10 +28,8 @@ from flwr_robustcomp.strategies.report import listed, node_label
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
-__all__ = ["OFFERS_RECORD", "UpdateReceiver", "model_in", "same_model", "with_round"]
+__all__ = ["UpdateReceiver", "model_in", "same_model", "with_round"]
 
-OFFERS_RECORD = "robustcomp.offers"
-"""Name of a checkpoint record whose presence marks a run in which clients may use the per-layer compressor `Arraywise`."""
 
 _NEEDS_KERNELS = 1 << 22
 """From so many weights on, NumPy's slower loops cost the server seconds in a round."""
@@ -135,12 +133,6 @@ class UpdateReceiver:
                 offer[wire.offer.BITS] = compressor.planes
             offer[wire.offer.READS] = self._formats
         return offer
-
-    def state(self) -> RecordDict:
-        """Return the records for a checkpoint: the formats that the clients may use."""
-        if not self._formats:
-            return RecordDict()
-        return RecordDict({OFFERS_RECORD: ConfigRecord({"reads": self._formats})})
 
     @property
     def round_packing(self) -> Packing:
@@ -287,7 +279,7 @@ class UpdateReceiver:
         self._expected = apply_padding(screened, self.expected, trim)
 
     def _warn_of_compressed_statistics(self, screened: Screened) -> None:
-        """Warn once if nodes compress the model's running statistics, as clients of earlier releases do."""
+        """Warn once if nodes compress the model's running statistics, as those do that reply with an update."""
         if self._statistics_checked or not screened.accepted or not self.packing.uncompressed:
             return
         if nodes := [update.node_id for update in screened.accepted if not update.exact]:
@@ -295,7 +287,7 @@ class UpdateReceiver:
             if names := sorted(statistics_of(self.model) & {slot.name for slot in self.expected.layout.compressed}):
                 LOG.warning(
                     "Nodes %s do not send the arrays %s exactly. If these are BatchNorm statistics that the nodes share, "
-                    "variances can turn negative: upgrade flwr_robustcomp there, or list them in robustcomp.uncompressed",
+                    "variances can turn negative: list them in robustcomp.uncompressed",
                     listed([node_label(node, self.names) for node in nodes]),
                     names[:8],
                 )
