@@ -15,7 +15,7 @@ from torch import Tensor
 from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.filters.base import check_trim
+from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.migrations.aggregator import upgraded_pickle_state
 from flwr_robustcomp.packing import Packing
@@ -24,7 +24,13 @@ from flwr_robustcomp.strategies.aggregator.arguments import checked_nodes, check
 from flwr_robustcomp.strategies.aggregator.form import Form
 from flwr_robustcomp.strategies.aggregator.parts import describe, rebuild
 from flwr_robustcomp.strategies.aggregator.screening import Inputs, UpdateReader, common_form, read_inputs
-from flwr_robustcomp.strategies.aggregator.whole_models import WATCHED_ROUNDS, are_near, look_like_models, sample_of
+from flwr_robustcomp.strategies.aggregator.whole_models import (
+    WATCHED_ROUNDS,
+    are_near,
+    look_like_models,
+    sample_of,
+    within_both_bounds,
+)
 from flwr_robustcomp.strategies.core.next_model import as_dense, new_buffers
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence.catch_up import CatchUp
@@ -340,9 +346,13 @@ class Aggregator:
         reader = UpdateReader(start, whole=whole, detects_statistics=whole and form.kind != "flat vector")
         round_ = self._round(reader, inputs, [ids[node] for node in senders])
         states = dict(self._states if last_model is None else self._model_states)
-        outcome = _aggregate(self._chain, round_, states, replace(self._facts, sampled=len(given) < len(ids)))
+        facts = replace(self._facts, sampled=len(given) < len(ids))
+        outcome = _aggregate(self._chain, round_, states, facts)
         step = as_dense(outcome.step)
         position = round_.layout.flatten(start) - step
+        if last_model is not None and any(outcome.weights):
+            accepted = [arrays for i, arrays in inputs.arrays.items() if ids[senders[i]] in round_.nodes]
+            position = self._bounded_as_update(position, accepted, round_, facts)
         arrays = round_.layout.join(position if whole else step, outcome.buffers or {})
         result = form.write(arrays, like)
 
@@ -378,6 +388,15 @@ class Aggregator:
         if has_seen_models and are_near(samples, last):
             return True, self._last_result
         return has_seen_models, None
+
+    def _bounded_as_update(
+        self, result: Tensor, accepted: Sequence[Mapping[str, Tensor]], round_: Round, facts: RunFacts
+    ) -> Tensor:
+        """Limit the length of a ``result`` of shape (d,), because the inputs that look like models may be updates."""
+        attackers = min(trim_of(self._chain.trim, round_.asked), (len(accepted) - 1) // 2)
+        bound = self._chain.norm_bound(facts, round_.asked)
+        flatten = round_.layout.flatten
+        return within_both_bounds(result, flatten(round_.model), map(flatten, accepted), attackers, bound)
 
     def _form_of(self, vectors: Sequence[Arrays], model: Arrays | None) -> Form:
         """Return the form that this round's inputs must have. The first call fixes it, and whether they are whole models."""

@@ -1,18 +1,20 @@
 """Recognises whole models that were passed to an `Aggregator` as updates.
 
 No test can always tell them from updates that agree and change slowly, so nothing is refused. The aggregator measures such
-vectors from its last result instead of from zero, which gives a robust mean of either kind.
+vectors from its last result instead of from zero, which gives a robust mean of either kind, and `within_both_bounds` keeps the
+bound on its length for either kind.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 import numpy.typing as npt
+import torch
 from torch import Tensor
 
-__all__ = ["WATCHED_ROUNDS", "Sample", "are_near", "look_like_models", "sample_of"]
+__all__ = ["WATCHED_ROUNDS", "Sample", "are_near", "look_like_models", "sample_of", "within_both_bounds"]
 
 Sample = npt.NDArray[np.float64]
 
@@ -70,3 +72,39 @@ def look_like_models(samples: Sequence[Sample], last_result: Sample) -> bool:
         drift = np.median(changes, axis=0)
         keeps_length = drift @ before > _LEAST_COSINE * np.linalg.norm(drift) * np.linalg.norm(before)
     return bool(is_near and is_even and keeps_length)
+
+
+def within_both_bounds(result: Tensor, last_result: Tensor, vectors: Iterable[Tensor], attackers: int, bound: float) -> Tensor:
+    """Return a ``result`` that was defended as a change to the last one, so that it is also a bounded mean of updates.
+
+    It is then at most ``bound`` times as long as the longest honest vector. It lies no further from the last result than
+    before, or than the furthest honest vector. All tensors have shape (d,), and more than 2 ``attackers`` vectors must come.
+    """
+    lengths, distances = [], []
+    for vector in vectors:
+        lengths.append(_length(vector))
+        distances.append(_length(vector - last_result))
+    radius = max(bound, 1.0) * sorted(lengths)[-1 - attackers]
+    if _length(result) <= radius:
+        return result
+    reach = max(_length(result - last_result), sorted(distances)[-1 - attackers])
+    shortened = _shortened(result, radius)
+    distance = _length(shortened - last_result)
+    if distance <= reach:
+        return shortened
+
+    # Some vector is neither among the longest nor among the furthest, so the nearest point within the radius is within reach.
+    nearest = _shortened(last_result, radius)
+    least = _length(nearest - last_result)
+    if least >= reach:
+        return nearest
+    return torch.lerp(nearest, shortened, (reach - least) / (distance - least))
+
+
+def _length(vector: Tensor) -> float:
+    return float(torch.linalg.vector_norm(vector, dtype=torch.float64))
+
+
+def _shortened(vector: Tensor, radius: float) -> Tensor:
+    length = _length(vector)
+    return vector if length <= radius else vector * (radius / length)

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from flwr_robustcomp import Aggregator, ConfigurationError
+from flwr_robustcomp.strategies.aggregator.whole_models import within_both_bounds
 from tests.support.federation import Federation, noise
 
 NODES = 7
@@ -271,6 +272,33 @@ def test_updates_that_a_minority_makes_look_like_models_still_give_their_mean(ca
         result = aggregate([update - 0.05 * np.sign(update), *honest])
         assert np.linalg.norm(result - update) < 0.02 * np.linalg.norm(update)
     assert warnings_of(caplog) == 1
+
+
+@pytest.mark.parametrize("factor", [1.01, 1.4, 4.9])
+def test_updates_that_are_taken_for_models_keep_the_bound_of_both(factor, caplog):
+    aggregate = Aggregator(2, seed=0)
+    last = None
+    for round_ in range(8):
+        vectors = 1 + 0.01 * noise(1, round_, shape=(7, 50)).astype(float)
+        vectors[:2] *= factor
+        result = aggregate(vectors)
+        assert np.linalg.norm(result) <= np.linalg.norm(vectors[2:], axis=1).max() * (1 + 1e-6)
+        if warnings_of(caplog):
+            assert np.linalg.norm(result - last) <= np.linalg.norm(vectors[2:] - last, axis=1).max() * (1 + 1e-6)
+        last = result
+    assert warnings_of(caplog) == 1
+
+
+def test_a_shortened_result_stays_as_near_to_the_last_one_as_an_honest_vector():
+    draw = np.random.default_rng(0)
+    for _ in range(500):
+        last, direction = torch.from_numpy(draw.normal(size=(2, 2)))
+        vectors = draw.uniform(0.2, 1.2) * last + draw.uniform(0, 0.5) * torch.from_numpy(draw.normal(size=(5, 2)))
+        vectors[:2] *= draw.choice([0, 1, 9])
+        reach = (vectors[2:] - last).norm(dim=1).max()
+        result = within_both_bounds(last + reach * direction / direction.norm(), last, vectors, 2, 1.0)
+        assert result.norm() <= vectors[2:].norm(dim=1).max() * (1 + 1e-9)
+        assert (result - last).norm() <= reach * (1 + 1e-9)
 
 
 @pytest.mark.slow
