@@ -103,7 +103,8 @@ def _with_retries(
             break
     if result is not None:
         return result
-    if failure and is_own_error(failure, lambda content: call([content] * len(contents)), contents, bound.attackers):
+    places = max(len(contents), bound.asked)  # a node that failed may be the cause, so the replay fills its place too
+    if failure and is_own_error(failure, lambda content: call([content] * places), contents, bound.attackers):
         raise failure
     LOG.warning("%s %s: the medians stand in for it in this round", name, problem)
     return median_metrics(contents, weight_key)

@@ -387,7 +387,8 @@ class Host:
             except Exception as error:  # noqa: BLE001 - the app's code, on what clients chose to send
                 if not may_retry:
                     self._raise_or_log(error)
-                    self.raise_if_own(error, functools.partial(self._replay_evaluation, server_round, len(accepted)), replies)
+                    places = max(len(accepted), self.metric_bound.asked)  # also those of the nodes that failed
+                    self.raise_if_own(error, functools.partial(self._replay_evaluation, server_round, places), replies)
                 undo()
                 LOG.warning("aggregate_evaluate raised %s on %d of %d replies", in_words(error), len(replies), len(accepted))
         if accepted:

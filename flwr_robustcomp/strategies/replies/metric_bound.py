@@ -66,6 +66,7 @@ class MetricBound:
     attackers: int = 0
     roster: Roster = field(default_factory=Roster)
     names: Mapping[int, str] = field(default_factory=dict)  # for the log
+    asked: int = 0  # how many nodes the round has asked, including those that failed
     _changes: dict[str, str] = field(default_factory=dict, init=False)  # in words, by the result's name
 
     def corrections(self, result: Mapping[str, Any], metrics: Sequence[Metrics], weight_key: str) -> dict[str, Any]:

@@ -169,7 +169,7 @@ class Server:
 
         transport.outgoing.note_folding(who_folds(screened, request))
         most_expected = max(trim_of(each, screened.voters) for each in self._trims)
-        self._bound_metrics([*screened.accepted, *screened.abstentions], most_expected)
+        self._bound_metrics([*screened.accepted, *screened.abstentions], most_expected, len(request.nodes))
         signals = Signals(
             adaptive_optimiser=traits.has_adaptive_optimiser,
             arrays_replaced=arrays_replaced,
@@ -180,11 +180,11 @@ class Server:
             transport.suspend_stand_ins("the nodes replace some of the model's arrays")
         return Reception(self.plan, traits, request, screened, trim, observed, transport.report_traffic(server_round))
 
-    def _bound_metrics(self, replies: Sequence[Update | Evaluation], attackers: int) -> None:
+    def _bound_metrics(self, replies: Sequence[Update | Evaluation], attackers: int, asked: int) -> None:
         """Set the bound on the means of these replies' metrics."""
         sent = {reply.node_id: reply.metrics for reply in replies}
         history = self.transport.history
-        self.metric_bound = MetricBound(sent, attackers, history.roster or Roster(), history.ledger.names)
+        self.metric_bound = MetricBound(sent, attackers, history.roster or Roster(), history.ledger.names, asked)
         if self.host is not None:
             self.host.metric_bound = self.metric_bound
 
@@ -260,7 +260,7 @@ class Server:
         self.transport.history.check_evaluations(server_round, sample)
         if self.host is not None:
             sum_up = self.host.sum_up
-        self._bound_metrics(accepted, evaluation.attackers)
+        self._bound_metrics(accepted, evaluation.attackers, len(evaluation.nodes))
         with self.transport.history.guarding():
             result = sum_up(server_round, accepted)
         self.metric_bound.log("aggregate_evaluate")

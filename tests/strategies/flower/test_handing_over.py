@@ -151,10 +151,10 @@ def test_whoever_makes_the_inner_strategy_raise_is_left_out() -> None:
     assert rejection.node_id not in strategy.reports[-1].kept
 
 
-def test_what_an_inner_strategy_raises_on_replies_that_are_alike_is_reported() -> None:
+def test_what_an_inner_strategy_raises_on_replies_that_are_alike_ends_the_run() -> None:
     strategy: Any = Decompressed(Needing(**SAMPLING), compressor=L1Sign())
-    assert _play(strategy, _alike())[0] is None
-    assert "KeyError: 'loss'" in strategy.reports[-1].skipped
+    with pytest.raises(KeyError, match="loss"):
+        _play(strategy, _alike())
 
 
 def test_it_costs_the_round_and_the_policys_patience(caplog: pytest.LogCaptureFixture) -> None:
@@ -222,6 +222,8 @@ def _evaluate(strategy: Any, told: Told) -> Any:
 class Judging(FedAvg):
     def aggregate_evaluate(self, server_round: int, replies: Any) -> MetricRecord:
         self.seen = [dict(message.content["m"]) for message in replies]
+        if min(one["loss"] for one in self.seen) < 0:
+            raise ValueError("a loss below zero")
         return MetricRecord({"worst": max(one["loss"] for one in self.seen)})
 
 
@@ -241,7 +243,11 @@ def test_one_client_does_not_end_the_run_by_its_evaluation(caplog: pytest.LogCap
     with caplog.at_level("WARNING", logger="flwr"):
         metrics = _evaluate(strategy, told)
     assert metrics["worst"] == 2.0 and "aggregate_evaluate raised KeyError: 'loss'" in caplog.text
-    assert "worst" not in _evaluate(strategy, _alike())
+    told = _alike(loss=2.0)
+    told[0]["loss"] = -1.0
+    assert "worst" not in _evaluate(strategy, told)
+    with pytest.raises(KeyError, match="loss"):  # no client sends it, so the error is the app's
+        _evaluate(strategy, _alike())
 
 
 # -- forms ----------------------------------------------------------------------------------------------------------------

@@ -1,5 +1,7 @@
 """With nothing to compress or trim, an override gives the models, calls and own exceptions of plain Flower."""
 
+from unittest import mock
+
 import numpy as np
 import pytest
 import torch
@@ -168,13 +170,33 @@ def losses(replies):
         (without_loss, raising(Enough, lambda _, replies: None in losses(replies))),
         (lambda metrics: metrics | {"loss": 0.99}, raising(ValueError, lambda _, replies: min(losses(replies)) < 1)),
         (
-            lambda metrics: metrics | {"loss": 1.1},
-            raising(Enough, lambda _, replies: torch.ones(len({*losses(replies)})).view(NODES) is None),
+            lambda metrics: metrics | {"loss": 0.99},
+            raising(Enough, lambda _, replies: torch.ones(sum(loss >= 1 for loss in losses(replies))).view(NODES) is None),
         ),
     ],
 )
 def test_a_clients_fault_does_not_end_the_run(method, fault, override):
     assert len(run(**{method: override}, trim=1, fault=fault)[1]) == 5
+
+
+@pytest.mark.parametrize("method", ["train", "evaluate"])
+def test_a_crash_does_not_end_the_run_through_a_metrics_function_that_counts(method):
+    def counting(records, key):
+        if len(records) < NODES:
+            raise RuntimeError("a node is missing")
+        return MetricRecord()
+
+    with mock.patch.dict(BASES, {FedAvg: {f"{method}_metrics_aggr_fn": counting}}):
+        assert len(run(trim=1, fault=crash)[1]) == 5
+
+
+@pytest.mark.parametrize("method", ["train", "evaluate"])
+def test_a_check_that_the_replies_differ_counts_as_the_apps_own_error(method):
+    """Its replays have equal replies, so they raise too. The manual says to leave a duplicate out instead."""
+    override = raising(ValueError, lambda _, replies: len({*losses(replies)}) < NODES)
+    with pytest.raises(ValueError, match="that will do") as caught:
+        run(**{method: override}, trim=1, fault=lambda metrics: metrics | {"loss": 1.1})
+    assert not np.allclose(weights(caught.value.result.arrays), START)
 
 
 @pytest.mark.slow
