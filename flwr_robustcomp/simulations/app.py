@@ -186,7 +186,7 @@ def serve(
     require(type(checkpoint_every) is int and checkpoint_every >= 1, name, checkpoint_every, "an integer from 1")
     setup = setup_of(context.run_config)
     strategy = make_strategy(setup.scenario)
-    strategy.history.hand_over.saves = False
+    strategy.history.hand_over.only_measures = True
     if probe is not None and probe.is_repeat:
         strategy.history.on_round = None
     partition_of: dict[int, int] = getattr(grid, "partition_of", {})

@@ -19,6 +19,7 @@ from flwr_robustcomp.errors import ConfigurationError, QuorumError
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.callers import local_of
 from flwr_robustcomp.flower.supernode import flower_home
+from flwr_robustcomp.wire.dense import each_stored
 
 __all__ = ["HandOver"]
 
@@ -39,15 +40,15 @@ class HandOver:
         The latest round that gave a model; 0 if none has.
     checkpoint : Path or None
         The file that holds that round.
-    saves : bool
-        False for a run that only measures, and can be repeated.
+    only_measures : bool
+        True for a simulation, which can be repeated, and whose product is its records. Its model is not saved.
     """
 
     def __init__(self) -> None:
         self.model: ArrayRecord | None = None
         self.trained_round = 0
         self.checkpoint: Path | None = None
-        self.saves = True
+        self.only_measures = False
         self._aggregated_round = 0
         self._starts = 0  # calls of `run` in progress
 
@@ -101,7 +102,7 @@ class HandOver:
         if self._starts or "model_file" in vars(error):  # an outer start knows more, or this one has been here
             return
         conclude(result)
-        if self.saves and self.trained_round and result.arrays:
+        if not self.only_measures and self.trained_round and result.arrays:
             _add_note(error, self._keep(error, result))
 
     def _keep(self, error: Exception, result: Result) -> str:
@@ -134,15 +135,16 @@ def _save(model: ArrayRecord) -> Path:
     try:
         with open(descriptor, "wb") as file, zipfile.ZipFile(file, "w") as archive:
             for key, array in model.items():
-                archive.writestr(f"{key}.npy", _npy(array))
+                (stored,) = each_stored(ArrayRecord({key: _for_numpy(array)}))
+                archive.writestr(f"{key}.npy", stored)
     except OSError:
         Path(name).unlink()
         raise
     return Path(name)
 
 
-def _npy(array: Array) -> bytes:
-    """Return an array's bytes. NumPy lacks bfloat16, which becomes float32 exactly."""
+def _for_numpy(array: Array) -> Array:
+    """Return an array that NumPy reads. It lacks bfloat16, which becomes float32 exactly."""
     if array.dtype == "bfloat16":
-        return wire.to_array(wire.view_dense(array).float()).data
-    return array.data
+        return wire.to_array(wire.view_dense(array).float())
+    return array

@@ -229,7 +229,7 @@ class Session:
         self.plugin = configured_strategy(stock, self.grid.run_config, **self._options)
         inner = self.plugin.strategy if isinstance(self.plugin, OldStrategy) else self.plugin
         self.server = self.plugin.defence if isinstance(self.plugin, Facade) else inner
-        self.server.history.hand_over.saves = False
+        self.server.history.hand_over.only_measures = True
         if "seed" not in self.scenario.strategy.params:
             self.server.draw_from(self.scenario.seed)
         return self.plugin

@@ -148,10 +148,15 @@ class RunHistory:
         return self.hand_over.run(start, lambda: self.check_trained(self.reports[first:]), self.progress.conclude, so_far)
 
     def check_trained(self, reports: Sequence[RoundReport]) -> None:
-        """Raise `QuorumError` if all these rounds have failed, so that a short run does not return its initial model."""
+        """Raise `QuorumError` if all these rounds have failed, so that a short run does not return its initial model.
+
+        The more exact error of `check` comes first. A run that only measures returns, since its records show what failed.
+        """
         if not reports or reports[-1].quorum:
             return
-        if self.policy.patience is not None and not any(report.quorum for report in reports):
+        self.check()
+        must_train = self.policy.patience is not None and not self.hand_over.only_measures
+        if must_train and not any(report.quorum for report in reports):
             raise self._no_quorum(f"None of the {len(reports)} rounds had a quorum")
         LOG.warning("The last rounds had no quorum, so training ended with the model of round %d", self.hand_over.trained_round)
 

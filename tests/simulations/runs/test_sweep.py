@@ -13,6 +13,7 @@ from flwr_robustcomp.records.record import Recorder, RecordError, RoundRecord, r
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
+from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.runs import attempt
 from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario
@@ -127,6 +128,26 @@ def test_a_failing_cell_here_raises_after_the_others_were_recorded(tmp_path: Pat
         run_cells(CELLS, tmp_path)
     assert runs.seeds == [0, 1, 2]
     assert read_curves(tmp_path).keys() == {CELLS[0].key, CELLS[2].key}
+
+
+OVERFLOWING = small(attack={"name": "scaling", "factor": 1e308}, byzantine=10)
+"""No node can send its update, so every round is skipped."""
+
+
+def test_a_cell_whose_rounds_are_all_skipped_finishes_with_a_mark(tmp_path: Path) -> None:
+    curves = run_cells([OVERFLOWING, CELLS[0]], tmp_path)
+    assert curves.keys() == {OVERFLOWING.key, CELLS[0].key}
+    assert [bool(record["skipped"]) for record in curves[OVERFLOWING.key][1:]] == [True] * OVERFLOWING.rounds
+    assert any(section.marks for section in read_study(tmp_path).sections)
+
+
+def test_a_cell_that_runs_out_of_patience_fails_alone_and_keeps_its_rounds(tmp_path: Path) -> None:
+    hopeless = OVERFLOWING.varied(rounds=12)
+    with pytest.raises(SweepError, match=f"cell {hopeless.key}: QuorumError: 10 rounds in a row"):
+        run_cells([hopeless, CELLS[0]], tmp_path)
+    assert read_curves(tmp_path)[CELLS[0].key] == run_scenario(CELLS[0])
+    recorded = [record["round"] for record in read_records(tmp_path / ROUNDS_FILE) if record["cell"] == hopeless.key]
+    assert recorded == list(range(11))
 
 
 def test_a_record_that_cannot_be_written_ends_all_cells_at_once(
