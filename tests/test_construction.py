@@ -80,7 +80,9 @@ class OwnFedAvg(Seeding, FedAvg):
 
 
 class OwnAggregator(Seeding, Aggregator):
-    pass
+    def __copy__(self):  # each call makes a copy
+        ON_CONSTRUCTION[0]()
+        return super().__copy__()
 
 
 class OwnLabels(Seeding, LabelAttack):

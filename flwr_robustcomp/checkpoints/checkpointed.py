@@ -250,12 +250,14 @@ class Checkpointed(Strategy):
             resumption.put_in_place(self.strategy, grid, self.app_state)
         self._settings |= settings_of(self.strategy)  # the user may have assigned attributes since the construction
         changes = changes_since(snapshot.settings, self._settings)
-        is_finished = snapshot.round_ == num_rounds or (self._history is not None and self._history.progress.stopped)
+        has_stopped = self._history is not None and self._history.progress.stopped
+        is_finished = snapshot.round_ == num_rounds or has_stopped
         chosen = {name for name in changes if not name.startswith(snapshot.changed_defaults)}
         if is_finished and self._compares_settings and not changed and not chosen.issubset(self.accept):
+            longer = "a larger policy.stop_after" if has_stopped else "more rounds"
             raise ConfigurationError(
                 f"{str(self.path.parent)!r} holds a finished run, where {', '.join(changes.values())}: give a new run its own "
-                f"folder, or more rounds, or pass accept={list(changes)!r} to Checkpointed to get that run's model"
+                f"folder, or {longer}, or pass accept={list(changes)!r} to Checkpointed to get that run's model"
             )
         LOG.info("Going on after round %d of %s; Flower counts the rounds that are left from 1", snapshot.round_, self.path)
         if changes or changed:

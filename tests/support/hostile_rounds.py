@@ -15,9 +15,10 @@ from flwr.clientapp import ClientApp
 from flwr.common import Code, FitRes, Parameters, Status, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import SimpleClientManager
 
-from flwr_robustcomp import configured_mod, configured_strategy, old_api, wire
+from flwr_robustcomp import configured_mod, configured_strategy, wire
 from flwr_robustcomp.flower import OldApiStrategy
 from flwr_robustcomp.packing.spans import decompress_spans
+from flwr_robustcomp.protocol import old_api_records
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.old_api.replies import model_of
 from tests.support.federation import record, values
@@ -73,9 +74,9 @@ def _trained(model: Model, node: int) -> Model:
 def _fit_result(content: RecordDict) -> FitRes:
     """Return a reply as the old API has it: one list of tensors, and one dict of scalars."""
     arrays = [array for arrays in content.array_records.values() for array in arrays.values()]
-    metrics: dict[str, Any] = {old_api.STYPES_METRIC: old_api.stypes_to_text([array.stype for array in arrays])}
+    metrics: dict[str, Any] = {old_api_records.STYPES_METRIC: old_api_records.stypes_to_text([array.stype for array in arrays])}
     for key, entries in content.items():
-        prefix = {wire.exact.RECORD: old_api.EXACT_METRIC, wire.NORM_RECORD: old_api.NORM_METRIC}.get(key, "")
+        prefix = {wire.exact.RECORD: old_api_records.EXACT_METRIC, wire.NORM_RECORD: old_api_records.NORM_METRIC}.get(key, "")
         if not isinstance(entries, ArrayRecord) and key != wire.release.RECORD:
             metrics |= {prefix + name: x if isinstance(x, int | float | bytes) else str(x)[:99] for name, x in entries.items()}
     size = metrics.pop("num-examples", 0)

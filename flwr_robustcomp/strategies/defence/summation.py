@@ -114,7 +114,7 @@ def _scaled_payloads(packed: PackedArrays, factors: Matrix, dtype: torch.dtype) 
         return torch.cat([array * factor for array, factor in zip(arrays, factors_of[id(payload)], strict=True)])
 
     rows = decoded_rows(decode, packed.payloads)
-    return [Payload(row.shape, dtype, (), cast("bytes", row.data.cast("B"))) for row in rows]
+    return [Payload(row.shape, dtype, (), cast("bytes", memoryview(row).cast("B"))) for row in rows]
 
 
 def _compute_sum(survivors: Survivors, *, with_terms: bool) -> Clipped:

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp import Identity, RobustCompressed
-from flwr_robustcomp.stages import NormLimit, Stage
+from flwr_robustcomp.stages import NormLimit
 from tests.support.defended_runs import D, Run
 
 
@@ -41,10 +41,3 @@ def test_a_users_test_can_patch_an_attribute(name, value):
     with mock.patch.object(strategy, name, value):
         assert strategy._chain != chain
     assert strategy._chain == chain
-
-
-def test_a_stage_may_say_that_it_uses_the_root_in_the_released_word():
-    class Released(Stage):
-        learns = True
-
-    assert Released.uses_root and not Stage.uses_root

@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from flwr_robustcomp import Arraywise, Checkpointed, ConfigurationError, RobustCompressed
+from flwr_robustcomp import Arraywise, Checkpointed, ConfigurationError, QuorumError, RobustCompressed
 from flwr_robustcomp.strategies import SkippedRound, Stage, default_defence
 from flwr_robustcomp.strategies.defence.default import STAGES
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
@@ -96,7 +96,9 @@ def test_a_stage_can_skip_a_round():
         def __call__(self, survivors, state):
             raise SkippedRound("not today")
 
-    Federation(fit).run(MODEL, 1, strategy=(strategy := strategy_with(Skipping())))
+    strategy = strategy_with(Skipping())
+    with pytest.raises(QuorumError, match="not today"):
+        Federation(fit).run(MODEL, 1, strategy=strategy)
     assert strategy.reports[0].skipped == "not today"
 
 

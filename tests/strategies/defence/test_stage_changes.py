@@ -166,7 +166,7 @@ def test_sizes_count_unless_a_warning_says_otherwise(options, sizes, warns, capl
     assert aggregate.weights[4] / aggregate.weights[0] == pytest.approx(1 if warns else sizes[4] / sizes[0])
 
 
-def test_a_resumed_run_keeps_its_chain_takes_the_changes_and_names_other_parameters(tmp_path, caplog):
+def test_a_resumed_run_has_the_configured_stages_and_names_what_differs(tmp_path, caplog):
     def run(rounds, **options):
         strategy = RobustCompressed(compressor=Arraywise(), fraction_evaluate=0.0, **options)
         Federation(fit).run(MODEL, rounds, strategy=Checkpointed(strategy, tmp_path))
@@ -175,9 +175,10 @@ def test_a_resumed_run_keeps_its_chain_takes_the_changes_and_names_other_paramet
     run(1, strict=True, stages={"catch-up": False})
     with caplog.at_level(logging.WARNING):
         resumed = run(2, stages={"catch-up": False, "reputation": {"memory": 0.5}})
-    assert [*resumed] == [stage.name for stage in default_defence(strict=True)][:-1]
+    assert [*resumed] == [stage.name for stage in default_defence()][:-1]
     assert resumed["reputation"].memory == 0.5
     assert "stages.reputation.memory = 0.95 (now 0.5)" in caplog.text
+    assert "strategy.strict = True (now False)" in caplog.text
 
 
 @pytest.mark.parametrize("removed", [name for name in DEFENCE.split("+") if name != "input-watch"])

@@ -318,7 +318,8 @@ def test_every_stock_strategy_keeps_its_options(cls):
 
 
 def test_a_failure_skips_the_round_where_the_strategy_accepts_none():
-    model, strategy = run(old.FedAvg(accept_failures=False, **old_options()), {}, factors={0: np.nan}, rounds=1)
+    stock = old.FedAvg(accept_failures=False, **old_options())
+    model, strategy = run(stock, {"policy": {"patience": 0}}, factors={0: np.nan}, rounds=1)
     assert strategy.reports[0].skipped
     assert_close(model, START, 0)
 

@@ -129,6 +129,7 @@ OTHERS = {
         "the_only_site_with_a_head_gets_a_finding_whose_setting_trains_it",
     ),
     '"fl-trust"': ("strategies/root/test_trusted_root", "a_root_may_reply_with_an_update_and_with_an_array_record"),
+    "model=model": ("strategies/aggregator/test_aggregator_models", "whole_models_give_the_model_that_their_updates_give"),
     "models_per_reply": ("strategies/replies/test_further_records", "further_records_are_bounded_with_the_reply"),
     "quorum = 1": ("releases/test_beside_releases", "a_private_run_outlasts_a_failing_node_unless_the_quorum_needs_it"),
     "report_norm=": ("strategies/server/test_end_to_end", "an_honest_norm_is_believed"),

@@ -93,15 +93,15 @@ def test_metrics_reach_it_as_they_came() -> None:
     assert strategy.reports[-1].delta == 0.5
 
 
-def test_a_fault_of_its_own_is_reported() -> None:
+def test_a_fault_of_its_own_ends_the_run() -> None:
     class Faulty(FedAvg):
         def aggregate_fit(self, server_round: int, results: Any, failures: Any) -> Any:
             return None, average([(result.num_examples, result.metrics) for _, result in results])
 
     strategy = wrapped(Faulty(**options()))
     proxies = asked(strategy)
-    strategy.aggregate_fit(1, [(proxy, packed(1.0, loss=1.0)) for proxy in proxies], [])
-    assert "KeyError: 'accuracy'" in str(strategy.reports[-1].skipped)
+    with pytest.raises(KeyError, match="accuracy"):
+        strategy.aggregate_fit(1, [(proxy, packed(1.0, loss=1.0)) for proxy in proxies], [])
 
 
 def test_rejected_replies_are_failures_to_it() -> None:

@@ -146,8 +146,11 @@ def test_a_run_that_stopped_by_the_wrong_direction_goes_on_when_resumed(evaluate
 
     assert run(make, evaluate_fn, **{"keep-best": "neg_loss:min", "stop-after": 1})[0].best_round < 2  # as 0.6.0 read the name
     assert run(make, evaluate_fn, **{"keep-best": "neg_loss"})[0].best_round == 3
-    with pytest.raises(ConfigurationError, match="'neg_loss:max'"):
+    with pytest.raises(ConfigurationError, match=r"finished run, .*'neg_loss:min'.* a larger policy\.stop_after"):
         run(make, evaluate_fn, **{"keep-best": "neg_loss:min"})
+    with pytest.raises(ConfigurationError, match="'neg_loss:max'"):
+        run(make, evaluate_fn, **{"keep-best": "neg_loss:min", "stop-after": 5})
+    assert run(make, evaluate_fn, **{"keep-best": "neg_loss", "stop-after": 5})[1] == 8
 
 
 def test_a_run_without_any_evaluation_warns(caplog):

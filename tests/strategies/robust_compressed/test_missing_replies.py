@@ -11,7 +11,7 @@ from flwr.clientapp.typing import ClientAppCallable
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from flwr_robustcomp import CompressionMod, to_arrays
+from flwr_robustcomp import CompressionMod, QuorumError, to_arrays
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign
 from flwr_robustcomp.filters import Beside, NormClipping, Spectral, Vectors, fitted
 from flwr_robustcomp.filters.base import trim_of
@@ -63,7 +63,8 @@ def test_a_count_is_spent_by_senders_of_garbage(nodes: int, spoilt: int) -> None
 
 def test_a_count_is_not_spent_by_nodes_that_fail() -> None:
     strategy = RobustCompressed(compressor=Drive(), trim=2, filters="groups", **SAMPLING)
-    strategy.start(InProcessGrid(_app(Drive(), 1, "error"), 7), to_arrays(MODEL), num_rounds=3)
+    with pytest.raises(QuorumError, match="None of the 3 rounds"):
+        strategy.start(InProcessGrid(_app(Drive(), 1, "error"), 7), to_arrays(MODEL), num_rounds=3)
     assert {report.skipped for report in strategy.reports} == {"'groups' with trim 2 needs at least 7 updates, got 6"}
 
 

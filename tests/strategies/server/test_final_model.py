@@ -15,7 +15,7 @@ from flwr.clientapp.typing import ClientAppCallable
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result
 
-from flwr_robustcomp import CompressionMod, from_arrays, to_arrays
+from flwr_robustcomp import CompressionMod, Policy, QuorumError, from_arrays, to_arrays
 from flwr_robustcomp.compressors import L1Sign, Sign
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import CompressedStrategy, NormThreshold, Outcome, RobustCompressed, SignMajorityVote
@@ -24,10 +24,10 @@ from tests.support.federation import Federation
 from tests.support.rounds import MODEL, SAMPLING
 
 STEP = {name: tensor / 100 for name, tensor in MODEL.items()}
-MAKERS: dict[str, Callable[[], CompressedStrategy]] = {
-    "norm-threshold": lambda: NormThreshold(compressor=L1Sign(), **SAMPLING),
-    "robust-compressed": lambda: RobustCompressed(compressor=L1Sign(), trim=0, **SAMPLING),
-    "majority-vote": lambda: SignMajorityVote(**SAMPLING),
+MAKERS: dict[str, Callable[..., CompressedStrategy]] = {
+    "norm-threshold": lambda **options: NormThreshold(compressor=L1Sign(), **SAMPLING, **options),
+    "robust-compressed": lambda **options: RobustCompressed(compressor=L1Sign(), trim=0, **SAMPLING, **options),
+    "majority-vote": lambda **options: SignMajorityVote(**SAMPLING, **options),
 }
 
 
@@ -50,8 +50,16 @@ def _same(one: ArrayRecord, other: dict[str, torch.Tensor]) -> bool:
 
 
 @pytest.mark.parametrize("name", MAKERS)
-def test_without_a_good_round_it_is_the_initial_model(name: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_without_a_good_round_the_error_has_the_initial_model(name: str) -> None:
     strategy = MAKERS[name]()
+    with pytest.raises(QuorumError) as caught:
+        strategy.start(InProcessGrid(_app(strategy.packing.compressor, 0), 4), to_arrays(MODEL), num_rounds=3)
+    assert _same(caught.value.result.arrays, MODEL) and len(strategy.reports) == 3
+
+
+@pytest.mark.parametrize("name", MAKERS)
+def test_a_run_that_never_gives_up_returns_the_initial_model(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    strategy = MAKERS[name](policy=Policy(patience=None))
     with caplog.at_level("WARNING", logger="flwr"):
         grid = InProcessGrid(_app(strategy.packing.compressor, 0), 4)
         result = strategy.start(grid, to_arrays(MODEL), num_rounds=3)
@@ -81,7 +89,7 @@ class Mine(NormThreshold):
 
 
 def test_a_start_of_the_users_own_works() -> None:
-    mine = Mine(compressor=L1Sign(), **SAMPLING)
+    mine = Mine(compressor=L1Sign(), policy=Policy(patience=None), **SAMPLING)
     seen: list[int] = []
 
     def evaluate(round_: int, arrays: ArrayRecord) -> MetricRecord:

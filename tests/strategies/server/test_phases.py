@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-from flwr_robustcomp import configured_strategy
+from flwr_robustcomp import QuorumError, configured_strategy
 from tests.support.federation import Federation, descend, noise
 
 
@@ -13,7 +13,9 @@ def test_a_round_below_the_quorum_is_skipped():
         return {"w": np.full_like(model["w"], np.nan)} if node < 2 else descend(model, node, round_)
 
     federation = Federation(fails_on_two, policy={"quorum": 4})
-    assert (federation.run(rounds=1)["w"] == noise(0)).all()
+    with pytest.raises(QuorumError, match="the quorum is 4 of 5") as caught:
+        federation.run(rounds=1)
+    assert (caught.value.result.arrays["w"].numpy() == noise(0)).all()
     assert not federation.strategy.reports[-1].quorum
 
 

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from flwr_robustcomp import Arrivals, Checkpointed, CompressionMod, Downlink, Policy, from_arrays, to_arrays
 from flwr_robustcomp.compressors import Drive, Identity, L1Sign, TopK
 from flwr_robustcomp.downlink.records import HELD
-from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.errors import ConfigurationError, QuorumError
 from flwr_robustcomp.simulations.runs.run import quiet_flower
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, NormThreshold, RobustCompressed
 from tests.strategies.streaming.slow_grid import Clock, Delay, SlowGrid
@@ -128,7 +128,9 @@ def test_replies_that_are_rejected_do_not_suffice(clock: Clock) -> None:
 
 def test_too_few_at_the_deadline_leave_the_model_as_it_is(clock: Clock) -> None:
     strategy = _mean(Arrivals(deadline=60.0), policy=Policy(quorum=0.8))
-    _run(strategy, clock, lambda _, i: 1.0 if i < 3 else math.inf, 6)
+    with pytest.raises(QuorumError) as caught:
+        _run(strategy, clock, lambda _, i: 1.0 if i < 3 else math.inf, 6)
+    assert torch.equal(flat(from_arrays(caught.value.result.arrays)), flat(MODEL))
     assert strategy.reports[0].skipped == "the quorum is 5 of 6 nodes, and 3 replies were accepted"
 
 
@@ -204,7 +206,9 @@ def test_being_first_does_not_raise_a_liars_weight(nodes: int, surplus: int, sha
 
 @pytest.mark.parametrize(("came", "skipped"), [(6, True), (9, False)])
 def test_at_the_deadline_a_share_is_still_one_of_all_nodes(clock: Clock, came: int, skipped: bool) -> None:
-    strategy = RobustCompressed(compressor=Identity(), arrivals=Arrivals(deadline=60.0), **SAMPLING)
+    strategy = RobustCompressed(
+        compressor=Identity(), arrivals=Arrivals(deadline=60.0), policy=Policy(patience=None), **SAMPLING
+    )
     models = _run(strategy, clock, lambda _, i: 1.0 if i < came else math.inf, 15)
     assert (
         (strategy.reports[0].skipped is not None) == skipped == (len(models) < 2 or torch.equal(flat(models[1]), flat(MODEL)))
