@@ -114,7 +114,8 @@ def _scaled_payloads(packed: PackedArrays, factors: Matrix, dtype: torch.dtype) 
         return torch.cat([array * factor for array, factor in zip(arrays, factors_of[id(payload)], strict=True)])
 
     rows = decoded_rows(decode, packed.payloads)
-    return [Payload(row.shape, dtype, (), cast("bytes", memoryview(row).cast("B"))) for row in rows]
+    views = [memoryview(row).cast("B") for row in rows]  # type: ignore[arg-type]  # as numpy is typed
+    return [Payload(row.shape, dtype, (), cast("bytes", view)) for row, view in zip(rows, views, strict=True)]
 
 
 def _compute_sum(survivors: Survivors, *, with_terms: bool) -> Clipped:
