@@ -60,6 +60,8 @@ def leaves(value, path=""):
         return {path: (tuple(value.shape), value.data)}
     if isinstance(value, str) and value.startswith("{"):
         value = json.loads(value)
+    if value == []:  # a record may leave it out
+        return {}
     if not hasattr(value, "items"):
         return {path: value}
     return {leaf: item for key, inner in value.items() for leaf, item in leaves(inner, f"{path}/{key}".lstrip("/")).items()}

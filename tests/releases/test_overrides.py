@@ -18,6 +18,9 @@ LATEST = RELEASES[-1]
 GONE = (".requantised", ".writer_of", ".conclude", ".check_shapes", "Sign.check_shape")
 """The former hooks that the latest release still called. For the signs, only `check_shapes` led to `check_shape`."""
 
+BYPASSED = ("Arraywise.accumulate", "L1Sign.accumulate", "L1Sign.columns")
+"""A rule other than the plain mean gets decoded updates once arrays are clipped, and these tests subclass the mean too."""
+
 
 def released_methods(release):
     """Yield the path, class, name and released parameters of each method of each released class, inherited ones included."""
@@ -71,7 +74,7 @@ def test_the_overrides_that_the_release_called_are_still_called(kept):
         if set(called) - seen:
             lost |= set(called) - set(objects.called_overrides(objects.TABLES[name]))
             seen |= set(called)
-    assert sorted(name for name in lost if not name.endswith(GONE)) == []
+    assert sorted(name for name in lost if not name.endswith(GONE + BYPASSED)) == []
 
 
 @pytest.mark.slow

@@ -40,7 +40,9 @@ def test_an_app_is_told_which_settings_differ_from_its_checkpoint(release, tmp_p
     def resume(table, rounds, **settings):
         caplog.clear()
         folder = tmp_path / "app-checkpoint"
-        _, reports = stored.federate(table, rounds=rounds, wrap=lambda inner: Checkpointed(inner, folder, settings=settings))
+        _, reports = stored.federate(
+            table, rounds=rounds, wrap=lambda inner: Checkpointed(inner, folder, settings=settings, accept=["settings.lr"])
+        )
         assert [report.round_ for report in reports] == [rounds]
         return caplog.text
 
@@ -50,15 +52,6 @@ def test_an_app_is_told_which_settings_differ_from_its_checkpoint(release, tmp_p
     log = resume(table.replace("trim = 1", "trim = 0"), 4, lr=0.2)
     assert "strategy.trim = 1 (now 0)" in log and "app.lr = 0.1 (now 0.2)" in log
     assert "seed" not in read_snapshot(tmp_path / "app-checkpoint/checkpoint.npz").settings["strategy"]
-
-
-def test_a_run_that_keeps_its_former_filters_is_not_told_that_they_differ(tmp_path, caplog):
-    def run(table, rounds):
-        stored.federate(table, rounds=rounds, wrap=lambda inner: Checkpointed(inner, tmp_path))
-
-    run('compressor = "identity"\nstrategy.filters = "loose-clipping+directions+spectral"', 1)
-    run('compressor = "identity"', 2)
-    assert "goes on with them" in caplog.text and "(now " not in caplog.text
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ from tests.releases.conftest import BESIDE, PEERS, V2, V2_TRIAL, V3, V4, V5, V6,
 pytestmark = BESIDE
 
 SAME, NEAR = 1e-5, 0.5
-"""Distances between two models, as shares of the way that the release has moved. A lost first round costs a third by itself."""
+"""Distances between two models, as shares of the way that the release has moved. A run that does not go on is 2/3 off."""
 
 DENSE, DRIVE = 'downlink = "dense"', 'compressor = "drive"'
 TOP_K = 'compressor = { name = "top-k", ratio = 0.1 }'
@@ -42,6 +42,7 @@ def distance(ours, theirs):
         *(case("optimiser", name, [DENSE], strategy="FedAdam") for name in (*PEERS, V4, V3)),
         *(case("own mean", name, strategy="Reading") for name in (*PEERS, V3)),
         *(case("privacy", name, strategy="private") for name in (V4, V3)),
+        *(case("own filters", name, [RECIPE, DRIVE, DENSE]) for name in (V9, V5, V3)),
         case("sampling", V5, [DENSE], strategy="Sampling"),
         case("sparse", V5, [DENSE, TOP_K]),
         case("rule", V3, strategy="MultiKrum"),
@@ -54,8 +55,7 @@ def test_a_checkpoint_ends_at_or_near_the_releases_model_even_if_it_stops_again(
     for rounds in (2, 3):
         resumed = now(lines, rounds=rounds, checkpoint=tmp_path, **options)
     found = distance(resumed, then(running(name), lines, rounds=3, **options))
-    print("DIST", name, lines, options.get("strategy"), found)
-    assert found < (SAME if name in PEERS else NEAR)
+    assert found < (SAME if name in PEERS or RECIPE in lines else NEAR)
 
 
 @pytest.mark.parametrize("name", PEERS)

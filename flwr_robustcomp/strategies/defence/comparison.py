@@ -242,7 +242,7 @@ class Comparison(Stage):
             return _Memory()
         state = _Memory(
             spread=EarlyMean(*self._take(arrays, "spread", (3,))),
-            agreements=tuple(self._take(arrays, "agreements", (np.size(arrays.get("agreements")),))),
+            agreements=tuple(self._take(arrays, "agreements", (np.size(arrays.get("agreements", ())),))),
             known=self._take_ids(arrays, "known"),
             typical=self._take_ids(arrays, "typical"),
             consistency=EarlyMean(*self._take(arrays, "consistency", (3,))),
@@ -262,7 +262,7 @@ class Comparison(Stage):
         return array.tolist()
 
     def _take_ids(self, arrays: dict[str, Any], name: str) -> frozenset[int]:
-        ids = self._take(arrays, name, (np.size(arrays.get(name)) // 8, 8))
+        ids = self._take(arrays, name, (np.size(arrays.get(name, ())) // 8, 8))
         return frozenset(ids_from_bytes(np.array(ids)))
 
     def _load_last(self, arrays: dict[str, Any], packed: ArrayRecord) -> _LastRound:
