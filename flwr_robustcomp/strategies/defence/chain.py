@@ -177,7 +177,7 @@ class StageChain:
         factor = None
         if setting != "auto":
             factor = checked_length_screen(setting)
-        elif self.trims and self._needs_screen:
+        elif self.trims:
             factor = LengthScreen.factor
         if any(filter_.trusts_root for filter_ in self.filters):
             return None  # the median norm is meaningless if most nodes may be Byzantine
@@ -229,10 +229,6 @@ class StageChain:
     def _is_made_for_sizes(self) -> bool:
         """Whether the chain clips norms, or did before the user's changes. Removing a stage must not change other settings."""
         return any(stage.limits_norms for stage in (*self.stages, *(self.unchanged_stages or ())))
-
-    @property
-    def _needs_screen(self) -> bool:
-        return all(stage.needs_screen for stage in self.stages)
 
     @in_content_order
     def run(
@@ -322,8 +318,8 @@ class StageChain:
             return replace(screen, factor_of_two=None)
         if self.filters or not clips_norms:
             return screen
-        by_stage = [stage.length_excuses(states.get(stage.name)) for stage in self.ordered_stages if stage.screens_lengths]
-        return replace(screen, excuses=set().union(*by_stage), deferred=not all(by_stage))
+        by_stage = [stage.length_excuses(states.get(stage.name)) for stage in self.ordered_stages]
+        return replace(screen, excuses=set().union(*by_stage))
 
     def _log_notices(self, stages: Sequence[Stage], survivors: Survivors, facts: RunFacts) -> None:
         for stage in stages:

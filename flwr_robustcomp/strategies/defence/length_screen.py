@@ -54,14 +54,11 @@ class LengthScreen(Stage):
     - "direction": it points the majority's way, as with more local epochs.
     - "new site": it has been about as long since its node's first reply. A trained model serves the old sites so well that
       their median says little about a new one. Such updates may not share a direction, as they would with a common bug.
-
-    With ``deferred``, all such updates pass, because a later stage drops them.
     """
 
     factor: float | None = _OVERLONG
     factor_of_two: float | None = _DIVERGED
     before_clipping: bool = False
-    deferred: bool = False
     excuses: Collection[Excuse] = ()
 
     name: ClassVar[str] = "length-screen"
@@ -87,7 +84,7 @@ class LengthScreen(Stage):
             if has_majority and limit < LONGEST:
                 state = {**state, "limit": np.array(limit / inflation)}
         cutoff = limit
-        if (self.deferred or self.excuses) and self.factor_of_two:
+        if self.excuses and self.factor_of_two:
             cutoff = limit * self.factor_of_two / factor
         dropped = overlong(survivors, cutoff, by_claims=self.before_clipping) | _overflowing(survivors)
         survivors = replace(survivors, limit=limit)

@@ -86,7 +86,6 @@ class Leniency(Stage):
     idle_share: float | None = field(default=None, repr=False, kw_only=True)  # set by stages.idle-discount
 
     name: ClassVar[str] = "leniency"
-    screens_lengths: ClassVar[bool] = True
     reads_directions: ClassVar[bool] = True
 
     def __post_init__(self) -> None:

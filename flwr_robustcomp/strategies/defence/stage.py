@@ -81,8 +81,6 @@ class Stage(ABC):
     is_limit: ClassVar[bool] = False  # whether it only bounds lengths, so that an earlier stage may preview its effect
     limits_norms: ClassVar[bool] = False  # whether it clips long updates, so that reported sizes can count
     serves_any_rule: ClassVar[bool] = False  # whether it only scales arrays, so that a rule other than the mean may follow
-    needs_screen: ClassVar[bool] = True  # whether the length screen is on by default beside it
-    screens_lengths: ClassVar[bool] = False  # whether it judges overlong updates: by `length_excuses`, or else itself
     reads_directions: ClassVar[bool] = False  # whether the survivors' directions must be measured before it
     runs_first: ClassVar[bool] = False  # whether it runs before the length screen and the filters
     runs_last: ClassVar[bool] = False  # whether it changes the sum, and so runs last, wherever it is listed

@@ -82,7 +82,8 @@ def test_overlong_lookalikes_are_dropped_even_if_neither_is_a_witness():
 
 def test_a_subclass_keeps_its_own_state_and_its_word_on_overlong_updates():
     class Counting(Leniency):
-        screens_lengths = False
+        def length_excuses(self, state):
+            return ()
 
         def __call__(self, survivors, state):
             survivors, count = super().__call__(survivors, state.get("count", 0) + 1)
