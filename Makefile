@@ -73,7 +73,7 @@ check: test-site lint types test-ulps test-loop test-deployment ## Run what CI r
 
 pictures: $(READY) demo ## Photograph the demo's report and the live page for the manual (needs Chromium)
 	@$(BIN)/python -m tests.simulations.report $(OUT)/demo/report.html docs/images/report.png
-	@$(BIN)/python -m tests.watch docs/images/watch.png
+	@$(BIN)/python -m tests.observers.watch docs/images/watch.png
 
 looks: demo docs ## Photograph the report, the live page and the site into out/looks, and look for what some people could not use (needs Chromium)
 	@$(BIN)/python -m tests.looks --out $(OUT)
@@ -82,7 +82,7 @@ test-slow: $(READY) ## Run the slow tests, or only those in TESTS
 	@$(BIN)/python -m pytest $(SPREAD) -m "slow and not deployment" $(TESTS)
 
 test-ulps: $(READY) ## Run a few numerical tests with the last bits of another processor; `make test-machines` runs all
-	@ULPS_SEED=5 $(BIN)/python -m pytest tests/machines/test_ulps.py tests/compressors/test_golden.py tests/rules/test_rule_reach.py \
+	@ULPS_SEED=5 $(BIN)/python -m pytest tests/machines/test_ulps.py tests/compressors/test_golden.py tests/filters/rules/test_rule_reach.py \
 		$(addprefix tests/filters/test_,reach.py definitions.py directions.py fl_trust.py scatter_filters.py spectral.py)
 
 test-loop: $(READY) ## Run the tests of arrivals, wrappers, checkpoints and engines under an imitation of the loop of Flower 1.43 and later

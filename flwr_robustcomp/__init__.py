@@ -36,12 +36,11 @@ if TYPE_CHECKING:
         TernGrad,
         TopK,
     )
-    from flwr_robustcomp.downlink import Downlink
+    from flwr_robustcomp.compressors.packing import Packing
+    from flwr_robustcomp.configured import configured_strategy
     from flwr_robustcomp.errors import ConfigurationError, QuorumError, WireError
     from flwr_robustcomp.filters import Filter
-    from flwr_robustcomp.packing import Packing
     from flwr_robustcomp.settings import Settings
-    from flwr_robustcomp.settings.configured_strategy import configured_strategy
     from flwr_robustcomp.strategies import (
         Adam,
         Aggregator,
@@ -60,6 +59,7 @@ if TYPE_CHECKING:
         TrustedRoot,
     )
     from flwr_robustcomp.wire import from_arrays, to_arrays
+    from flwr_robustcomp.wire.downlink import Downlink
 else:
     __getattr__, __dir__ = lazy_exports(__name__)
 

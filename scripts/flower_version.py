@@ -37,7 +37,7 @@ NIGHTLY = "nightly"
 
 EXTRAS = "byzfl,data,simulation,test"
 
-ABOUT_FLOWER = ("tests/flower", "tests/strategies/flower", "tests/strategies/hosting", "tests/strategies/old_api")
+ABOUT_FLOWER = ("tests/wire/flower", "tests/strategies/flower", "tests/strategies/hosting", "tests/strategies/old_api")
 """The tests of Flower's internals and of its own strategies. CI runs their slow ones on the oldest Flower too."""
 
 _ARITHMETIC = "replies_of_a_deep_model or holds_no_dense_model"

@@ -27,9 +27,9 @@ from torch import Tensor
 from flwr_robustcomp import from_arrays, to_arrays, wire
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.flower import assume_identity
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Decompressed
+from flwr_robustcomp.wire.flower import assume_identity
 from tests.support.hostile_channels import CHANNELS
 from tests.support.hostile_paths import PATHS
 from tests.support.hostile_replies import VECTORS, kinds

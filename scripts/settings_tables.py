@@ -19,7 +19,6 @@ from pydantic import BaseModel
 from flwr_robustcomp import clients, compressors, filters, stages, strategies
 from flwr_robustcomp.component import Component, parameters_of
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Choice, Compressor
-from flwr_robustcomp.downlink import DOWNLINKS
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.settings import Settings
 from flwr_robustcomp.simulations import Scenario, attacks, problems
@@ -31,6 +30,7 @@ from flwr_robustcomp.strategies.defence.default import STAGES
 from flwr_robustcomp.strategies.flower.builtin import _RANGES, FLOWER_STRATEGIES, NEED_CLIENTS
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
+from flwr_robustcomp.wire.downlink import DOWNLINKS
 
 __all__ = ["PAGES", "TABLES", "descriptions", "written"]
 

@@ -38,7 +38,7 @@ from tests.machines import ulps  # noqa: E402
 if ulps.SEED is not None:
     ulps.install(ulps.SEED)
 
-from flwr_robustcomp.flower import assume_identity  # noqa: E402
+from flwr_robustcomp.wire.flower import assume_identity  # noqa: E402
 from tests.support.command_line import Main, caller  # noqa: E402
 from tests.support.effort import effort  # noqa: E402
 from tests.support.newer_flower import imitate_loop  # noqa: E402

@@ -13,12 +13,12 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from flwr_robustcomp.flower import assume_identity
+from flwr_robustcomp.wire.flower import assume_identity
 from tests.docs.blocks import ROOT
+from tests.observers.watch.__main__ import record
+from tests.observers.watch.serving import serving
 from tests.simulations.kit import until
 from tests.support.browser import HAS_AXE, HAS_BROWSER, barriers, chromium, photograph, show
-from tests.watch.__main__ import record
-from tests.watch.serving import serving
 
 WIDTHS = (1200, 390)
 

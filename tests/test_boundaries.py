@@ -16,7 +16,7 @@ PACKAGE = Path(flwr_robustcomp.__file__).parent
 FILES = sorted(path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*.py"))
 
 PUBLIC_FLOWER = ("flwr.app", "flwr.clientapp", "flwr.serverapp")
-FREE_OF_FLOWER = ("compressors/", "theory/", "packing/", "construction.py", "randomness.py", "errors.py")
+FREE_OF_FLOWER = ("compressors/", "theory/", "construction.py", "randomness.py", "errors.py")
 
 RANDOM_MODULES = ("random", "np.random", "numpy.random", "torch.random", "secrets")
 GENERATORS = {
@@ -66,7 +66,7 @@ TOUCHES_ARRAY_DATA = {
         "wire/rounded.py",
         "wire/reference.py",
         "wire/shared.py",
-        "downlink/records.py",
+        "wire/downlink/records.py",
         "strategies/replies/common.py",
         "simulations/engines/parcel.py",
     ),
@@ -103,19 +103,25 @@ def _inside(name: str, packages: tuple[str, ...]) -> bool:
 
 
 def test_the_files_are_found() -> None:
-    assert {"flower/__init__.py", "randomness.py", "wire/packed.py", "compressors/sign.py", "simulations/app.py"} <= set(FILES)
+    assert {
+        "wire/flower/__init__.py",
+        "randomness.py",
+        "wire/packed.py",
+        "compressors/sign.py",
+        "simulations/app.py",
+    } <= set(FILES)
 
 
 @pytest.mark.slow
 def test_one_package_touches_flowers_internals() -> None:
-    for file in (file for file in FILES if not file.startswith("flower/")):
+    for file in (file for file in FILES if not file.startswith("wire/flower/")):
         flower = [name for name in _imports(file) if _inside(name, ("flwr",))]
         assert [name for name in flower if not _inside(name, PUBLIC_FLOWER)] == [], file
         assert not any(part.startswith("_") for name in flower for part in name.split(".")), file
 
 
 def test_that_package_does_touch_them() -> None:
-    assert any(_inside(name, ("flwr.supercore",)) for name in _imports("flower/__init__.py"))
+    assert any(_inside(name, ("flwr.supercore",)) for name in _imports("wire/flower/__init__.py"))
 
 
 @pytest.mark.slow

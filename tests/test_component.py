@@ -12,8 +12,8 @@ from flwr_robustcomp.clients.attacks.labels import LABEL_RECORD
 from flwr_robustcomp.clients.training_data import poison_of
 from flwr_robustcomp.component import Component, build, flatten, unflatten
 from flwr_robustcomp.compressors import COMPRESSORS, QSGD, ByName, ByShape, Drive, Identity, LowRank, TopK
+from flwr_robustcomp.compressors.packing import build_compressor
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.packing import build_compressor
 from flwr_robustcomp.settings import Settings
 from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario

@@ -21,14 +21,14 @@ from flwr_robustcomp import Aggregator, Drive, L1Sign, RobustCompressed, configu
 from flwr_robustcomp.clients import LabelAttack
 from flwr_robustcomp.clients.training_data import LABEL_RECORD, poison_of
 from flwr_robustcomp.compressors import Compressor
-from flwr_robustcomp.downlink import Downlink
+from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.filters import Filter, NormClipping
-from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.rules import Mean, Rule
+from flwr_robustcomp.filters.rules import Mean, Rule
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.attacks.server_copy import ServerCopy
 from flwr_robustcomp.stages import Stage
 from flwr_robustcomp.strategies import Policy
+from flwr_robustcomp.wire.downlink import Downlink
 from tests.support.global_draws import draw, seed, shrunk
 
 HERE = __name__

@@ -15,12 +15,12 @@ import pytest
 from flwr.app import Array
 
 import flwr_robustcomp
-from flwr_robustcomp import WireError, checkpoints, clients, compressors, filters, rules, strategies, theory, wire
+from flwr_robustcomp import WireError, checkpoints, clients, compressors, filters, strategies, theory, wire
 from flwr_robustcomp._internal.lazy import Registry, is_instance
 from flwr_robustcomp.compressors import Compressor, Drive, Eden
 from flwr_robustcomp.compressors.coding.nested import Unspoken
-from flwr_robustcomp.filters import Filter
-from flwr_robustcomp.rules import Rule
+from flwr_robustcomp.filters import Filter, rules
+from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.strategies.registry import OURS
 
 LAZY_PACKAGES = [flwr_robustcomp, checkpoints, clients, compressors, filters, rules, strategies, theory]
@@ -52,9 +52,9 @@ assert all(array.stype.startswith("robustcomp/") for array in reply.content["arr
 note("client")
 
 from flwr_robustcomp.observers import Recorder
-from flwr_robustcomp.watch.answers import view_of
-from flwr_robustcomp.watch.panels import panels_of
-from flwr_robustcomp.watch.watched import Watched
+from flwr_robustcomp.observers.watch.answers import view_of
+from flwr_robustcomp.observers.watch.panels import panels_of
+from flwr_robustcomp.observers.watch.watched import Watched
 flwr_robustcomp.Settings().make_strategy()
 Recorder(sys.argv[1])(flwr_robustcomp.RoundReport(1))
 assert list(panels_of(view_of(Watched(Path(sys.argv[1])).latest)))
@@ -71,7 +71,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp import configured_mod, configured_strategy
-from flwr_robustcomp.flower import addressed, assume_identity, empty_run, envelope
+from flwr_robustcomp.wire.flower import addressed, assume_identity, empty_run, envelope
 
 config, rng, forms = json.loads(sys.argv[1]), np.random.default_rng(0), set()
 app = ClientApp(mods=[configured_mod])
@@ -127,7 +127,7 @@ def run(script, *arguments):
 @pytest.mark.processes
 def test_processes_load_only_what_they_use(tmp_path):
     loaded = {stage: set(names) for stage, names in run(SCRIPT, str(tmp_path)).items()}
-    server_side = {".strategies", ".filters", ".rules", ".theory"}
+    server_side = {".strategies", ".filters", ".theory"}
     assert not loaded["package"] & {"torch", "flwr", "numpy"}
     assert not loaded["client"] & {*server_side, ".clients.attacks", ".checkpoints"}
     assert server_side - loaded["server"] == {".theory"}

@@ -27,7 +27,7 @@ from flwr_robustcomp import (
     configured_mod,
     configured_strategy,
 )
-from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
+from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED
 from flwr_robustcomp.settings import STRATEGIES
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Adam, Momentum, Nesterov, default_defence

@@ -53,5 +53,5 @@ jobs:
         working-directory: ${{ runner.temp }}
       - run: >-
           python -m pytest -m "not processes and not deployment"
-          tests/compressors tests/rules tests/wire/test_wire.py tests/platforms tests/cli/test_cli_install.py
+          tests/compressors tests/filters/rules tests/wire/test_wire.py tests/platforms tests/cli/test_cli_install.py
           tests/checkpoints/test_checkpointed.py

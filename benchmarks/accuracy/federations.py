@@ -27,8 +27,8 @@ from benchmarks.harness.defences import (
     VARIED_SEARCHES,
 )
 from flwr_robustcomp._internal.tables import read_table
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp import __version__
-from flwr_robustcomp.records.curves import Curves
+from flwr_robustcomp.observers.records.curves import Curves
 from flwr_robustcomp.simulations import Scenario
 from flwr_robustcomp.simulations.runs.sweep import run_cells
 from flwr_robustcomp.strategies.defence.default import RECIPE

@@ -25,7 +25,7 @@ from benchmarks.apps.folders import accuracy_in, changed_lines, run_config_of, r
 from benchmarks.apps.page import Found, merged, page, read, write
 from benchmarks.harness.stock_flower import Backend, LocalFlower
 from flwr_robustcomp import __version__
-from flwr_robustcomp.flower import assume_identity
+from flwr_robustcomp.wire.flower import assume_identity
 
 __all__ = ["measure"]
 

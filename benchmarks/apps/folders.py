@@ -18,8 +18,8 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
 from benchmarks.apps.catalogue import App
-from flwr_robustcomp.flower import server_context
 from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.wire.flower import server_context
 
 __all__ = ["accuracy_in", "apps_of", "changed_lines", "run_config_of", "run_in_process", "with_attacker"]
 

@@ -29,10 +29,10 @@ from benchmarks.harness.worker import Measurement, Step, Worker
 from flwr_robustcomp import Arraywise, CompressionMod, Drive, NonZeros, Settings, TrustedRoot, configured_strategy, wire
 from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.compressors.by_array import PackedArrays
-from flwr_robustcomp.flower import addressed
-from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.runs.run import quiet_flower
+from flwr_robustcomp.wire.flower import addressed
 
 __all__ = [
     "client",

@@ -19,10 +19,10 @@ from flwr.serverapp.strategy import Strategy
 
 from flwr_robustcomp.checkpoints.values import decode, encode, is_stateless
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.flower.builtin import is_overridden, is_user_code, layers_of
 from flwr_robustcomp.strategies.flower.variables import is_of_the_app
 from flwr_robustcomp.strategies.protected import server_of
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["AppVariables", "layer_names"]
 

@@ -27,9 +27,6 @@ from flwr_robustcomp.checkpoints.settings import changes_since, settings_of
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, write_snapshot
 from flwr_robustcomp.checkpoints.spending import PrivacyLedger, open_ledger
 from flwr_robustcomp.errors import ConfigurationError, printable, require
-from flwr_robustcomp.flower import LOG, start_options
-from flwr_robustcomp.flower.grids import grids_in
-from flwr_robustcomp.flower.identities import resolved_on
 from flwr_robustcomp.randomness import Sampler, detach_sampler, restored_sampler, sampler_state, sampling_from, secret_seed
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.flower.builtin import check_nodes, is_user_code, layers_of
@@ -43,6 +40,9 @@ from flwr_robustcomp.strategies.observer import MetricNames
 from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.report import RolledBack, RunId
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
+from flwr_robustcomp.wire.flower import LOG, start_options
+from flwr_robustcomp.wire.flower.grids import grids_in
+from flwr_robustcomp.wire.flower.identities import resolved_on
 
 __all__ = ["Checkpointed", "KeepsNodeStates"]
 

@@ -14,7 +14,7 @@ from filelock import lock_descriptor
 
 from flwr_robustcomp._internal.files import PRIVATE_FILE, PRIVATE_FOLDER, open_own
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["LOCK_FILE", "locked"]
 

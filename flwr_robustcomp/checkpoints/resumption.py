@@ -17,7 +17,6 @@ from flwr_robustcomp.checkpoints.history import HISTORY_FILE, Entry, read_histor
 from flwr_robustcomp.checkpoints.recovery import advising_rollback, read_latest
 from flwr_robustcomp.checkpoints.snapshot import Snapshot
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.migrations.moments import with_flowers_moments
 from flwr_robustcomp.randomness import reseed_global_generators, restored_sampler
 from flwr_robustcomp.strategies import Decompressed
@@ -26,6 +25,7 @@ from flwr_robustcomp.strategies.flower.stateful import CLIP_RECORD, SPENT_RECORD
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from flwr_robustcomp.strategies.progress.tracker import PROGRESS_RECORDS
 from flwr_robustcomp.strategies.protected import Protected
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["KeepsNodeStates", "Resumption", "find_resumption", "name_of", "restore_strategy"]
 

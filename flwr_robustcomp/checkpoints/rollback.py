@@ -23,11 +23,11 @@ from flwr_robustcomp.checkpoints.recovery import newest_whole, read_latest
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, read_snapshot, write_snapshot
 from flwr_robustcomp.checkpoints.spending import carry_spending, ledger_path
 from flwr_robustcomp.errors import ConfigurationError, printable, require
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.roster import node_key
 from flwr_robustcomp.strategies.nodes.exclusion import KnownNodes
 from flwr_robustcomp.strategies.report import listed
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["Position", "Rollback", "amend", "roll_back", "tidy_up"]
 

@@ -110,7 +110,7 @@ def _before_command(
     ] = False,
 ) -> None:
     """Silence Flower's per-round log messages, which would bury the progress bar."""
-    from flwr_robustcomp.flower import LOG
+    from flwr_robustcomp.wire.flower import LOG
 
     if context.invoked_subcommand == "supernode":  # whose output is Flower's log
         return
@@ -134,7 +134,7 @@ def _exit_with(error: Exception) -> NoReturn:
     if isinstance(error, OSError) and error.filename is not None:
         fail(f"error: {str(error.filename)!r} cannot be used: {error.strerror}", CONFIGURATION)
 
-    from flwr_robustcomp.records.record import RecordError
+    from flwr_robustcomp.observers.records.record import RecordError
     from flwr_robustcomp.simulations.runs.sweep import SweepError
 
     if isinstance(error, NodeError | SweepError):

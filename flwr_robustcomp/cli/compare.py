@@ -54,8 +54,8 @@ def compare_command(
     verbose: Annotated[bool, VERBOSE] = False,
 ) -> None:
     """Compare all combinations of strategies, compressors, attacks, Byzantine counts and seeds."""
-    from flwr_robustcomp.records.curves import ROUNDS_FILE
-    from flwr_robustcomp.records.tensorboard import tensorboard
+    from flwr_robustcomp.observers.records.curves import ROUNDS_FILE
+    from flwr_robustcomp.observers.records.tensorboard import tensorboard
     from flwr_robustcomp.simulations.apps.versions import with_recorded_app
     from flwr_robustcomp.simulations.comparison.compare import compare, load_suite
     from flwr_robustcomp.simulations.engines.incidents import collecting_warnings

@@ -23,7 +23,7 @@ from flwr_robustcomp.cli.encoding import substitute_missing_characters
 from flwr_robustcomp.errors import ConfigurationError, in_words, printable, require, user_place
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.records.record import RoundRecord
+    from flwr_robustcomp.observers.records.record import RoundRecord
     from flwr_robustcomp.simulations.runs.sweep import Finished
     from flwr_robustcomp.simulations.scenario import Scenario
 
@@ -182,7 +182,7 @@ def interruptible(folder: Path, *, resumes: bool = False) -> Iterator[None]:
 
     With ``resumes``, the message adds that the same command resumes the work.
     """
-    from flwr_robustcomp.records.curves import ROUNDS_FILE
+    from flwr_robustcomp.observers.records.curves import ROUNDS_FILE
 
     try:
         yield

@@ -57,7 +57,7 @@ def findings() -> Iterator[tuple[str, str]]:
 
 
 def _flower() -> str:
-    from flwr_robustcomp.flower.versions import TESTED, flower_version, is_newer_than_tested
+    from flwr_robustcomp.wire.flower.versions import TESTED, flower_version, is_newer_than_tested
 
     installed = flower_version()
     verdict = "" if installed in TESTED else ", newer than any tested" if is_newer_than_tested(installed) else ", untested"

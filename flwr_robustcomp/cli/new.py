@@ -15,7 +15,7 @@ from flwr_robustcomp.cli.console import QUIET, say, speak
 from flwr_robustcomp.cli.examples import shipped
 from flwr_robustcomp.cli.origin import requirement
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
-from flwr_robustcomp.flower import flower_version
+from flwr_robustcomp.wire.flower import flower_version
 
 __all__ = ["FRAMEWORKS", "new_command"]
 

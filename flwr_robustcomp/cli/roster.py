@@ -13,8 +13,8 @@ from typing import Annotated
 import typer
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.records.curves import read_curves
-from flwr_robustcomp.records.record import RoundRecord, node_names
+from flwr_robustcomp.observers.records.curves import read_curves
+from flwr_robustcomp.observers.records.record import RoundRecord, node_names
 from flwr_robustcomp.roster import PARTITION, quoted
 
 __all__ = ["roster_command"]

@@ -29,8 +29,8 @@ from flwr_robustcomp.cli.examples import or_example
 from flwr_robustcomp.errors import require, require_one_of
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.records.record import RoundRecord
-    from flwr_robustcomp.records.traffic import Volume
+    from flwr_robustcomp.observers.records.record import RoundRecord
+    from flwr_robustcomp.observers.records.traffic import Volume
     from flwr_robustcomp.simulations.scenario import Scenario
 
 __all__ = ["run"]
@@ -57,10 +57,10 @@ def run(
 ) -> None:
     """Run a simulation."""
     from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
-    from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
-    from flwr_robustcomp.records.record import Recorder
-    from flwr_robustcomp.records.tensorboard import tensorboard
-    from flwr_robustcomp.records.traffic import volume
+    from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
+    from flwr_robustcomp.observers.records.record import Recorder
+    from flwr_robustcomp.observers.records.tensorboard import tensorboard
+    from flwr_robustcomp.observers.records.traffic import volume
     from flwr_robustcomp.simulations.comparison.summary import format_metric, format_seconds
     from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
     from flwr_robustcomp.simulations.records.caveats import caveats_of
@@ -180,8 +180,8 @@ def run(
 
 def _findings(records: list[RoundRecord]) -> list[str]:
     """Return the lines of the table of broken and unusual nodes."""
-    from flwr_robustcomp.records.findings import findings_in
-    from flwr_robustcomp.records.record import node_names
+    from flwr_robustcomp.observers.records.findings import findings_in
+    from flwr_robustcomp.observers.records.record import node_names
     from flwr_robustcomp.strategies.finding import table
     from flwr_robustcomp.strategies.report import node_label
 

@@ -12,6 +12,6 @@ def supernode_command(context: typer.Context) -> None:
 
     All flags go to flower-supernode, and -h lists them.
     """
-    from flwr_robustcomp.supernode.node import run_supernode
+    from flwr_robustcomp.clients.supernode.node import run_supernode
 
     raise SystemExit(run_supernode(context.args))

@@ -61,7 +61,6 @@ def trial_command(
     ] = None,
 ) -> None:
     """Measure what your own Flower app gains and loses with the plugin, and print the diff that adds it."""
-    from flwr_robustcomp.flower.apps import parse_run_config
     from flwr_robustcomp.simulations.apps.versions import with_recorded_app
     from flwr_robustcomp.simulations.comparison.compare import compare
     from flwr_robustcomp.simulations.records.provenance import note_start
@@ -73,6 +72,7 @@ def trial_command(
     from flwr_robustcomp.simulations.runs.reuse import Reuse
     from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
     from flwr_robustcomp.simulations.trial.plan import FEWER_BITS, plan
+    from flwr_robustcomp.wire.flower.apps import parse_run_config
 
     check_arguments([*(run_config or ()), *(node_config or ())])
     folder = path.resolve()

@@ -13,7 +13,7 @@ from rich.live import Live
 from flwr_robustcomp.cli import console
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.watch.watched import Watched
+    from flwr_robustcomp.observers.watch.watched import Watched
 
 __all__ = ["watch_command"]
 
@@ -27,8 +27,8 @@ def watch_command(
     ] = "127.0.0.1",
 ) -> None:
     """Watch a run or a comparison, live or afterwards, in the browser or the terminal."""
-    from flwr_robustcomp.watch.server import WatchServer
-    from flwr_robustcomp.watch.watched import Watched
+    from flwr_robustcomp.observers.watch.server import WatchServer
+    from flwr_robustcomp.observers.watch.watched import Watched
 
     watched = Watched(folder)
     try:
@@ -55,7 +55,7 @@ def _in_terminal(watched: Watched) -> None:
 
 def _screen(watched: Watched) -> RenderableType:
     """Return the terminal view of the run that most recently recorded a round."""
-    from flwr_robustcomp.watch.answers import view_of
-    from flwr_robustcomp.watch.terminal import screen
+    from flwr_robustcomp.observers.watch.answers import view_of
+    from flwr_robustcomp.observers.watch.terminal import screen
 
     return "no round yet" if watched.latest is None else screen(view_of(watched.latest))

@@ -14,8 +14,11 @@ from flwr_robustcomp._internal.heap import is_huge
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.clients import initial_arrays
 from flwr_robustcomp.clients.state.folder import filed_now, is_mapped, release_pages
-from flwr_robustcomp.downlink.config import Form
-from flwr_robustcomp.downlink.records import (
+from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.migrations.node_state import upgraded_replica_record
+from flwr_robustcomp.wire.dense import stored_bytes
+from flwr_robustcomp.wire.downlink.config import Form
+from flwr_robustcomp.wire.downlink.records import (
     HEADER,
     HELD,
     NOTHING,
@@ -40,13 +43,10 @@ from flwr_robustcomp.downlink.records import (
     shares_data,
     snapshot_record,
 )
-from flwr_robustcomp.downlink.replica import Replica, is_fast
-from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.flower import LOG, private_copy
-from flwr_robustcomp.migrations.node_state import upgraded_replica_record
-from flwr_robustcomp.protocol import bundling
-from flwr_robustcomp.protocol.old_api_records import EVALUATE_MODEL, FIT_MODEL
-from flwr_robustcomp.wire.dense import stored_bytes
+from flwr_robustcomp.wire.downlink.replica import Replica, is_fast
+from flwr_robustcomp.wire.flower import LOG, private_copy
+from flwr_robustcomp.wire.protocol import bundling
+from flwr_robustcomp.wire.protocol.old_api_records import EVALUATE_MODEL, FIT_MODEL
 from flwr_robustcomp.wire.shared import shared_record
 
 __all__ = ["ARRAYS", "Received", "Unreadable", "receive", "with_arrays", "with_model"]

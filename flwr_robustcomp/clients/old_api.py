@@ -18,7 +18,8 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.clients.node import check_sender, only_arrays
 from flwr_robustcomp.compressors.coding.values import rounded
 from flwr_robustcomp.errors import ConfigurationError, WireError
-from flwr_robustcomp.protocol.old_api_records import (
+from flwr_robustcomp.wire import npy
+from flwr_robustcomp.wire.protocol.old_api_records import (
     EVALUATE_CONFIG,
     EVALUATE_MODEL,
     EXACT_METRIC,
@@ -33,7 +34,6 @@ from flwr_robustcomp.protocol.old_api_records import (
     numbers_of,
     stypes_to_text,
 )
-from flwr_robustcomp.wire import npy
 
 __all__ = ["explain", "is_old", "old_client", "through_old_api"]
 

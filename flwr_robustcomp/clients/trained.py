@@ -15,11 +15,11 @@ from flwr_robustcomp.clients.exchange import Exchange
 from flwr_robustcomp.clients.update import Reply, before_and_after, replied_array, replied_values, tied_arrays, write_update
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.values import Values, narrowed, rounded
-from flwr_robustcomp.packing.buffers import same_values
-from flwr_robustcomp.packing.layout import Slot
-from flwr_robustcomp.packing.padding import Padding, is_weight_matrix, padded_entries, padding_of
-from flwr_robustcomp.packing.spans import Span
-from flwr_robustcomp.packing.spared import is_fragile, is_non_negative, replaced_arrays, spared_arrays
+from flwr_robustcomp.compressors.packing.buffers import same_values
+from flwr_robustcomp.compressors.packing.layout import Slot
+from flwr_robustcomp.compressors.packing.padding import Padding, is_weight_matrix, padded_entries, padding_of
+from flwr_robustcomp.compressors.packing.spans import Span
+from flwr_robustcomp.compressors.packing.spared import is_fragile, is_non_negative, replaced_arrays, spared_arrays
 from flwr_robustcomp.wire import npy
 
 __all__ = ["Trained"]

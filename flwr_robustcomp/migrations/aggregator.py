@@ -14,9 +14,9 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.migrations.stages import SUCCESSORS, upgrade_stage_records
 from flwr_robustcomp.migrations.unpickler import Placeholder
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["upgraded_pickle_state"]
 

@@ -9,7 +9,7 @@ import numpy as np
 from flwr.app import Array, ArrayRecord, RecordDict
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.layout import Layout
 
 __all__ = ["with_flowers_moments"]
 

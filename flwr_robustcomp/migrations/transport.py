@@ -11,9 +11,9 @@ from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.coding.values import values_in_bytes
-from flwr_robustcomp.downlink.replica import fingerprint
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.migrations.payloads import ARRAYWISE_2, upgraded_arraywise
-from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.wire.downlink.replica import fingerprint
 
 __all__ = ["upgrade_transport"]
 

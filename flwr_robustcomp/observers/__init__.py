@@ -6,16 +6,23 @@ Pass one to a strategy as ``on_round``, or combine several with `Every`. `Record
 
 from __future__ import annotations
 
-from flwr_robustcomp.observers.board import Board
-from flwr_robustcomp.observers.every import Every
-from flwr_robustcomp.observers.json_log import JsonLog
-from flwr_robustcomp.observers.mlflow import MLflow
-from flwr_robustcomp.observers.opentelemetry import OpenTelemetry
-from flwr_robustcomp.observers.prometheus import Prometheus
-from flwr_robustcomp.observers.recorder import Recorder
-from flwr_robustcomp.observers.tensorboard import TensorBoard
-from flwr_robustcomp.observers.wandb import WandB
-from flwr_robustcomp.strategies.observer import Observer
+from typing import TYPE_CHECKING
+
+from flwr_robustcomp._internal.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.observers.board import Board
+    from flwr_robustcomp.observers.every import Every
+    from flwr_robustcomp.observers.json_log import JsonLog
+    from flwr_robustcomp.observers.mlflow import MLflow
+    from flwr_robustcomp.observers.opentelemetry import OpenTelemetry
+    from flwr_robustcomp.observers.prometheus import Prometheus
+    from flwr_robustcomp.observers.recorder import Recorder
+    from flwr_robustcomp.observers.tensorboard import TensorBoard
+    from flwr_robustcomp.observers.wandb import WandB
+    from flwr_robustcomp.strategies.observer import Observer
+else:
+    __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = [
     "Board",

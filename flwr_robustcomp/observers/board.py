@@ -6,8 +6,8 @@ from abc import abstractmethod
 from collections.abc import Mapping
 from functools import cached_property
 
-from flwr_robustcomp.records.round_record import deployed_record
-from flwr_robustcomp.records.tensorboard import scalars
+from flwr_robustcomp.observers.records.round_record import deployed_record
+from flwr_robustcomp.observers.records.tensorboard import scalars
 from flwr_robustcomp.strategies.observer import MetricNames, Metrics, Observer
 from flwr_robustcomp.strategies.report import RoundReport
 

@@ -7,10 +7,10 @@ import logging
 from datetime import UTC, datetime
 from typing import Any
 
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.records.round_record import deployed_record
+from flwr_robustcomp.observers.records.round_record import deployed_record
 from flwr_robustcomp.strategies.observer import Metrics, Observer
 from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["JsonLog"]
 

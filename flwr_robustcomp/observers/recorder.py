@@ -9,14 +9,14 @@ from typing import Literal
 from flwr_robustcomp._internal.metric_names import better_of
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells, read_curves
-from flwr_robustcomp.records.record import Recorder as Lines
-from flwr_robustcomp.records.record import RoundRecord
-from flwr_robustcomp.records.round_record import deployed_record
-from flwr_robustcomp.records.schema import BY_ROUND, FORMAT
+from flwr_robustcomp.observers.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells, read_curves
+from flwr_robustcomp.observers.records.record import Recorder as Lines
+from flwr_robustcomp.observers.records.record import RoundRecord
+from flwr_robustcomp.observers.records.round_record import deployed_record
+from flwr_robustcomp.observers.records.schema import BY_ROUND, FORMAT
 from flwr_robustcomp.strategies.observer import Metrics, Observer
 from flwr_robustcomp.strategies.report import RoundReport, RunId
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["Recorder"]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.observers.board import Board
-from flwr_robustcomp.records.tensorboard import summary_writer
+from flwr_robustcomp.observers.records.tensorboard import summary_writer
 
 __all__ = ["TensorBoard"]
 

@@ -20,12 +20,11 @@ from flwr_robustcomp.checkpoints import Checkpointed
 from flwr_robustcomp.clients import wants_full_batch
 from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.clients.training_data import poison_of
-from flwr_robustcomp.downlink.records import UNPACKED
 from flwr_robustcomp.errors import ConfigurationError, NodeError, in_words, require
+from flwr_robustcomp.observers.records.lone_file import LoneRecorder
+from flwr_robustcomp.observers.records.record import RoundRecord
+from flwr_robustcomp.observers.records.round_record import simulated_record
 from flwr_robustcomp.randomness import seeded_globals
-from flwr_robustcomp.records.lone_file import LoneRecorder
-from flwr_robustcomp.records.record import RoundRecord
-from flwr_robustcomp.records.round_record import simulated_record
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batch
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
@@ -42,6 +41,7 @@ from flwr_robustcomp.simulations.scenario.setup import (
     make_strategy,
     setup_of,
 )
+from flwr_robustcomp.wire.downlink.records import UNPACKED
 
 __all__ = ["CLIENT_APP", "client_app", "serve", "server_app"]
 

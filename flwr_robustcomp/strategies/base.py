@@ -18,11 +18,10 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.compressors import Choice, Compressor
+from flwr_robustcomp.compressors.packing import Granularity, Packing
 from flwr_robustcomp.construction import copied
-from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.packing import Granularity, Packing
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.flower.builtin import check_nodes
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
@@ -43,6 +42,7 @@ from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, of
 from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.server_step import check_vectors
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+from flwr_robustcomp.wire.downlink import Downlink
 
 __all__ = ["CompressedStrategy", "FedAvgOptions", "RoundOptions", "SharedOptions"]
 

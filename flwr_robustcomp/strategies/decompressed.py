@@ -12,10 +12,8 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from flwr_robustcomp.compressors import Choice, Compressor
-from flwr_robustcomp.downlink import Downlink
+from flwr_robustcomp.compressors.packing import Granularity, Packing
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.packing import Granularity, Packing
 from flwr_robustcomp.strategies.flower.builtin import check_hostable, check_parameters, layers_of
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
@@ -30,6 +28,8 @@ from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, St
 from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+from flwr_robustcomp.wire.downlink import Downlink
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["Decompressed"]
 

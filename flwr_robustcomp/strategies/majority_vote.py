@@ -8,12 +8,12 @@ from typing import Unpack
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Sign
+from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.strategies.base import CompressedStrategy, RoundOptions
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.server_step import check_step_size
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["SignMajorityVote"]
 

@@ -14,11 +14,10 @@ from flwr.serverapp import Grid
 from torch import Tensor
 
 from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.norm import shortest
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.filtering import Weighting, verdicts
 from flwr_robustcomp.strategies.core.guarantee import guarantee_line
@@ -32,6 +31,7 @@ from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.theory import Theorem
 from flwr_robustcomp.theory.coverage import Adversary
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["NormSource", "NormThreshold", "Weighting"]
 

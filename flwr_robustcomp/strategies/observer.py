@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from typing import Any, Literal
 
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.report import RoundReport, RunId
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["EvaluationMetrics", "MetricNames", "Metrics", "Observer", "Source", "harmless"]
 

@@ -13,15 +13,15 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp._internal.lazy import Registry
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.component import Component, build, parameters_of, resolve
-from flwr_robustcomp.downlink import Downlink
+from flwr_robustcomp.compressors.packing import OWN_COMPRESSOR, Packing, reported_norm, with_own_compressor
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.packing import OWN_COMPRESSOR, Packing, reported_norm, with_own_compressor
 from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.decompressed import Decompressed
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES, TREE_NAMES, TREES_REFUSED, check_named
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.server_step import Adam, DampedNewton, Momentum, Nesterov, Plain, ServerStep
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+from flwr_robustcomp.wire.downlink import Downlink
 
 __all__ = [
     "OURS",

@@ -13,9 +13,9 @@ from flwr.app import MetricRecord
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.filters import VectorSpread
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.roster import PARTITION
 from flwr_robustcomp.strategies.finding import ROOT, Finding
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = [
     "STRANGERS",

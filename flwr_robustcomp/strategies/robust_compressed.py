@@ -17,16 +17,14 @@ from flwr_robustcomp.component import resolve
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.compressors.by_array import has_ranges
 from flwr_robustcomp.compressors.ops.products import RUN
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.construction import constructed, replaced
 from flwr_robustcomp.errors import require, require_one_of
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix
 from flwr_robustcomp.filters.base import check_trim, trim_of
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.flower.identities import resolved_on
-from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.filters.rules import RULES, Mean, Rule
 from flwr_robustcomp.roster import RosterSource, load_roster
-from flwr_robustcomp.rules import RULES, Mean, Rule
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.filtering import Weighting, check_served
 from flwr_robustcomp.strategies.core.memory import Memory, checked_memory, memory_in
@@ -43,6 +41,8 @@ from flwr_robustcomp.strategies.root.trusted_root import RootFunction, TrustedRo
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server_step import Adam, Plain, ServerStep
+from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.flower.identities import resolved_on
 
 __all__ = ["DEFENCE", "RECIPE", "RobustCompressed", "default_filters"]
 

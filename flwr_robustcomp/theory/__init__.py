@@ -5,7 +5,7 @@ From the paper (Ghosh et al., 2020): `conditions` (the contraction factor delta 
 counts its bytes.
 
 Our extensions: `projection` (projecting compressors), `trimmed_feedback` (error feedback with Byzantine nodes),
-`spectral_filter`, `lag` (a compressed downlink), `research` (the research algorithms) and `privacy.accountant`.
+`spectral_filter`, `lag` (a compressed downlink), `research` (the research algorithms) and `privacy`.
 docs/reference/theory.md explains the results, and tests/support/claims searches every bound for a counterexample.
 
 *The research algorithms.* With the same draws, our Byz-EF21, Byz-DASHA-PAGE and RoSDHB match their authors' code to 1e-12 in
@@ -48,7 +48,7 @@ from flwr_robustcomp.theory.error_floor import convergence_bound, error_floor
 
 if TYPE_CHECKING:
     from flwr_robustcomp.compressors.payload import Adversary
-    from flwr_robustcomp.privacy.accountant import noise_for, privacy_spent
+    from flwr_robustcomp.privacy import noise_for, privacy_spent
     from flwr_robustcomp.theory.conditions import Form, Theorem, needed_delta
     from flwr_robustcomp.theory.error_feedback import ErrorFeedback
     from flwr_robustcomp.theory.projection import progress

@@ -17,8 +17,8 @@ from collections.abc import Iterable, Mapping
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.packing.layout import Layout
 
 __all__ = ["RECORD", "array_name", "read", "write"]
 

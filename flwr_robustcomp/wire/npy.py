@@ -17,9 +17,9 @@ from flwr.app import Array, ArrayRecord
 
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor, narrowed, numpy_dtype, widened
+from flwr_robustcomp.compressors.packing.conversion import COMPLEX, INTEGERS, app_dtype_of, from_floats, to_floats
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import ConfigurationError, WireError
-from flwr_robustcomp.packing.conversion import COMPLEX, INTEGERS, app_dtype_of, from_floats, to_floats
 from flwr_robustcomp.wire.packed import IDENTITY, stype_of
 
 if TYPE_CHECKING:

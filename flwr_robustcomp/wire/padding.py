@@ -12,9 +12,9 @@ from collections.abc import Mapping
 import numpy as np
 from flwr.app import ConfigRecord, RecordDict
 
+from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.padding import Padding
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.packing.padding import Padding
 from flwr_robustcomp.wire.exact import RECORD
 
 __all__ = ["FORMAT", "fits", "read", "write"]

@@ -13,7 +13,7 @@ from flwr_robustcomp.checkpoints import read_snapshot
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from tests.checkpoints.damage import replaced, rewrite
 from tests.checkpoints.kit import play, with_momentum

@@ -17,7 +17,7 @@ from flwr_robustcomp.checkpoints import read_snapshot, roll_back
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
 from flwr_robustcomp.observers import Every, Recorder
-from flwr_robustcomp.records.curves import read_curves
+from flwr_robustcomp.observers.records.curves import read_curves
 from tests.checkpoints.two_lines import Killed, files, start, weight
 from tests.support.effort import effort
 

@@ -24,8 +24,8 @@ from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
 from flwr_robustcomp.cli import app
 from flwr_robustcomp.clients import LocalPrivacy
 from flwr_robustcomp.errors import QuorumError
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import seeded_python
+from flwr_robustcomp.wire.flower import LOG
 from tests.checkpoints.wards import FIRST, HAS_ACCOUNTANT, RATES, Crash, Wards, failing_disk
 from tests.support.effort import effort, in_turn
 from tests.support.platforms import split_command

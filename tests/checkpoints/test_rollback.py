@@ -21,12 +21,12 @@ from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, write_snapshot
 from flwr_robustcomp.clients import LocalPrivacy
 from flwr_robustcomp.errors import QuorumError
 from flwr_robustcomp.observers import Recorder
+from flwr_robustcomp.observers.watch.answers import view_of
+from flwr_robustcomp.observers.watch.panels import panels_of
+from flwr_robustcomp.observers.watch.watched import Watched
 from flwr_robustcomp.simulations.report.curves import against_rounds
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.report.verdicts import judge
-from flwr_robustcomp.watch.answers import view_of
-from flwr_robustcomp.watch.panels import panels_of
-from flwr_robustcomp.watch.watched import Watched
 from tests.checkpoints.wards import Crash, Wards, failing_disk
 from tests.support.federation import values
 from tests.support.private_runs import NODES, Counting

@@ -16,8 +16,8 @@ from flwr_robustcomp.checkpoints import read_snapshot
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.records.curves import read_curves
-from flwr_robustcomp.records.record import RoundRecord, read_records
+from flwr_robustcomp.observers.records.curves import read_curves
+from flwr_robustcomp.observers.records.record import RoundRecord, read_records
 from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario, run_server_app
 from flwr_robustcomp.simulations.app import CLIENT_APP, server_app
 from tests.checkpoints.kit import Stopped

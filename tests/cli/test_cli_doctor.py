@@ -8,7 +8,7 @@ import pytest
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.cli import doctor
-from flwr_robustcomp.flower import versions
+from flwr_robustcomp.wire.flower import versions
 
 
 def test_it_names_versions_kernels_and_threads() -> None:

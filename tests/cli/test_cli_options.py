@@ -9,7 +9,7 @@ import pytest
 
 from flwr_robustcomp.cli import app, console
 from flwr_robustcomp.cli.listing import KINDS
-from flwr_robustcomp.records.curves import read_curves
+from flwr_robustcomp.observers.records.curves import read_curves
 from tests.docs.commands import check
 from tests.simulations.bad_inputs import COMMON
 from tests.support.command_line import Main

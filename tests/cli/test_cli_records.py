@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from flwr_robustcomp import cli
-from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
-from flwr_robustcomp.records.record import Recorder, RecordError
+from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
+from flwr_robustcomp.observers.records.record import Recorder, RecordError
 from flwr_robustcomp.simulations.scenario import Scenario
 from tests.simulations.bad_inputs import COMMON, HONEST
 

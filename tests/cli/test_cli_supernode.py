@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from flwr_robustcomp.flower import LOG, commands, internal
-from flwr_robustcomp.supernode import node
+from flwr_robustcomp.clients.supernode import node
+from flwr_robustcomp.wire.flower import LOG, commands, internal
 
 linux = pytest.mark.skipif(sys.platform != "linux", reason="forks need Linux")
 

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 from flwr_robustcomp import to_arrays, wire
 from flwr_robustcomp.clients.incoming import Unreadable, receive
 from flwr_robustcomp.compressors import COMPRESSORS, Drive, Eden
-from flwr_robustcomp.downlink import Form
-from flwr_robustcomp.downlink.records import HEADER, Header, Held, array_bytes, change_record, snapshot_record
-from flwr_robustcomp.downlink.replica import Replica, change_to
+from flwr_robustcomp.wire.downlink import Form
+from flwr_robustcomp.wire.downlink.records import HEADER, Header, Held, array_bytes, change_record, snapshot_record
+from flwr_robustcomp.wire.downlink.replica import Replica, change_to
 
 MODEL = {"w": torch.linspace(-1, 1, 600).reshape(20, 30), "h": torch.ones(70).half(), "n": torch.tensor(3)}
 MOVED = {**MODEL, "w": MODEL["w"] * 1.5, "n": torch.tensor(4)}

@@ -11,9 +11,9 @@ from flwr_robustcomp import from_arrays, to_arrays
 from flwr_robustcomp.clients import CompressionMod
 from flwr_robustcomp.clients.incoming import ARRAYS, Unreadable, receive, with_model
 from flwr_robustcomp.compressors import Drive, Eden
-from flwr_robustcomp.downlink import Form
-from flwr_robustcomp.downlink.records import HEADER, HELD, RESEND, Header, Held, Resend, change_record
-from flwr_robustcomp.downlink.replica import Replica, change_to
+from flwr_robustcomp.wire.downlink import Form
+from flwr_robustcomp.wire.downlink.records import HEADER, HELD, RESEND, Header, Held, Resend, change_record
+from flwr_robustcomp.wire.downlink.replica import Replica, change_to
 from tests.support.apps import Model, gaussian_model, node
 from tests.support.downlink_messages import Server, content, message
 

@@ -7,7 +7,7 @@ from flwr_robustcomp import CompressionMod, Drive, configured_mod
 from flwr_robustcomp.clients import PAGE, ClientMomentum, LocalPrivacy, old_client
 from flwr_robustcomp.clients.attacks import ATTACK_MODS
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower import SERVER_NODE_ID, assume_identity
+from flwr_robustcomp.wire.flower import SERVER_NODE_ID, assume_identity
 from tests.support.apps import app, gaussian_model, node, request
 
 MODS = {

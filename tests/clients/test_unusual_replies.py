@@ -18,8 +18,8 @@ from flwr_robustcomp.clients.exchange import TrainingMod
 from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.clients.node import model_keys
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign, TopK
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import NormThreshold
 from tests.support.apps import Model, app, gaussian_model, minus, node, replied, request

@@ -11,8 +11,8 @@ from torch.nn import functional
 
 from flwr_robustcomp import CompressionMod, NormThreshold, from_arrays, to_arrays
 from flwr_robustcomp.compressors import Compressor, L1Sign, LowRank
+from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.runs.run import quiet_flower
 from tests.support.apps import Model, app

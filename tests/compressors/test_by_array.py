@@ -13,7 +13,7 @@ from flwr_robustcomp.compressors import COMPRESSORS, by_array
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, array_norms
 from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
 from flwr_robustcomp.compressors.ops import columns
-from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.compressors.packing import Packing
 from tests.compressors.samples import ALL, rng
 from tests.support.clipped_sums import write_clipped
 from tests.support.effort import in_turn

@@ -9,7 +9,7 @@ from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.implicit_gram import ImplicitGram, rough_dots, rounded_dots
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.ops.signs import sign_dots
-from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.compressors.packing import Packing
 from tests.support.effort import effort
 
 

@@ -11,7 +11,7 @@ from flwr.app import Array
 from flwr_robustcomp import Drive, kernels, wire
 from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.rules import Mean, Median, TrimmedMean
+from flwr_robustcomp.filters.rules import Mean, Median, TrimmedMean
 
 SHAPES = [(700, 24), (5,), (3, 5000), (40, 3, 3), (4096,), (900, 1), (), (256, 32)]
 DTYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16]

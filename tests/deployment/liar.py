@@ -10,7 +10,7 @@ from flwr.clientapp.typing import ClientAppCallable
 from quickstart.client_app import app as honest
 
 from flwr_robustcomp.clients.incoming import ARRAYS
-from flwr_robustcomp.downlink.records import HELD, Held
+from flwr_robustcomp.wire.downlink.records import HELD, Held
 
 
 def lie(msg: Message, context: Context, call_next: ClientAppCallable) -> Message:

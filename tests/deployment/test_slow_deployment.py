@@ -15,9 +15,9 @@ import pytest
 from benchmarks.harness.deployment.superlink import Deployment, wait_for
 from tests.deployment.downlink_scenario import Played
 from tests.deployment.pauses import Pauses
-from tests.flower.renaming import LIMITS
 from tests.simulations.kit import nothing_left_running
 from tests.support.quickstart import ROBUST
+from tests.wire.flower.renaming import LIMITS
 
 pytestmark = pytest.mark.deployment
 
@@ -27,7 +27,7 @@ ASYNCHRONOUS = "robustcomp.arrivals.asynchronous = true"
 
 FLOWERS = {
     "installed": "",
-    "renamed": "from tests.flower.renaming import PRIVATE, rename\n\nrename(PRIVATE)\n",
+    "renamed": "from tests.wire.flower.renaming import PRIVATE, rename\n\nrename(PRIVATE)\n",
     "own loop": "from tests.support.newer_flower import imitate_loop\n\nimitate_loop()\n",
 }
 """Code that an app runs first: for a Flower without any of its private names, and for one with the loop of 1.43."""

@@ -6,7 +6,7 @@ import pytest
 
 from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.filters import FILTERS
-from flwr_robustcomp.rules import RULES
+from flwr_robustcomp.filters.rules import RULES
 from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.strategies import Reason

@@ -6,7 +6,7 @@ from flwr.server.strategy import FedAvg as OldFedAvg
 
 from flwr_robustcomp import Checkpointed, configured_mod, configured_strategy
 from flwr_robustcomp.clients.incoming import ARRAYS
-from flwr_robustcomp.downlink.records import HEADER, UNPACKED
+from flwr_robustcomp.wire.downlink.records import HEADER, UNPACKED
 from flwr_robustcomp.wire.rounded import nearest
 from tests.support import old_apps
 from tests.support.federation import Federation, descend, noise, record

@@ -15,10 +15,10 @@ from safetensors.torch import save_file as save_tensors
 
 from flwr_robustcomp import Checkpointed, ConfigurationError, Settings, configured_mod, configured_strategy
 from flwr_robustcomp._internal import heap
-from flwr_robustcomp.downlink.records import RESEND, Resend, array_bytes, references_in
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.trial.diff import _edit_manifest
 from flwr_robustcomp.wire import reference, rounded
+from flwr_robustcomp.wire.downlink.records import RESEND, Resend, array_bytes, references_in
 from tests.support.federation import Federation, noise, record
 
 SHAPE = (256, 256)

@@ -18,9 +18,9 @@ from flwr_robustcomp import (
     configured_strategy,
     wire,
 )
-from flwr_robustcomp.downlink import Downlink
-from flwr_robustcomp.downlink.records import HELD
 from flwr_robustcomp.strategies.robust_compressed import RECIPE
+from flwr_robustcomp.wire.downlink import Downlink
+from flwr_robustcomp.wire.downlink.records import HELD
 from flwr_robustcomp.wire.rounded import nearest
 from tests.support import old_apps
 from tests.support.federation import Federation, descend, noise, record, values

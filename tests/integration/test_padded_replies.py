@@ -7,7 +7,7 @@ from flwr.server.strategy import FedAvg as OldFedAvg
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import Arraywise, RobustCompressed, configured_mod, configured_strategy, wire
-from flwr_robustcomp.packing.padding import padding_of
+from flwr_robustcomp.compressors.packing.padding import padding_of
 from tests.support import old_apps
 from tests.support.federation import Federation, noise, record, values
 from tests.support.odd_node import on_node_0

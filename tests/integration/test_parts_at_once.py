@@ -15,9 +15,9 @@ from flwr_robustcomp import to_arrays, wire
 from flwr_robustcomp.clients import CompressionMod
 from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, L1Sign, RandomK
-from flwr_robustcomp.packing import spans
-from flwr_robustcomp.packing.layout import Slot
-from flwr_robustcomp.packing.spans import Span, parts_of
+from flwr_robustcomp.compressors.packing import spans
+from flwr_robustcomp.compressors.packing.layout import Slot
+from flwr_robustcomp.compressors.packing.spans import Span, parts_of
 from flwr_robustcomp.strategies import Adam, CompressedStrategy, NormThreshold, RobustCompressed
 from tests.support.apps import Model, app, node, replied, request
 from tests.support.rounds import SAMPLING, answers, updates

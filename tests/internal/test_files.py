@@ -13,7 +13,7 @@ from flwr_robustcomp.checkpoints.history import Entry, Mark, append_history
 from flwr_robustcomp.checkpoints.lock import LOCK_FILE, locked
 from flwr_robustcomp.checkpoints.snapshot import Snapshot, read_snapshot, write_snapshot
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.records.record import Recorder
+from flwr_robustcomp.observers.records.record import Recorder
 
 
 @pytest.fixture

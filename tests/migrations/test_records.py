@@ -9,14 +9,14 @@ from flwr_robustcomp.component import flatten
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.migrations.defaults import scenario_settings
 from flwr_robustcomp.migrations.records import upgraded_notes
-from flwr_robustcomp.records.curves import cell_line, read_cells, read_curves
+from flwr_robustcomp.observers.records.curves import cell_line, read_cells, read_curves
+from flwr_robustcomp.observers.watch.watched import Watched
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.records.digests import of_file, of_files
 from flwr_robustcomp.simulations.records.inputs import RunFiles
 from flwr_robustcomp.simulations.records.resolved import lost_by_checkpoint, lost_by_run, resolved
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.runs.sweep import run_cells
-from flwr_robustcomp.watch.watched import Watched
 from tests.releases import stored
 from tests.releases.conftest import RELEASES, V1, V2, V5, unpack
 from tests.support.command_line import caller

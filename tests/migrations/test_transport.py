@@ -13,15 +13,15 @@ from flwr_robustcomp import Arraywise, Downlink, WireError, wire
 from flwr_robustcomp.checkpoints.records import rebuild
 from flwr_robustcomp.checkpoints.snapshot import Members, read_snapshot
 from flwr_robustcomp.clients.incoming import ARRAYS, receive
-from flwr_robustcomp.downlink.config import negotiated_replica
-from flwr_robustcomp.downlink.records import HEADER, HELD, Header, Held
-from flwr_robustcomp.downlink.replica import fingerprint
 from flwr_robustcomp.migrations.payloads import ARRAYWISE_2, upgraded_arraywise
 from flwr_robustcomp.migrations.transport import upgrade_transport
 from flwr_robustcomp.strategies.bits.rate import BitRate
 from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedRing
 from flwr_robustcomp.strategies.downlink.nodes import Nodes
 from flwr_robustcomp.strategies.downlink.ring import Ring
+from flwr_robustcomp.wire.downlink.config import negotiated_replica
+from flwr_robustcomp.wire.downlink.records import HEADER, HELD, Header, Held
+from flwr_robustcomp.wire.downlink.replica import fingerprint
 from tests.releases import folded, stored
 from tests.releases.conftest import HERE, V2, V8, since, unpack
 

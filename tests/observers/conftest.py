@@ -7,9 +7,9 @@ import pytest
 from flwr.app import ArrayRecord, MetricRecord
 
 from flwr_robustcomp import QSGD, NormThreshold, to_arrays
-from flwr_robustcomp.flower import assume_identity
 from flwr_robustcomp.observers import Observer
 from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.wire.flower import assume_identity
 from tests.checkpoints.kit import APP, NODES, START
 
 ROUNDS = 3

@@ -9,8 +9,8 @@ import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.observers import Recorder
-from flwr_robustcomp.records.curves import read_cells, read_curves
-from flwr_robustcomp.records.record import SkippedLine
+from flwr_robustcomp.observers.records.curves import read_cells, read_curves
+from flwr_robustcomp.observers.records.record import SkippedLine
 from flwr_robustcomp.simulations.report import report
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.strategies import RoundReport

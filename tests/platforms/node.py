@@ -10,8 +10,8 @@ from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
 from flwr_robustcomp import configured_mod
-from flwr_robustcomp.flower import assume_identity
 from flwr_robustcomp.kernels.library import in_use
+from flwr_robustcomp.wire.flower import assume_identity
 
 SHAPES = {"conv": (48, 32, 3, 3), "dense": (257, 301), "bias": (257,), "embedding": (500, 64)}
 

@@ -21,8 +21,8 @@ from flwr_robustcomp.clients import PAGE, ClientMomentum, LocalPrivacy, logit_ad
 from flwr_robustcomp.clients.attacks import ATTACK_MODS
 from flwr_robustcomp.clients.second_order.newton import newton_direction
 from flwr_robustcomp.observers import Observer
+from flwr_robustcomp.observers.records.curves import read_curves
 from flwr_robustcomp.randomness import isolated_globals
-from flwr_robustcomp.records.curves import read_curves
 from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario
 from flwr_robustcomp.simulations.problems.classification import Classification
 from flwr_robustcomp.simulations.problems.models import device_of

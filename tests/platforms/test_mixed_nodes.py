@@ -12,7 +12,7 @@ import sys
 import numpy as np
 import pytest
 
-from flwr_robustcomp.downlink.records import HELD, array_bytes
+from flwr_robustcomp.wire.downlink.records import HELD, array_bytes
 from tests.platforms.node import OPTIMUM, app, digest, draw_model, send
 from tests.support.federation import Federation, record
 

@@ -27,10 +27,10 @@ REGISTRIES = {
     "attacks": ".simulations.attacks:ATTACKS",
     "choices": ".compressors:CHOICES",
     "compressors": ".compressors:COMPRESSORS",
-    "downlinks": ".downlink:DOWNLINKS",
+    "downlinks": ".wire.downlink:DOWNLINKS",
     "filters": ".filters:FILTERS",
     "problems": ".simulations.problems:PROBLEMS",
-    "rules": ".rules:RULES",
+    "rules": ".filters.rules:RULES",
     "stages": ".strategies.defence.default:STAGES",
     "steps": ".strategies.registry:STEPS",
     "strategies": ".strategies.registry:STRATEGIES",
@@ -113,11 +113,11 @@ def commands():
 
 
 def is_served(route):
-    server_class = resolve(".watch.server:WatchServer")
+    server_class = resolve(".observers.watch.server:WatchServer")
     # Bundling Vega would take seconds.
     with tempfile.TemporaryDirectory() as folder, mock.patch(f"{server_class.__module__}.library", str):
         Path(folder, "rounds.jsonl").touch()
-        with server_class(resolve(".watch.watched:Watched")(Path(folder))) as server:
+        with server_class(resolve(".observers.watch.watched:Watched")(Path(folder))) as server:
             return server.answer(route) is not None
 
 
@@ -170,7 +170,7 @@ def snapshot(root):
             facts += class_facts(path, value, paths, shown) if inspect.isclass(value) else []
     for kind, path in REGISTRIES.items():
         facts.append(("registry", kind, sorted(name for name in resolve(path) if name in text)))
-    routes = set(re.findall(r'"(/[\w.-]*)"', inspect.getsource(resolve(".watch.server:WatchServer"))))
+    routes = set(re.findall(r'"(/[\w.-]*)"', inspect.getsource(resolve(".observers.watch.server:WatchServer"))))
     facts.append(("routes", "watch", sorted(filter(is_served, routes))))
     lines = [f"{kind} {path} {', '.join(words)}".strip() for kind, path, words in facts if words or kind == "call"]
     return "".join(f"{line}\n" for line in sorted(lines, key=lambda line: line.split()[1::-1]))

@@ -4,7 +4,7 @@ import pytest
 
 from flwr_robustcomp import ConfigurationError
 from flwr_robustcomp.clients.state.privacy_ledger import spend
-from flwr_robustcomp.records.record import read_records
+from flwr_robustcomp.observers.records.record import read_records
 from tests.releases import stored
 from tests.releases.conftest import V2_TRIAL, sample_since
 

@@ -5,7 +5,7 @@ import pytest
 from flwr_robustcomp import Checkpointed, ConfigurationError
 from flwr_robustcomp.checkpoints.snapshot import read_snapshot
 from flwr_robustcomp.observers import Recorder
-from flwr_robustcomp.records.curves import read_cells, read_curves
+from flwr_robustcomp.observers.records.curves import read_cells, read_curves
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.records.resolved import lost_by_checkpoint
 from flwr_robustcomp.simulations.report.study import read_study

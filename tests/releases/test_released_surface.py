@@ -20,6 +20,8 @@ CHANGED = (
     r"registry stages (length-clipping|coordinate-clipping|strict-coordinate-clipping|excess|extrapolation|learnt-weights) ",
     # Only the server builds these.
     r"call \.stages:(Directions|Survivors) ",
+    # Names that the manual links in their source file, which has moved
+    r"import \.(downlink DOWNLINKS|records\.record RoundRecord) ",
     # Defaults
     r"call \.:Checkpointed the default of keep ",
     r"call \.filters:Spectral the default of resume_slack ",

@@ -6,9 +6,9 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 
 from flwr_robustcomp import to_arrays
 from flwr_robustcomp.clients import incoming
-from flwr_robustcomp.downlink.records import HEADER, HELD, Header, Held
-from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.wire.downlink.records import HEADER, HELD, Header, Held
+from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 from tests.releases import peer, stored
 from tests.releases.conftest import BESIDE, PEERS, V2, V8, V9, sample_since
 from tests.support.federation import Federation

@@ -12,8 +12,8 @@ from flwr.clientapp.typing import Mod
 from torch import Tensor
 
 from flwr_robustcomp import from_arrays, to_arrays
-from flwr_robustcomp.flower import addressed, envelope
-from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.wire.flower import addressed, envelope
 
 Model = dict[str, Tensor]
 

@@ -9,11 +9,11 @@ from typing import Any
 from flwr.app import Context, Message
 
 from flwr_robustcomp.clients.state.training import RUN
-from flwr_robustcomp.downlink.records import HELD
 from flwr_robustcomp.simulations import InProcessGrid, Scenario
 from flwr_robustcomp.simulations.app import client_app
 from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batch
 from flwr_robustcomp.simulations.scenario.setup import make_strategy
+from flwr_robustcomp.wire.downlink.records import HELD
 from tests.simulations.kit import SMALL, record_values, snapshot, training_messages
 
 WIDE: dict[str, Any] = {**SMALL, "problem": {"name": "least-squares", "samples": 80, "dimension": 64}}

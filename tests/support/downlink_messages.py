@@ -5,10 +5,10 @@ from __future__ import annotations
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 
 from flwr_robustcomp.compressors import Drive, Eden
-from flwr_robustcomp.downlink import Form
-from flwr_robustcomp.downlink.records import HEADER, Header, Held, change_record, snapshot_record
-from flwr_robustcomp.downlink.replica import Replica, change_to
-from flwr_robustcomp.flower import addressed, envelope
+from flwr_robustcomp.wire.downlink import Form
+from flwr_robustcomp.wire.downlink.records import HEADER, Header, Held, change_record, snapshot_record
+from flwr_robustcomp.wire.downlink.replica import Replica, change_to
+from flwr_robustcomp.wire.flower import addressed, envelope
 from tests.support.apps import Model
 
 

@@ -35,12 +35,12 @@ from flwr.clientapp import ClientApp
 from flwr_robustcomp import compressors as q
 from flwr_robustcomp import from_arrays, to_arrays, wire
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.flower import assume_identity
-from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.packing.spans import compress_spans
+from flwr_robustcomp.compressors.packing import Packing
+from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.spans import compress_spans
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.report import STRANGERS
+from flwr_robustcomp.wire.flower import assume_identity
 from tests.support.colluding_vectors import Matrix, colluding_rows, draw
 from tests.support.fuzz_subjects import NODES, SUBJECTS, TRIM
 from tests.support.hostile_channels import CHANNELS, Knowledge

@@ -16,11 +16,11 @@ from flwr.common import Code, FitRes, Parameters, Status, ndarrays_to_parameters
 from flwr.server import SimpleClientManager
 
 from flwr_robustcomp import configured_mod, configured_strategy, wire
-from flwr_robustcomp.flower import OldApiStrategy
-from flwr_robustcomp.packing.spans import decompress_spans
-from flwr_robustcomp.protocol import old_api_records
+from flwr_robustcomp.compressors.packing.spans import decompress_spans
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.old_api.replies import model_of
+from flwr_robustcomp.wire.flower import OldApiStrategy
+from flwr_robustcomp.wire.protocol import old_api_records
 from tests.support.federation import record, values
 from tests.support.hostile_channels import CHANNELS, Knowledge
 from tests.support.hostile_paths import ATTACKERS, CLIP, NODES, PATHS

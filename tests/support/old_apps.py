@@ -17,9 +17,9 @@ from flwr.server import ServerApp, ServerAppComponents, ServerConfig
 from flwr.server.strategy import Strategy
 
 from flwr_robustcomp.clients.old_api import is_old, through_old_api
-from flwr_robustcomp.flower import server_context
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.nodes import sampling
+from flwr_robustcomp.wire.flower import server_context
 
 NDArrays = list[Any]
 

@@ -13,8 +13,8 @@ from typing import Any
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
-from flwr_robustcomp.flower import server_context
 from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.wire.flower import server_context
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 PLAIN, ROBUST = EXAMPLES / "quickstart", EXAMPLES / "quickstart-robust"

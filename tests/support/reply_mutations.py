@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
 
-from flwr_robustcomp.flower import SERVER_NODE_ID
+from flwr_robustcomp.wire.flower import SERVER_NODE_ID
 from tests.support.payload_mutations import mutated
 
 __all__ = ["MUTATIONS", "Surroundings", "spoil"]

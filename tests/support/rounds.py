@@ -14,12 +14,12 @@ from torch import Tensor
 
 from flwr_robustcomp import from_arrays, to_arrays, wire
 from flwr_robustcomp.compressors import Choice, Compressor
-from flwr_robustcomp.flower import addressed, envelope
-from flwr_robustcomp.packing import Granularity, Packing
-from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.packing.spans import compress_spans
+from flwr_robustcomp.compressors.packing import Granularity, Packing
+from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.spans import compress_spans
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import TrustedRoot
+from flwr_robustcomp.wire.flower import addressed, envelope
 from tests.support.apps import Model, gaussian_model
 
 MODEL = gaussian_model(0)

@@ -11,9 +11,9 @@ from sklearn.datasets import load_digits
 
 from flwr_robustcomp import TrustedRoot, configured_mod, configured_strategy
 from flwr_robustcomp.component import flatten
-from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.simulations import ClockedGrid, InProcessGrid
+from flwr_robustcomp.wire.flower.grids import PassingGrid
 from tests.support.federation import noise, record, values
 
 FIRST = 1000  # the node id of site 0

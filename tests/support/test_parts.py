@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from flwr_robustcomp import clients, compressors, filters, rules
+from flwr_robustcomp import clients, compressors, filters
 from flwr_robustcomp.clients.attacks import ATTACK_MODS
+from flwr_robustcomp.filters import rules
 from flwr_robustcomp.simulations import attacks, problems
 from flwr_robustcomp.strategies.registry import OURS
 from flwr_robustcomp.theory.catalogue import CATALOGUE

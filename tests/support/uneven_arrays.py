@@ -2,7 +2,7 @@
 
 import torch
 
-from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.layout import Layout
 
 SHAPES = {"conv": (72, 200), "bias": (7,), "mask": (40, 40), "head": (9, 130)}
 MODEL = {name: torch.zeros(shape) for name, shape in SHAPES.items()}

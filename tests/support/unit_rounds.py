@@ -4,8 +4,8 @@ import numpy as np
 import torch
 
 from flwr_robustcomp import Identity, RobustCompressed
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.filters.weights import MOST_SHARE
-from flwr_robustcomp.packing.layout import Layout
 
 MODEL = {"w": torch.zeros(60), "frozen": torch.zeros(4)}
 D = Layout.of(MODEL).dim

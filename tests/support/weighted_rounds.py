@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from flwr_robustcomp import Identity, RobustCompressed
-from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.layout import Layout
 from tests.support.rounds import MODEL, answer, ask, moved
 
 D = Layout.of(MODEL).dim

@@ -12,8 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.protocol.bundling import Bundled, unbundled
 from flwr_robustcomp.wire import bundle
+from flwr_robustcomp.wire.protocol.bundling import Bundled, unbundled
 from tests.support.effort import effort
 
 RECORD = ArrayRecord([np.arange(6.0).reshape(2, 3), np.zeros(0), np.array(7)])

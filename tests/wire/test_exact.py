@@ -5,7 +5,7 @@ import torch
 from flwr.app import ConfigRecord, RecordDict
 
 from flwr_robustcomp import WireError, wire
-from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.layout import Layout
 
 
 @pytest.mark.parametrize("tied", ["1,0,2,1", "0,1", "1,1", "2,0,2,1", "1"], ids=["chain", "later", "itself", "twice", "odd"])

@@ -11,10 +11,10 @@ from flwr.app import Array, ArrayRecord, RecordDict
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.incoming import ARRAYS
-from flwr_robustcomp.flower import private_copy
 from flwr_robustcomp.simulations import Scenario
 from flwr_robustcomp.simulations.engines.parcel import seal, unseal
 from flwr_robustcomp.wire import shared
+from flwr_robustcomp.wire.flower import private_copy
 from flwr_robustcomp.wire.shared import SharedArray, shared_record
 from tests.support.batched_rounds import WIDE, play_packed
 

@@ -28,7 +28,7 @@ from benchmarks.harness.deployment.warm import Forked, write_commands
 from benchmarks.harness.machine import free_ports
 from benchmarks.harness.processes import Family
 from benchmarks.harness.run_config import ConfigValue, run_config_toml, toml_value
-from flwr_robustcomp.supernode.launcher import SOCKET
+from flwr_robustcomp.clients.supernode.launcher import SOCKET
 
 __all__ = ["SUPERNODES", "Deployment", "Node", "Run", "wait_for"]
 

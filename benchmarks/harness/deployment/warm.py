@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 
-from flwr_robustcomp.supernode.launcher import COMMANDS, request_fork, write_command
+from flwr_robustcomp.clients.supernode.launcher import COMMANDS, request_fork, write_command
 
 __all__ = ["Forked", "write_commands"]
 
@@ -39,7 +39,7 @@ _LIBRARIES = (
     "flwr.supernode.main",
     "flwr_robustcomp.clients.mods.configured",
     "flwr_robustcomp.settings",
-    "flwr_robustcomp.supernode.node",
+    "flwr_robustcomp.clients.supernode.node",
 )
 
 
@@ -85,9 +85,9 @@ def _hasten() -> None:
 
 def _serve(server: str) -> object:
     """Serve; in each fork, run its command."""
-    from flwr_robustcomp.flower.commands import load_command
-    from flwr_robustcomp.supernode.fork_server import serve
-    from flwr_robustcomp.supernode.node import run_supernode
+    from flwr_robustcomp.clients.supernode.fork_server import serve
+    from flwr_robustcomp.clients.supernode.node import run_supernode
+    from flwr_robustcomp.wire.flower.commands import load_command
 
     for module in _LIBRARIES:
         importlib.import_module(module)

@@ -11,8 +11,8 @@ from flwr.app import Context, Message
 
 from flwr_robustcomp.clients.node import is_training, partition_of, round_of, seed_of
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.flower import private_copy
 from flwr_robustcomp.randomness import generator
+from flwr_robustcomp.wire.flower import private_copy
 
 __all__ = ["ALWAYS", "Attack", "Kind", "Schedule", "with_copied_state"]
 

@@ -14,8 +14,8 @@ from flwr_robustcomp.clients.attacks.labels import BackdoorTrigger
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
 from flwr_robustcomp.clients.node import partition_of, round_of, seed_of
 from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, with_update
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.randomness import seeded_globals
 
 __all__ = ["FaintBackdoor"]

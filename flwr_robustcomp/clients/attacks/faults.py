@@ -19,7 +19,7 @@ from flwr_robustcomp.clients.attacks.labels import LabelAttack
 from flwr_robustcomp.clients.attacks.updates import Scaling, UpdateAttack
 from flwr_robustcomp.clients.node import is_training, partition_of
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.flower import private_copy
+from flwr_robustcomp.wire.flower import private_copy
 
 __all__ = ["InputScale", "LearningRate", "StaleModel"]
 

@@ -17,8 +17,8 @@ from flwr_robustcomp.clients.attacks.base import with_copied_state
 from flwr_robustcomp.clients.attacks.labels import BackdoorTrigger
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
 from flwr_robustcomp.clients.update import Reply, check_reply, dense_update, packed_names, with_update
+from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
 
 __all__ = ["Neurotoxin"]
 

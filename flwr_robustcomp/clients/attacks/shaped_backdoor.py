@@ -11,9 +11,9 @@ from torch import Tensor
 
 from flwr_robustcomp.clients.attacks.faint_backdoor import FaintBackdoor
 from flwr_robustcomp.clients.update import Reply, check_reply
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.input_profiles import ROWS, has_inputs_first, input_profiles, watched_arrays
-from flwr_robustcomp.packing.layout import Layout
 
 __all__ = ["ShapedBackdoor"]
 

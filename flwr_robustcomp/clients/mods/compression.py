@@ -28,18 +28,18 @@ from flwr_robustcomp.compressors import Arraywise, Choice, Compressor, Payload
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import bands, rounded
 from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS, array_norm, vector_norm
+from flwr_robustcomp.compressors.packing import RARELY_SAMPLED, Granularity, Packing
+from flwr_robustcomp.compressors.packing.spans import Part, Span, compress_rows, measured_deltas, parts_of
 from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.flower.size_mod import count_packed_arrays
-from flwr_robustcomp.packing import RARELY_SAMPLED, Granularity, Packing
-from flwr_robustcomp.packing.spans import Part, Span, compress_rows, measured_deltas, parts_of
-from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
-from flwr_robustcomp.protocol.old_api_records import SECAGG_CONFIG, SECAGG_REFUSED
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.wire import offer
 from flwr_robustcomp.wire.dense import LazyTensors
+from flwr_robustcomp.wire.flower.size_mod import count_packed_arrays
 from flwr_robustcomp.wire.npy import VectorBuffer
 from flwr_robustcomp.wire.packed import pack_encoded
+from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
+from flwr_robustcomp.wire.protocol.old_api_records import SECAGG_CONFIG, SECAGG_REFUSED
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -20,10 +20,17 @@ from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.component import Component, one_line, unflatten
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.compressors.arraywise import Arraywise, check_bits
+from flwr_robustcomp.compressors.packing import (
+    Granularity,
+    Packing,
+    build_compressor,
+    component_name,
+    reported_norm,
+    with_own_compressor,
+)
+from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED
 from flwr_robustcomp.construction import constructing
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
-from flwr_robustcomp.packing import Granularity, Packing, build_compressor, component_name, reported_norm, with_own_compressor
-from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
 
 __all__ = ["TABLE", "ClientSettings", "configured_mod"]
 

@@ -16,10 +16,10 @@ from flwr_robustcomp.clients.state.folder import in_memory
 from flwr_robustcomp.clients.state.node_vector import NodeVector
 from flwr_robustcomp.clients.update import Reply, dense_update, with_update
 from flwr_robustcomp.compressors.coding.values import is_finite
+from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.flower import LOG, addressed
-from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
 from flwr_robustcomp.randomness import forked_torch, generator, global_random_state, set_global_random_state, torch_random_state
+from flwr_robustcomp.wire.flower import LOG, addressed
 
 __all__ = ["FULL_BATCH", "PAGE", "wants_full_batch"]
 

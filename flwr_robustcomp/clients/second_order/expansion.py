@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.func import grad, vjp
 
-from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.layout import Layout
 
 __all__ = ["Expansion", "Loss", "Product"]
 

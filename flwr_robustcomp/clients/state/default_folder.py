@@ -12,8 +12,8 @@ from flwr.app import ConfigRecord, RecordDict
 
 from flwr_robustcomp._internal.files import make_private
 from flwr_robustcomp.clients.state.expiry import ABANDONED
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.flower.supernode import flower_home, supernode_address
+from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.flower.supernode import flower_home, supernode_address
 
 __all__ = ["SMALLEST", "clean_up", "count_loss", "default_folder", "protect"]
 

@@ -10,13 +10,13 @@ from flwr.app import Array, ArrayRecord, Message, RecordDict
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.state.node_vector import NodeVector
-from flwr_robustcomp.downlink.typed_record import TypedRecord
+from flwr_robustcomp.compressors.packing import Packing
+from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.spans import Part
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.migrations.node_state import upgraded_update
-from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.packing.spans import Part
-from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE, Estimate, halved, mended, moved
+from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
+from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE, Estimate, halved, mended, moved
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -27,10 +27,10 @@ from flwr_robustcomp._internal.files import open_regular, replacing
 from flwr_robustcomp.clients.node_config import STATE_FOLDER, node_paths
 from flwr_robustcomp.clients.state.default_folder import SMALLEST, clean_up, count_loss, default_folder, protect
 from flwr_robustcomp.clients.state.expiry import expired
-from flwr_robustcomp.downlink.records import array_bytes, shares_data
-from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import WireError, require
-from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.wire.downlink.records import array_bytes, shares_data
+from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = [
     "OPEN_FOLDER",

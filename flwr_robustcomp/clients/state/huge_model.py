@@ -9,7 +9,7 @@ from flwr.clientapp.typing import ClientAppCallable
 
 from flwr_robustcomp._internal.heap import trim_heap
 from flwr_robustcomp.clients.state.folder import in_memory, is_mapped
-from flwr_robustcomp.downlink.records import array_bytes
+from flwr_robustcomp.wire.downlink.records import array_bytes
 
 __all__ = ["call_with_own_copy"]
 

@@ -10,7 +10,7 @@ from flwr.app import Array, ArrayRecord, RecordDict
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.wire.flower import LOG
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -13,7 +13,7 @@ from urllib.parse import quote
 from flwr_robustcomp._internal.files import PRIVATE_FILE, make_private, open_own, open_regular
 from flwr_robustcomp.clients.node_config import STATE_FOLDER
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower.supernode import flower_home, is_deployed
+from flwr_robustcomp.wire.flower.supernode import flower_home, is_deployed
 
 __all__ = ["ledger_path", "ledgers_of", "spend"]
 

@@ -16,7 +16,6 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.clients.attacks.base import with_copied_state
 from flwr_robustcomp.clients.attacks.gradients import collected_gradients, gradients_by_name
 from flwr_robustcomp.clients.node import partition_of
-from flwr_robustcomp.flower import private_copy
 from flwr_robustcomp.simulations.apps.metric import better_of
 from flwr_robustcomp.simulations.attacks.base import AttackerData, Model
 from flwr_robustcomp.simulations.scenario.attacker_data import loss_of
@@ -24,6 +23,7 @@ from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.flower.variables import Traced
 from flwr_robustcomp.strategies.streaming.grid import kind_of
+from flwr_robustcomp.wire.flower import private_copy
 
 __all__ = ["AppData", "model_key"]
 

@@ -10,7 +10,7 @@ from flwr.app import RecordDict
 
 from flwr_robustcomp._internal.metric_names import better_of, kind_of, numbers_in
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.records.sites import Evaluation
+from flwr_robustcomp.observers.records.sites import Evaluation
 from flwr_robustcomp.strategies.report import listed
 
 __all__ = ["better_of", "choose_metric", "mean_metrics", "node_evaluation"]

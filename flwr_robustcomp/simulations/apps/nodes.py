@@ -12,10 +12,10 @@ from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 from flwr.clientapp.typing import ClientAppCallable, Mod
 
-from flwr_robustcomp.downlink.records import array_bytes, objects_of
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.randomness import seed_globals
-from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.strategies.streaming.grid import kind_of
+from flwr_robustcomp.wire.downlink.records import array_bytes, objects_of
 
 __all__ = ["Call", "MeteredApp", "MissingNodeConfig", "by_kind", "usage"]
 

@@ -12,14 +12,14 @@ from flwr.clientapp.typing import ClientAppCallable
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.attacks.base import with_copied_state
 from flwr_robustcomp.clients.node import is_training, model_keys, partition_of
-from flwr_robustcomp.flower import private_copy
-from flwr_robustcomp.protocol.old_api_records import FIT_MODEL, FIT_REPLY
 from flwr_robustcomp.simulations.apps.attacker_data import model_key
 from flwr_robustcomp.simulations.attacks.isolation import unnoticed
 from flwr_robustcomp.simulations.engines.shard import node_id_of
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.flower.variables import Traced, Variables
+from flwr_robustcomp.wire.flower import private_copy
+from flwr_robustcomp.wire.protocol.old_api_records import FIT_MODEL, FIT_REPLY
 
 __all__ = ["AppRoot"]
 

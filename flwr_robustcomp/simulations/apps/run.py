@@ -7,8 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from flwr_robustcomp.errors import NodeError, in_words, require
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.apps.nodes import Call, by_kind
 from flwr_robustcomp.simulations.apps.session import AppError, Session
 from flwr_robustcomp.simulations.apps.survey import survey
@@ -18,6 +17,7 @@ from flwr_robustcomp.simulations.records.first_round import Probe
 from flwr_robustcomp.simulations.records.redaction import redacted_message, redacted_round
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["run_app"]
 

@@ -28,15 +28,12 @@ from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.clients.node import is_training
 from flwr_robustcomp.component import beside
+from flwr_robustcomp.configured import check_stock, configured_strategy
 from flwr_robustcomp.errors import ConfigurationError, printable, require
-from flwr_robustcomp.flower import OldApiStrategy
-from flwr_robustcomp.flower.apps import OldServer
-from flwr_robustcomp.protocol.old_api_records import SECAGG_REFUSED
+from flwr_robustcomp.observers.records.record import RoundRecord
+from flwr_robustcomp.observers.records.round_record import simulated_record
+from flwr_robustcomp.observers.records.sites import Evaluation, site_fields
 from flwr_robustcomp.randomness import seed_globals
-from flwr_robustcomp.records.record import RoundRecord
-from flwr_robustcomp.records.round_record import simulated_record
-from flwr_robustcomp.records.sites import Evaluation, site_fields
-from flwr_robustcomp.settings.configured_strategy import check_stock, configured_strategy
 from flwr_robustcomp.simulations.apps.attacker_data import AppData
 from flwr_robustcomp.simulations.apps.confinement import Confinement
 from flwr_robustcomp.simulations.apps.folder import read_manifest, workspace
@@ -65,6 +62,9 @@ from flwr_robustcomp.strategies.flower.builtin import layers_of, start_arguments
 from flwr_robustcomp.strategies.old_api.replies import OTHER_METRICS, model_of, request_to
 from flwr_robustcomp.strategies.protected import Facade
 from flwr_robustcomp.strategies.streaming.grid import kind_of
+from flwr_robustcomp.wire.flower import OldApiStrategy
+from flwr_robustcomp.wire.flower.apps import OldServer
+from flwr_robustcomp.wire.protocol.old_api_records import SECAGG_REFUSED
 
 __all__ = ["AppError", "Session", "Stop"]
 

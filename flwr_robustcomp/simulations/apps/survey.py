@@ -17,10 +17,9 @@ from flwr.clientapp.typing import ClientAppCallable
 
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.clients.node import is_training
+from flwr_robustcomp.configured import optimiser_of
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.flower import OldApiStrategy, private_copy
-from flwr_robustcomp.records.record import RoundRecord
-from flwr_robustcomp.settings.configured_strategy import optimiser_of
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.apps.folder import digest, read_manifest
 from flwr_robustcomp.simulations.apps.metric import choose_metric
 from flwr_robustcomp.simulations.apps.nodes import Call, MissingNodeConfig, by_kind
@@ -28,6 +27,7 @@ from flwr_robustcomp.simulations.apps.session import AppError, Session, Stop
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED, FlowerApp
 from flwr_robustcomp.strategies.flower.private import is_private
+from flwr_robustcomp.wire.flower import OldApiStrategy, private_copy
 
 __all__ = ["NODES", "Survey", "resolve", "survey"]
 

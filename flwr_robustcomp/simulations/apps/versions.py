@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from flwr_robustcomp.records.curves import read_cells
-from flwr_robustcomp.records.record import Recorder, read_records
+from flwr_robustcomp.observers.records.curves import read_cells
+from flwr_robustcomp.observers.records.record import Recorder, read_records
 from flwr_robustcomp.simulations.apps.folder import CONTENTS
 from flwr_robustcomp.simulations.scenario.suite import Suite
 

@@ -14,12 +14,8 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.clients.node import is_training, round_of
 from flwr_robustcomp.clients.update import Reply, check_reply
 from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS
-from flwr_robustcomp.downlink.records import HEADER, RESEND
+from flwr_robustcomp.compressors.packing.layout import DEFAULT_UNCOMPRESSED, shared_layout
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.flower import LOG, wanted_ids
-from flwr_robustcomp.flower.grids import PassingGrid
-from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED, shared_layout
-from flwr_robustcomp.protocol.ef21_estimate import Estimate
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.simulations.attacks.accomplice import MARK
@@ -30,6 +26,10 @@ from flwr_robustcomp.simulations.attacks.server_copy import Aggregator
 from flwr_robustcomp.strategies.flower.builtin import layers_of
 from flwr_robustcomp.strategies.report import labels_of, node_label
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
+from flwr_robustcomp.wire.downlink.records import HEADER, RESEND
+from flwr_robustcomp.wire.flower import LOG, wanted_ids
+from flwr_robustcomp.wire.flower.grids import PassingGrid
+from flwr_robustcomp.wire.protocol.ef21_estimate import Estimate
 
 __all__ = ["Adversary", "ColludingGrid", "KnownRound"]
 

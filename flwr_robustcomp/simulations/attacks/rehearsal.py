@@ -13,12 +13,12 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError, in_words
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.simulations.attacks.base import AttackerData, Model, Tried
 from flwr_robustcomp.simulations.attacks.isolation import unnoticed
 from flwr_robustcomp.simulations.attacks.sent import Form
 from flwr_robustcomp.simulations.attacks.server_copy import Aggregator, ServerCopy
 from flwr_robustcomp.strategies.flower.variables import Variables
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["Rehearsal"]
 

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.simulations.attacks.base import Collusion, Seen, oracle_of
 from flwr_robustcomp.simulations.attacks.hidden_ascent import HiddenAscent
 from flwr_robustcomp.simulations.attacks.search import carried, honest_edge, row_lengths, unit
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["TRIALS", "Search"]
 

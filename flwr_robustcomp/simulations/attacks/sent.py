@@ -17,11 +17,11 @@ from flwr_robustcomp.clients.node import only_arrays
 from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, packed_update, with_update
 from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.flower import private_copy
-from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE, Estimate
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.replies.sort_norm import combine_norms, sort_norm
+from flwr_robustcomp.wire.flower import private_copy
+from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE, Estimate
 
 __all__ = ["Form", "Sent", "read_sent"]
 

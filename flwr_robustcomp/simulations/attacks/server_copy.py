@@ -14,12 +14,10 @@ from flwr.app import ArrayRecord, Message
 from flwr.serverapp import Grid
 
 from flwr_robustcomp.checkpoints import Checkpointed
+from flwr_robustcomp.compressors.packing import Packing
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.construction import ANY_CLASS, constructing
 from flwr_robustcomp.errors import ConfigurationError, in_words
-from flwr_robustcomp.flower import ClientManager, ClientProxy
-from flwr_robustcomp.flower.grids import PassingGrid
-from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations.attacks.isolation import unnoticed
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.downlink.contents import Contents
@@ -34,6 +32,8 @@ from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.server.collector import Collected
 from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.streaming.grid import Overdue
+from flwr_robustcomp.wire.flower import ClientManager, ClientProxy
+from flwr_robustcomp.wire.flower.grids import PassingGrid
 
 __all__ = ["Aggregator", "ServerCopy"]
 

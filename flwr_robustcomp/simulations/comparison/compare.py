@@ -10,9 +10,9 @@ from types import MappingProxyType
 from typing import Any
 
 from flwr_robustcomp._internal.user_files import user_path
-from flwr_robustcomp.records.curves import Curves, Observe, read_cells, read_curves
-from flwr_robustcomp.records.record import writing
-from flwr_robustcomp.records.schema import CellLine
+from flwr_robustcomp.observers.records.curves import Curves, Observe, read_cells, read_curves
+from flwr_robustcomp.observers.records.record import writing
+from flwr_robustcomp.observers.records.schema import CellLine
 from flwr_robustcomp.simulations.apps.survey import resolve
 from flwr_robustcomp.simulations.apps.versions import with_recorded_app
 from flwr_robustcomp.simulations.comparison.plots import Line, Panel, draw

@@ -7,9 +7,9 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from flwr_robustcomp.records.curves import Curves
-from flwr_robustcomp.records.record import RoundRecord, format_metric
-from flwr_robustcomp.records.traffic import senders, volume
+from flwr_robustcomp.observers.records.curves import Curves
+from flwr_robustcomp.observers.records.record import RoundRecord, format_metric
+from flwr_robustcomp.observers.records.traffic import senders, volume
 from flwr_robustcomp.simulations.records.ranking import worst_of
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, metric_of
 from flwr_robustcomp.simulations.scenario.suite import Group, SuiteCell

@@ -35,16 +35,16 @@ from flwr_robustcomp.clients.state.residual import RESIDUAL, hold_back
 from flwr_robustcomp.clients.state.training import is_inherited, note_run
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.values import as_numpy
-from flwr_robustcomp.downlink.records import HELD, has_downlink
+from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.spans import DELTA_METRIC
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower.quick_reply import quick_reply
-from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.packing.spans import DELTA_METRIC
-from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice, mark
 from flwr_robustcomp.simulations.problems import Relabel
 from flwr_robustcomp.simulations.problems.base import BatchedProblem, draws_minibatches, true_labels
 from flwr_robustcomp.simulations.scenario.setup import Setup, setup_of
+from flwr_robustcomp.wire.downlink.records import HELD, has_downlink
+from flwr_robustcomp.wire.flower.quick_reply import quick_reply
+from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
 __all__ = ["Batch", "BatchClientApp", "train_batch"]
 

@@ -12,9 +12,9 @@ from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid, ServerApp
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.flower import Run, assume_identity, empty_run, server_context, wanted_ids, with_sender
 from flwr_robustcomp.simulations.engines.shard import node_id_of
 from flwr_robustcomp.simulations.scenario import RunConfig
+from flwr_robustcomp.wire.flower import Run, assume_identity, empty_run, server_context, wanted_ids, with_sender
 
 __all__ = ["LocalGrid", "run_server_app"]
 

@@ -8,10 +8,10 @@ from collections.abc import Iterable, Mapping
 from flwr.app import Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from flwr_robustcomp.flower import envelope
 from flwr_robustcomp.simulations.engines.grid import LocalGrid
 from flwr_robustcomp.simulations.engines.shard import NodeShard
 from flwr_robustcomp.simulations.scenario import RunConfig
+from flwr_robustcomp.wire.flower import envelope
 
 __all__ = ["InProcessGrid"]
 

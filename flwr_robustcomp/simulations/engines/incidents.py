@@ -14,7 +14,7 @@ import torch
 from flwr.clientapp import ClientApp
 
 from flwr_robustcomp.errors import ConfigurationError, NodeError, QuorumError, printable
-from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["collecting_warnings", "is_refusal", "traceback_of"]
 

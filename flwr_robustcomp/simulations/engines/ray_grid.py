@@ -14,9 +14,6 @@ from flwr.app import Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from flwr_robustcomp.errors import ConfigurationError, NodeError, WorkerError, require
-from flwr_robustcomp.flower import LOG as FLOWER_LOG
-from flwr_robustcomp.flower import Metadata, addressed, envelope
-from flwr_robustcomp.flower.loop import loops_timeout
 from flwr_robustcomp.simulations.engines.grid import LocalGrid
 from flwr_robustcomp.simulations.engines.incidents import collecting_warnings
 from flwr_robustcomp.simulations.engines.parcel import Parcel, seal, unseal
@@ -31,6 +28,9 @@ from flwr_robustcomp.simulations.engines.ray_workers import (
 )
 from flwr_robustcomp.simulations.engines.shard import NodeShard
 from flwr_robustcomp.simulations.scenario import RunConfig
+from flwr_robustcomp.wire.flower import LOG as FLOWER_LOG
+from flwr_robustcomp.wire.flower import Metadata, addressed, envelope
+from flwr_robustcomp.wire.flower.loop import loops_timeout
 
 __all__ = ["RayGrid"]
 

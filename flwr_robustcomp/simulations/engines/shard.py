@@ -9,9 +9,9 @@ from flwr.app import Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from flwr_robustcomp.errors import ConfigurationError, NodeError
-from flwr_robustcomp.flower import UNKNOWN_ERROR, addressed, assume_identity, private_copy
 from flwr_robustcomp.simulations.engines.batch import Batch, BatchClientApp
 from flwr_robustcomp.simulations.scenario import RunConfig
+from flwr_robustcomp.wire.flower import UNKNOWN_ERROR, addressed, assume_identity, private_copy
 
 __all__ = ["NodeShard", "load_client_app", "node_id_of"]
 

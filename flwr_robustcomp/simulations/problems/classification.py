@@ -16,8 +16,8 @@ from flwr_robustcomp.clients.attacks.edge_case import EdgeCaseBackdoor
 from flwr_robustcomp.clients.attacks.labels import with_trigger
 from flwr_robustcomp.clients.label_skew import Loss, logit_adjusted_loss
 from flwr_robustcomp.clients.update import Reply
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.randomness import generator, seeded_torch
 from flwr_robustcomp.simulations.problems.augmentation import Augmentation
 from flwr_robustcomp.simulations.problems.base import Relabel, root_sample, stamped, true_labels

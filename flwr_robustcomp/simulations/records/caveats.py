@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.records.record import RoundRecord
-from flwr_robustcomp.records.schema import CellLine
+from flwr_robustcomp.observers.records.record import RoundRecord
+from flwr_robustcomp.observers.records.schema import CellLine
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.suite import SuiteCell
 from flwr_robustcomp.simulations.scenario.unused import begins_too_late

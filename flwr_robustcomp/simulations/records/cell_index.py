@@ -11,9 +11,9 @@ from torch import Tensor
 
 from flwr_robustcomp.component import described
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.records.curves import CELLS_FILE, read_cells
-from flwr_robustcomp.records.record import RoundRecord
-from flwr_robustcomp.records.schema import FORMAT
+from flwr_robustcomp.observers.records.curves import CELLS_FILE, read_cells
+from flwr_robustcomp.observers.records.record import RoundRecord
+from flwr_robustcomp.observers.records.schema import FORMAT
 from flwr_robustcomp.simulations.records.resolved import resolved
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_packing, make_problem

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from flwr_robustcomp.component import Component
-from flwr_robustcomp.records.curves import Curves
-from flwr_robustcomp.records.schema import CellLine
+from flwr_robustcomp.observers.records.curves import Curves
+from flwr_robustcomp.observers.records.schema import CellLine
 from flwr_robustcomp.simulations.scenario import Scenario
 
 __all__ = ["AS_DEPLOYED", "as_scenarios", "known_settings"]

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from flwr_robustcomp.records.schema import CellLine
+from flwr_robustcomp.observers.records.schema import CellLine
 
 __all__ = [
     "OUTDATED",

@@ -17,8 +17,8 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._internal.metric_names import sign_of
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.errors import ConfigurationError, WireError
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.randomness import random_signs
-from flwr_robustcomp.records.record import RoundRecord
 
 __all__ = ["Fingerprint", "FirstRound", "Probe", "difference"]
 

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp._internal.shell import shell_command
-from flwr_robustcomp.flower.versions import flower_version
-from flwr_robustcomp.records.record import Recorder
+from flwr_robustcomp.observers.records.record import Recorder
 from flwr_robustcomp.simulations.records.redaction import redacted_arguments
 from flwr_robustcomp.simulations.scenario.suite import Suite
+from flwr_robustcomp.wire.flower.versions import flower_version
 
 __all__ = ["RUNS_FILE", "VERSIONS_OF", "note_start", "versions"]
 

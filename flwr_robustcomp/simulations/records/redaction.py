@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator, Sequence
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.scenario.flower_app import HIDDEN, VALUES_AGAIN
 
 __all__ = ["check_arguments", "redacted_arguments", "redacted_message", "redacted_round", "redacted_warning"]

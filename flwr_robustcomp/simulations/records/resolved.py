@@ -20,11 +20,10 @@ from flwr_robustcomp.checkpoints.settings import differences
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, read_settings
 from flwr_robustcomp.component import Component, flatten, with_defaults
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Compressor, Identity
-from flwr_robustcomp.downlink import DOWNLINKS
+from flwr_robustcomp.compressors.packing import Packing, build_compressor
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.migrations.defaults import scenario_settings
-from flwr_robustcomp.packing import Packing, build_compressor
-from flwr_robustcomp.records.schema import CellLine
+from flwr_robustcomp.observers.records.schema import CellLine
 from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
@@ -32,6 +31,7 @@ from flwr_robustcomp.strategies.defence.default import RECIPE, ROOT_FILTER, limi
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
 from flwr_robustcomp.strategies.robust_compressed import default_filters
+from flwr_robustcomp.wire.downlink import DOWNLINKS
 
 __all__ = ["as_checkpointed", "as_recorded", "log_lost", "lost_by_checkpoint", "lost_by_run", "resolved"]
 

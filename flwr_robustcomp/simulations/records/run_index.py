@@ -16,9 +16,9 @@ from typing import Any, BinaryIO, NamedTuple
 
 from flwr_robustcomp._internal.files import open_regular, replacing, sync_folder
 from flwr_robustcomp.errors import printable, require
-from flwr_robustcomp.records.curves import CELLS_FILE, ROUNDS_FILE, cell_line, read_cells, read_curves
-from flwr_robustcomp.records.record import Recorder, RoundRecord, decoded, read_records, writing
-from flwr_robustcomp.records.schema import FORMAT, CellLine, RoundLine
+from flwr_robustcomp.observers.records.curves import CELLS_FILE, ROUNDS_FILE, cell_line, read_cells, read_curves
+from flwr_robustcomp.observers.records.record import Recorder, RoundRecord, decoded, read_records, writing
+from flwr_robustcomp.observers.records.schema import FORMAT, CellLine, RoundLine
 from flwr_robustcomp.simulations.records.cell_index import cell_lines
 from flwr_robustcomp.simulations.records.digests import OUTDATED, UNCHECKED, differing, newest_digests
 from flwr_robustcomp.simulations.records.first_round import Fingerprint, FirstRound

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from flwr_robustcomp.charts.series import Points, Series
-from flwr_robustcomp.charts.specs import Panel
+from flwr_robustcomp.observers.charts.series import Points, Series
+from flwr_robustcomp.observers.charts.specs import Panel
 from flwr_robustcomp.simulations.report.tables import Table
 
 __all__ = ["Block", "band", "thinned"]

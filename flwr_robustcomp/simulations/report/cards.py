@@ -6,7 +6,7 @@ import math
 import statistics
 from dataclasses import dataclass
 
-from flwr_robustcomp.records.traffic import volume
+from flwr_robustcomp.observers.records.traffic import volume
 from flwr_robustcomp.simulations.report.estimate import quantity
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.verdicts import Defence, Verdicts

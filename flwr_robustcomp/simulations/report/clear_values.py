@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from flwr_robustcomp.records.record import RoundRecord
-from flwr_robustcomp.records.schema import CellLine
+from flwr_robustcomp.observers.records.record import RoundRecord
+from flwr_robustcomp.observers.records.schema import CellLine
 from flwr_robustcomp.simulations.records.redaction import redacted_message, redacted_round, redacted_warning
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 from flwr_robustcomp.simulations.scenario.suite import Suite, SuiteCell

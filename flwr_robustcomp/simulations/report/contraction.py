@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import statistics
 
-from flwr_robustcomp.charts.series import Axis, Chart, Series
+from flwr_robustcomp.observers.charts.series import Axis, Chart, Series
 from flwr_robustcomp.simulations.report.block import Block, band
 from flwr_robustcomp.simulations.report.filtering import filtered
 from flwr_robustcomp.simulations.report.section import Run, Section

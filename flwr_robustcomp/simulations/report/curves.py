@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from flwr_robustcomp._internal.metric_names import main_metrics
-from flwr_robustcomp.charts.series import Axis, Chart, Point, Points, Series, axis_of
-from flwr_robustcomp.records.course import milestones
-from flwr_robustcomp.records.traffic import volume
+from flwr_robustcomp.observers.charts.series import Axis, Chart, Point, Points, Series, axis_of
+from flwr_robustcomp.observers.records.course import milestones
+from flwr_robustcomp.observers.records.traffic import volume
 from flwr_robustcomp.simulations.report.block import Block, thinned
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.tables import MISSING, Table

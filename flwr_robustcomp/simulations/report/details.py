@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from flwr_robustcomp.charts.specs import Panel
 from flwr_robustcomp.errors import printable
+from flwr_robustcomp.observers.charts.specs import Panel
 from flwr_robustcomp.simulations.records.deployments import known_settings
 from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.heatmap import Heat, HeatMap

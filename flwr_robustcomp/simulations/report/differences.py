@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from flwr_robustcomp.charts.series import Axis, Chart
+from flwr_robustcomp.observers.charts.series import Axis, Chart
 from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.curves import against_rounds
 from flwr_robustcomp.simulations.report.estimate import Estimate, aligned

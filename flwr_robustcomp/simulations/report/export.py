@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Literal, get_args
 
 from flwr_robustcomp._internal.files import replace_file
-from flwr_robustcomp.charts import specs as charts
-from flwr_robustcomp.charts.palette import printed
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.observers.charts import specs as charts
+from flwr_robustcomp.observers.charts.palette import printed
 from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.heatmap import heat_chart
 from flwr_robustcomp.simulations.report.page import Chapter

@@ -7,10 +7,10 @@ import statistics
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 
-from flwr_robustcomp.charts.fates import Fates, fates_of, node_labels, row_labels
-from flwr_robustcomp.charts.series import Axis, Chart, axis_of, norm_series
-from flwr_robustcomp.charts.weights import Weights, relative_weights, weights_of
-from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.observers.charts.fates import Fates, fates_of, node_labels, row_labels
+from flwr_robustcomp.observers.charts.series import Axis, Chart, axis_of, norm_series
+from flwr_robustcomp.observers.charts.weights import Weights, relative_weights, weights_of
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.report.block import Block, band, thinned
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.tables import MISSING, Table

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.records.findings import COLUMNS, finding_rows
+from flwr_robustcomp.observers.records.findings import COLUMNS, finding_rows
 from flwr_robustcomp.simulations.report.section import Run, Section
 from flwr_robustcomp.simulations.report.tables import Table
 from flwr_robustcomp.simulations.report.verdicts import Defence

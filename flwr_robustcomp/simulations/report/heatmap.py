@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import get_args
 
-from flwr_robustcomp.charts.canvas import Spec, escaped, frame
+from flwr_robustcomp.observers.charts.canvas import Spec, escaped, frame
 from flwr_robustcomp.simulations.report.estimate import aligned
 from flwr_robustcomp.simulations.report.section import Section, Setting
 from flwr_robustcomp.simulations.report.tables import Table

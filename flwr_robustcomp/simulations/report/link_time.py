@@ -11,7 +11,7 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.observers.records.record import RoundRecord
 
 __all__ = ["LATENCY", "Saving", "cpu_seconds", "saving", "total"]
 

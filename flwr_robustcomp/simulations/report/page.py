@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from flwr_robustcomp.charts import specs as charts
-from flwr_robustcomp.charts.library import library
-from flwr_robustcomp.charts.palette import look, style_sheet
 from flwr_robustcomp.errors import ConfigurationError, printable
+from flwr_robustcomp.observers.charts import specs as charts
+from flwr_robustcomp.observers.charts.library import library
+from flwr_robustcomp.observers.charts.palette import look, style_sheet
 from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.cards import Card, cards
 from flwr_robustcomp.simulations.report.contraction import contraction

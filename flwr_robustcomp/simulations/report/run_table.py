@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from flwr_robustcomp._internal.numbers import is_number
-from flwr_robustcomp.records.schema import BY_ROUND
-from flwr_robustcomp.records.traffic import volume
+from flwr_robustcomp.observers.records.schema import BY_ROUND
+from flwr_robustcomp.observers.records.traffic import volume
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.tables import Table
 from flwr_robustcomp.simulations.scenario.suite import SuiteCell

@@ -10,9 +10,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from flwr_robustcomp.charts.series import number
-from flwr_robustcomp.records.record import RoundRecord, SkippedLine
-from flwr_robustcomp.records.traffic import senders
+from flwr_robustcomp.observers.charts.series import number
+from flwr_robustcomp.observers.records.record import RoundRecord, SkippedLine
+from flwr_robustcomp.observers.records.traffic import senders
 from flwr_robustcomp.simulations.records.caveats import MARK, footnotes
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED
 from flwr_robustcomp.simulations.report.estimate import Estimate

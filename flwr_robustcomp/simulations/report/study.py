@@ -16,9 +16,9 @@ from pydantic import ValidationError
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.migrations.records import inferred_problem, upgraded_start
-from flwr_robustcomp.records.curves import ROUNDS_FILE, Curves, read_curves
-from flwr_robustcomp.records.record import LONGEST, SkippedLine, decoded, read_records
-from flwr_robustcomp.records.schema import CellLine, CostLine, ProblemFacts, StartLine
+from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, Curves, read_curves
+from flwr_robustcomp.observers.records.record import LONGEST, SkippedLine, decoded, read_records
+from flwr_robustcomp.observers.records.schema import CellLine, CostLine, ProblemFacts, StartLine
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.records.caveats import caveats_of
 from flwr_robustcomp.simulations.records.cell_index import described, read_cells

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from flwr_robustcomp._internal.numbers import is_number
-from flwr_robustcomp.charts.series import Axis, Chart, Series, axis_of
+from flwr_robustcomp.observers.charts.series import Axis, Chart, Series, axis_of
 from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.curves import metric_axis
 from flwr_robustcomp.simulations.report.estimate import Estimate

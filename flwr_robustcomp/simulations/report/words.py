@@ -6,9 +6,9 @@ import math
 from collections.abc import Iterable, Sequence
 
 from flwr_robustcomp._internal.metric_names import SIGNS
-from flwr_robustcomp.records.course import milestones
-from flwr_robustcomp.records.findings import findings_in
-from flwr_robustcomp.records.traffic import senders
+from flwr_robustcomp.observers.records.course import milestones
+from flwr_robustcomp.observers.records.findings import findings_in
+from flwr_robustcomp.observers.records.traffic import senders
 from flwr_robustcomp.simulations.report.estimate import quantity
 from flwr_robustcomp.simulations.report.filtering import most_left_out
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting

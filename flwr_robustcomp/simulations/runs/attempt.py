@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from flwr_robustcomp.errors import NodeError, printable, with_place
-from flwr_robustcomp.records.record import RecordError, RoundRecord
+from flwr_robustcomp.observers.records.record import RecordError, RoundRecord
 from flwr_robustcomp.simulations.apps.confinement import OutsideWriteError
 from flwr_robustcomp.simulations.engines.incidents import collecting_warnings, traceback_of
 from flwr_robustcomp.simulations.records.cost import Meter

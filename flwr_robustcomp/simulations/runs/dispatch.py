@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
-from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.engines.ray_session import ray_session
 from flwr_robustcomp.simulations.runs.attempt import Attempt, attempt, run_with_evidence
 from flwr_robustcomp.simulations.runs.ray_sweep import Keep, run_on_ray

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.apps.confinement import OutsideWriteError
 from flwr_robustcomp.simulations.apps.folder import archive, remove_workspaces_of, workspace
 from flwr_robustcomp.simulations.engines.ray_session import gpu_share, is_cluster, ray_session

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.records.first_round import Fingerprint, FirstRound, difference
 from flwr_robustcomp.simulations.records.resolved import as_recorded
 from flwr_robustcomp.simulations.records.run_index import RunIndex

@@ -10,8 +10,7 @@ from pathlib import Path
 from typing import Literal, get_args
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.flower import server_context
-from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.app import CLIENT_APP, serve
 from flwr_robustcomp.simulations.apps.run import run_app
 from flwr_robustcomp.simulations.engines.grid import LocalGrid
@@ -23,6 +22,7 @@ from flwr_robustcomp.simulations.records.first_round import Probe
 from flwr_robustcomp.simulations.records.resolved import as_checkpointed
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components
+from flwr_robustcomp.wire.flower import server_context
 
 __all__ = ["Engine", "quiet_flower", "run_scenario"]
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.records.curves import ROUNDS_FILE, Curves, Observe, read_curves
-from flwr_robustcomp.records.record import Recorder, RoundRecord, SkippedLine
+from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, Curves, Observe, read_curves
+from flwr_robustcomp.observers.records.record import Recorder, RoundRecord, SkippedLine
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
 from flwr_robustcomp.simulations.records.first_round import FirstRound
 from flwr_robustcomp.simulations.records.resolved import as_recorded

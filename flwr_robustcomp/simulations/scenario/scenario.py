@@ -26,8 +26,8 @@ from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp._internal.user_files import decode_text, parse_toml, user_path
 from flwr_robustcomp.clients.mods.configured import TABLE
 from flwr_robustcomp.component import Component, flatten, one_line, unflatten
+from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
-from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.scenario.app_table import with_app_table
 from flwr_robustcomp.simulations.scenario.changes import changed

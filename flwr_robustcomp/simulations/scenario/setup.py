@@ -42,12 +42,11 @@ from flwr_robustcomp.clients import (
 from flwr_robustcomp.clients.attacks.labels import Backdoor
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.component import Component, build, flatten, resolve
-from flwr_robustcomp.downlink import DOWNLINKS
+from flwr_robustcomp.compressors.packing import Packing, build_compressor
+from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.spared import can_fold_model
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, require
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.packing import Packing, build_compressor
-from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.packing.spared import can_fold_model
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.settings import TABLE, Settings
 from flwr_robustcomp.simulations.attacks import ATTACKS, BoxedBackdoor, Collusion, PersistentSearch, Search
@@ -62,6 +61,7 @@ from flwr_robustcomp.simulations.scenario.scenario import RunConfig, Scenario
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.flower.builtin import NEED_CLIENTS
 from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, build_strategy, find_strategy, reported_norm
+from flwr_robustcomp.wire.downlink import DOWNLINKS
 
 __all__ = [
     "SCENARIO_STRATEGIES",

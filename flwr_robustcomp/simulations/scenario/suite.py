@@ -24,8 +24,8 @@ from pydantic import (
 from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp.clients.mods.configured import TABLE
 from flwr_robustcomp.component import Component, flatten, one_line
+from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.simulations.scenario import Scenario, load_toml
 from flwr_robustcomp.simulations.scenario.app_table import with_app_table
 from flwr_robustcomp.simulations.scenario.changes import changed

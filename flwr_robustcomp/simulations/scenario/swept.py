@@ -9,12 +9,12 @@ from typing import Any
 
 from flwr_robustcomp.component import Component, flatten, parameters_of
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS
-from flwr_robustcomp.downlink import DOWNLINKS
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
 from flwr_robustcomp.simulations.scenario.changes import changed
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.scenario import Scenario
 from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, settable
+from flwr_robustcomp.wire.downlink import DOWNLINKS
 
 __all__ = ["checked_sweep", "shown", "with_value"]
 

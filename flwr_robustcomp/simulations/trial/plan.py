@@ -12,9 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp.component import Component
+from flwr_robustcomp.compressors.packing.spared import is_small_model
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.flower.supernode import COMMAND_MODULE
-from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.simulations.apps.folder import read_manifest
 from flwr_robustcomp.simulations.apps.survey import Survey, resolve, survey
 from flwr_robustcomp.simulations.report.trial import Notes
@@ -22,6 +21,7 @@ from flwr_robustcomp.simulations.scenario.flower_app import DESCRIBING, PEER, UN
 from flwr_robustcomp.simulations.scenario.setup import app_settings
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.simulations.trial.diff import app_diff
+from flwr_robustcomp.wire.flower.supernode import COMMAND_MODULE
 
 __all__ = ["FEWER_BITS", "Trial", "plan"]
 

@@ -13,13 +13,12 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Identity
+from flwr_robustcomp.compressors.packing import Packing
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import check_trim, trim_of
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.migrations.aggregator import upgraded_pickle_state
-from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.aggregator.arguments import checked_nodes, checked_shapes, listed, one_for_each, plain
 from flwr_robustcomp.strategies.aggregator.form import Form
 from flwr_robustcomp.strategies.aggregator.parts import describe, rebuild
@@ -44,6 +43,7 @@ from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.report import Reason, Rejection
 from flwr_robustcomp.strategies.root.trusted_root import checked_root
+from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.plain import from_plain, to_plain
 
 __all__ = ["Aggregator"]

@@ -16,9 +16,9 @@ from torch import Tensor
 
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.compressors import Identity
+from flwr_robustcomp.compressors.packing.buffers import statistics_of
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError, in_words, printable, require
-from flwr_robustcomp.packing.buffers import statistics_of
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.aggregator.form import Form
 from flwr_robustcomp.strategies.core.next_model import is_finite_model
 from flwr_robustcomp.strategies.replies.common import Update

@@ -16,14 +16,14 @@ from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise import budget
 from flwr_robustcomp.compressors.arraywise.folding import MOST_FOLDS, PACE, Subspace, most_folds_of
 from flwr_robustcomp.compressors.coding.values import as_tensor
-from flwr_robustcomp.downlink.typed_record import TypedRecord
+from flwr_robustcomp.compressors.packing import Packing
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.bits.reasons import Rise, Signals
 from flwr_robustcomp.strategies.bits.statistics import ArrayStatistics, Trace, Uncompared, UpdateStatistics, split_failed
 from flwr_robustcomp.strategies.report import listed
+from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["BitRate", "Step"]
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 
 __all__ = ["Rise", "Signals", "reasons_for_two_bits"]

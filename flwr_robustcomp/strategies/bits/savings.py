@@ -10,9 +10,9 @@ from typing import Self
 import numpy as np
 
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.bits.statistics import UpdateStatistics
 from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["EARLY", "Savings"]
 

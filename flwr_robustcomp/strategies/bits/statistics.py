@@ -22,7 +22,7 @@ from flwr_robustcomp.compressors.arraywise.form import Coded
 from flwr_robustcomp.compressors.arraywise.planes import Doubles
 from flwr_robustcomp.compressors.by_array import PackedArrays
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
-from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason
 

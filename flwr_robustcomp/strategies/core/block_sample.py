@@ -10,8 +10,8 @@ import numpy as np
 from flwr_robustcomp.compressors.arraywise import Arraywise
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.core.next_model import SumByArray
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Round

@@ -12,20 +12,20 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
+from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Filter, Matrix, Vectors
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.chains import Walk, walk
 from flwr_robustcomp.filters.length import overlong
+from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.filters.vectors import specimen
 from flwr_robustcomp.filters.weights import Weights
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.rules import Rule
 from flwr_robustcomp.strategies.core.budget import FEWEST_DEFENDED, Budget
 from flwr_robustcomp.strategies.report import Verdict
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = [
     "FEWEST_DEFENDED",

@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from logging import INFO, WARNING
 from typing import Literal
 
+from flwr_robustcomp.compressors.packing import Packing
+from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.spans import Span
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.filters import Filter
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.packing.spans import Span
-from flwr_robustcomp.rules import Rule
+from flwr_robustcomp.filters.rules import Rule
 
 __all__ = ["delta_of_spans", "guarantee_line", "length_line"]
 

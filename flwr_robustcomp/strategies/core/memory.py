@@ -12,9 +12,9 @@ from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp._internal.numbers import is_number
+from flwr_robustcomp.compressors.packing.spans import decompress_spans
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix
-from flwr_robustcomp.packing.spans import decompress_spans
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.flower.stateful import tensors_in
 

@@ -23,10 +23,10 @@ from flwr_robustcomp.compressors.arraywise.windows import DecodedWindows, Window
 from flwr_robustcomp.compressors.by_array import PackedArrays, Shapes
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
+from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.spans import Span
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.packing.spans import Span
 
 __all__ = ["PackedUpdates", "Stratum", "cosines_with_witnesses", "draw_blocks", "folding_of"]
 

@@ -16,13 +16,13 @@ from torch import Tensor
 from flwr_robustcomp.compressors.arraywise.folding import Folding
 from flwr_robustcomp.compressors.by_array import array_norms
 from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.compressors.packing import Packing
+from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.spans import Span, decompress_spans
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix, VectorSpread
-from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.packing.spans import Span, decompress_spans
-from flwr_robustcomp.rules import Rule
+from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.core.next_model import PackedSum, StepVector, SumByArray
 from flwr_robustcomp.strategies.core.packed_updates import folding_of

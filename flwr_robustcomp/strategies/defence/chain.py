@@ -18,9 +18,8 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Bounds, Filter, Matrix
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.chains import bounds_of, fitted
-from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.filters.rules import Mean, Rule
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.rules import Mean, Rule
 from flwr_robustcomp.strategies.core.filtering import (
     FEWEST_DEFENDED,
     WeightedUpdates,
@@ -57,6 +56,7 @@ from flwr_robustcomp.strategies.defence.trail import Trail
 from flwr_robustcomp.strategies.nodes.deviation import DeviationTally
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["RunFacts", "StageChain"]
 

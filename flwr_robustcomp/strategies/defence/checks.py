@@ -8,9 +8,9 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Filter
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.chains import fitted, own_budgets, walk
+from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.filters.vectors import specimen
 from flwr_robustcomp.randomness import secret_seed
-from flwr_robustcomp.rules import Rule
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, check_leaves
 
 __all__ = ["check_filters", "check_round_size", "checked_seed", "root_filters"]

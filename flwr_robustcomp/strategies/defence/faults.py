@@ -12,13 +12,13 @@ from typing import Any
 
 from flwr_robustcomp.construction import ANY_CLASS, constructing, copied
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.core.round import Round, SkippedRound
 from flwr_robustcomp.strategies.defence.notes import ExcusedDrops
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.flower.builtin import is_user_code
 from flwr_robustcomp.strategies.report import listed, node_label
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["run_stage"]
 

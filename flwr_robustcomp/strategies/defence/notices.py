@@ -7,11 +7,11 @@ from dataclasses import fields
 
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.weights import weight_budget
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, federation_sizes
 from flwr_robustcomp.strategies.core.memory import Memory
 from flwr_robustcomp.strategies.defence.chain import RunFacts, StageChain
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["log_settings", "roster_warnings"]
 

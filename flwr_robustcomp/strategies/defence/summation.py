@@ -20,7 +20,7 @@ from flwr_robustcomp.compressors.ops.columns import decoded_rows
 from flwr_robustcomp.compressors.payload import Payload, working_name
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
-from flwr_robustcomp.rules import Rule
+from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.strategies.core.next_model import SumByArray
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.terms import Ranges, Terms

@@ -15,9 +15,9 @@ from torch import Tensor
 from flwr_robustcomp.compressors.by_array import Clipping, Shapes
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix, Vectors
+from flwr_robustcomp.filters.rules.base import surviving_shares
 from flwr_robustcomp.filters.selection import Selection, selection
 from flwr_robustcomp.filters.weights import capped
-from flwr_robustcomp.rules.base import surviving_shares
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.core.filtering import WeightedUpdates
 from flwr_robustcomp.strategies.core.next_model import SumByArray, as_dense

@@ -12,8 +12,8 @@ from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.filters.rules import Mean, Rule
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.rules import Mean, Rule
 from flwr_robustcomp.strategies.core.block_sample import BlockSample
 from flwr_robustcomp.strategies.core.next_model import SumByArray
 from flwr_robustcomp.strategies.defence.filter_chain import FilterChain

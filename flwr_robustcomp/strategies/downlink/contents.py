@@ -12,12 +12,12 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Compressor
-from flwr_robustcomp.downlink import Downlink, Form, cheapest, records
-from flwr_robustcomp.downlink.records import HEADER, NOTHING, Header, Held, array_bytes
-from flwr_robustcomp.downlink.replica import Replica, change_to, packed_sizes
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.downlink.nodes import Node, Nodes
 from flwr_robustcomp.strategies.downlink.ring import Ring
+from flwr_robustcomp.wire.downlink import Downlink, Form, cheapest, records
+from flwr_robustcomp.wire.downlink.records import HEADER, NOTHING, Header, Held, array_bytes
+from flwr_robustcomp.wire.downlink.replica import Replica, change_to, packed_sizes
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["Contents", "Shot"]
 

@@ -26,21 +26,21 @@ from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor, as_view
 from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.compressors.packing.buffers import same_values
+from flwr_robustcomp.compressors.packing.spared import is_decaying, size_beyond
+from flwr_robustcomp.compressors.packing.threads import each_array
 from flwr_robustcomp.compressors.payload import dtype_name
-from flwr_robustcomp.downlink import Form, cheapest
-from flwr_robustcomp.downlink.records import NOTHING, Header, Names, Version, array_bytes, change_record
-from flwr_robustcomp.downlink.replica import Change, Replaced, Replica, change_of, fingerprint, is_fast, lossy_arrays
-from flwr_robustcomp.downlink.typed_record import TypedRecord
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.packing.buffers import same_values
-from flwr_robustcomp.packing.spared import is_decaying, size_beyond
-from flwr_robustcomp.packing.threads import each_array
 from flwr_robustcomp.strategies.downlink.contents import Contents, Shot
 from flwr_robustcomp.strategies.downlink.nodes import Node, Nodes
 from flwr_robustcomp.strategies.downlink.ring import Ring, distance
 from flwr_robustcomp.strategies.downlink.trend import continues, sampled_change, signs_of
 from flwr_robustcomp.strategies.flower.stateful import arrays_in
 from flwr_robustcomp.wire.dense import record_of
+from flwr_robustcomp.wire.downlink import Form, cheapest
+from flwr_robustcomp.wire.downlink.records import NOTHING, Header, Names, Version, array_bytes, change_record
+from flwr_robustcomp.wire.downlink.replica import Change, Replaced, Replica, change_of, fingerprint, is_fast, lossy_arrays
+from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
+from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.rounded import Kind, nearest
 
 __all__ = ["NegotiatedContents", "NegotiatedRing"]

@@ -9,9 +9,9 @@ from typing import Annotated, Any, Literal, Self
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from pydantic import Field
 
-from flwr_robustcomp.downlink.records import Version, arrays_digest
-from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import require
+from flwr_robustcomp.wire.downlink.records import Version, arrays_digest
+from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
 
 __all__ = ["Handler", "Node", "Nodes"]
 

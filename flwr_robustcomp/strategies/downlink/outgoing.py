@@ -19,8 +19,18 @@ from flwr.serverapp import Grid
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.downlink import Downlink, Form
-from flwr_robustcomp.downlink.records import (
+from flwr_robustcomp.compressors.packing.spared import is_small_model
+from flwr_robustcomp.errors import NodeError, WorkerError, printable, require
+from flwr_robustcomp.strategies.downlink.contents import Contents
+from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedContents
+from flwr_robustcomp.strategies.downlink.nodes import Handler, Nodes
+from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.strategies.replies.common import sender
+from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport, listed
+from flwr_robustcomp.strategies.streaming.grid import kind_of
+from flwr_robustcomp.strategies.streaming.stream import Given, Stream
+from flwr_robustcomp.wire.downlink import Downlink, Form
+from flwr_robustcomp.wire.downlink.records import (
     HEADER,
     HELD,
     RESEND,
@@ -33,18 +43,8 @@ from flwr_robustcomp.downlink.records import (
     references_in,
     shares_data,
 )
-from flwr_robustcomp.errors import NodeError, WorkerError, printable, require
-from flwr_robustcomp.flower import LOG, Metadata, addressed, answering, sent_again
-from flwr_robustcomp.packing.spared import is_small_model
-from flwr_robustcomp.protocol import bundling
-from flwr_robustcomp.strategies.downlink.contents import Contents
-from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedContents
-from flwr_robustcomp.strategies.downlink.nodes import Handler, Nodes
-from flwr_robustcomp.strategies.nodes.history import RunHistory
-from flwr_robustcomp.strategies.replies.common import sender
-from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport, listed
-from flwr_robustcomp.strategies.streaming.grid import kind_of
-from flwr_robustcomp.strategies.streaming.stream import Given, Stream
+from flwr_robustcomp.wire.flower import LOG, Metadata, addressed, answering, sent_again
+from flwr_robustcomp.wire.protocol import bundling
 
 __all__ = ["Outgoing", "Sent", "Traffic"]
 

@@ -14,9 +14,13 @@ from torch import Tensor
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.compressors.coding.values import differences
 from flwr_robustcomp.compressors.ops.norms import array_norm
+from flwr_robustcomp.compressors.packing.threads import each_array
 from flwr_robustcomp.compressors.payload import dtype_name
-from flwr_robustcomp.downlink import Downlink
-from flwr_robustcomp.downlink.records import (
+from flwr_robustcomp.errors import ConfigurationError, WireError, require
+from flwr_robustcomp.strategies.flower.stateful import arrays_in
+from flwr_robustcomp.wire.dense import record_of
+from flwr_robustcomp.wire.downlink import Downlink
+from flwr_robustcomp.wire.downlink.records import (
     NOTHING,
     Digest,
     Held,
@@ -29,12 +33,8 @@ from flwr_robustcomp.downlink.records import (
     read_snapshot,
     snapshot_record,
 )
-from flwr_robustcomp.downlink.replica import Change, Replica, change_to
-from flwr_robustcomp.downlink.typed_record import TypedRecord
-from flwr_robustcomp.errors import ConfigurationError, WireError, require
-from flwr_robustcomp.packing.threads import each_array
-from flwr_robustcomp.strategies.flower.stateful import arrays_in
-from flwr_robustcomp.wire.dense import record_of
+from flwr_robustcomp.wire.downlink.replica import Change, Replica, change_to
+from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
 
 __all__ = ["Ring", "distance"]
 

@@ -29,7 +29,7 @@ from torch import Tensor
 from flwr_robustcomp._internal.lazy import is_instance
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.flower import OldApiStrategy
+from flwr_robustcomp.wire.flower import OldApiStrategy
 
 __all__ = [
     "FLOWER_STRATEGIES",

@@ -14,12 +14,12 @@ from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.compressors.packing.spans import DELTA_METRIC, decompress_spans
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower import private_copy
-from flwr_robustcomp.packing.spans import DELTA_METRIC, decompress_spans
-from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.strategies.replies.common import RESERVED, Update
 from flwr_robustcomp.strategies.replies.screening import RoundRequest
+from flwr_robustcomp.wire.flower import private_copy
+from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
 __all__ = [
     "contents_as_sent",

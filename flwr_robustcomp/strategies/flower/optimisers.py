@@ -10,9 +10,9 @@ import numpy.typing as npt
 from flwr.app import Array, ArrayRecord
 from torch import Tensor
 
-from flwr_robustcomp.flower import Parameters, parameters_to_ndarrays
-from flwr_robustcomp.packing.conversion import from_floats, to_floats
+from flwr_robustcomp.compressors.packing.conversion import from_floats, to_floats
 from flwr_robustcomp.wire.dense import each_stored, record_of
+from flwr_robustcomp.wire.flower import Parameters, parameters_to_ndarrays
 
 __all__ = ["Pin", "follow", "hold"]
 

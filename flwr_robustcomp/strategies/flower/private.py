@@ -23,22 +23,22 @@ from flwr.serverapp.strategy import (
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.compressors.packing.buffers import statistics_of
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.flower import OldApiStrategy
-from flwr_robustcomp.flower.callers import callers
-from flwr_robustcomp.flower.clipping import check_arrays
-from flwr_robustcomp.flower.old_strategies import OLD_PRIVATE
-from flwr_robustcomp.packing.buffers import statistics_of
 from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, flower_class, is_overridden, layers_of
 from flwr_robustcomp.strategies.flower.private_settings import check_settings, package_class
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import Reason, Rejection, listed
+from flwr_robustcomp.wire.flower import OldApiStrategy
+from flwr_robustcomp.wire.flower.callers import callers
+from flwr_robustcomp.wire.flower.clipping import check_arrays
+from flwr_robustcomp.wire.flower.old_strategies import OLD_PRIVATE
 
 if TYPE_CHECKING:
     from flwr.app import ArrayRecord
 
-    from flwr_robustcomp.packing import Packing
+    from flwr_robustcomp.compressors.packing import Packing
 
 __all__ = [
     "NORM_BIT",

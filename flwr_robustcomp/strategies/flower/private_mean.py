@@ -10,8 +10,8 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower import LOG, OldApiStrategy, Parameters, parameters_to_ndarrays
 from flwr_robustcomp.strategies.flower.hooks import Hooks
+from flwr_robustcomp.wire.flower import LOG, OldApiStrategy, Parameters, parameters_to_ndarrays
 
 __all__ = ["calibrated"]
 

@@ -16,7 +16,7 @@ from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.component import parameters_of
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import FILTERS
-from flwr_robustcomp.rules import Mean
+from flwr_robustcomp.filters.rules import Mean
 from flwr_robustcomp.strategies.flower.builtin import is_overridden
 from flwr_robustcomp.strategies.server_step import Plain
 

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import RoundRequest
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["warn_of_updates"]
 

@@ -21,9 +21,9 @@ from flwr.serverapp.strategy import Strategy
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from flwr_robustcomp.flower import OldApiStrategy
 from flwr_robustcomp.randomness import rewinder
 from flwr_robustcomp.strategies.flower.builtin import is_user_code
+from flwr_robustcomp.wire.flower import OldApiStrategy
 
 __all__ = ["Traced", "Variables", "is_local", "is_of_the_app"]
 

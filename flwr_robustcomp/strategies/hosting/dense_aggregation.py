@@ -15,7 +15,6 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.finish import NextModel
 from flwr_robustcomp.strategies.core.next_model import is_finite_model
@@ -35,6 +34,7 @@ from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpd
 from flwr_robustcomp.strategies.hosting.handed import Handed
 from flwr_robustcomp.strategies.hosting.widening import widened
 from flwr_robustcomp.strategies.replies.common import RESERVED, Update
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["DenseAggregation"]
 

@@ -13,9 +13,7 @@ from flwr.app import Array, ArrayRecord, Error, Message, MetricRecord, RecordDic
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.flower import UNKNOWN_ERROR, Parameters, error_reply, reply_to
-from flwr_robustcomp.flower.aggregates import pending_aggregates
-from flwr_robustcomp.packing.conversion import COMPLEX, INTEGERS
+from flwr_robustcomp.compressors.packing.conversion import COMPLEX, INTEGERS
 from flwr_robustcomp.strategies.flower.consensus import Consensus
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent, model_key, reply_content, with_content
 from flwr_robustcomp.strategies.flower.optimisers import Pin
@@ -25,6 +23,8 @@ from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpd
 from flwr_robustcomp.strategies.replies.common import RESERVED, Update
 from flwr_robustcomp.strategies.replies.metrics import medians
 from flwr_robustcomp.wire.dense import each_stored, record_of
+from flwr_robustcomp.wire.flower import UNKNOWN_ERROR, Parameters, error_reply, reply_to
+from flwr_robustcomp.wire.flower.aggregates import pending_aggregates
 
 __all__ = ["Handed"]
 

@@ -15,7 +15,6 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp import wire
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import in_words, printable, where
-from flwr_robustcomp.flower import LOG, means, private_copy
 from flwr_robustcomp.strategies.core.finish import NextModel
 from flwr_robustcomp.strategies.core.round import SkippedRound
 from flwr_robustcomp.strategies.flower.builtin import (
@@ -49,6 +48,7 @@ from flwr_robustcomp.strategies.replies.metric_bound import MetricBound
 from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
 from flwr_robustcomp.strategies.report import Reason, Rejection, listed
+from flwr_robustcomp.wire.flower import LOG, means, private_copy
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.hosting.handed import Handed

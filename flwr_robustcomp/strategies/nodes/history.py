@@ -16,8 +16,6 @@ from flwr.serverapp.strategy import FedAvg, Result
 
 from flwr_robustcomp.errors import ConfigurationError, QuorumError, require
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.flower.identities import partitions_on
 from flwr_robustcomp.randomness import isolated_globals, seeded_python
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.bits.savings import EARLY, Savings
@@ -48,6 +46,8 @@ from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RolledBack, RoundReport, RunId, labels_of, node_label
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.flower.identities import partitions_on
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch, WayBack

@@ -11,9 +11,9 @@ from typing import Any
 from flwr.app import ConfigRecord, MetricRecord
 
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.report import NO_GARBAGE, STRANGERS, Reason, Rejection, node_label
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["Ledger", "Standing"]
 

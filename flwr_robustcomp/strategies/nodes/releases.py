@@ -9,9 +9,9 @@ from flwr.app import ConfigRecord, Message
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.version import __version__
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import Reason, listed, node_label
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["Releases"]
 

@@ -10,12 +10,12 @@ from flwr.app import ConfigRecord, Message
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
+from flwr_robustcomp.compressors.packing import RARELY_SAMPLED
 from flwr_robustcomp.errors import ConfigurationError, printable, require
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.flower.grids import PassingGrid
-from flwr_robustcomp.packing import RARELY_SAMPLED
 from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
 from flwr_robustcomp.strategies.report import listed
+from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.flower.grids import PassingGrid
 
 __all__ = [
     "Need",

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from flwr.app import ArrayRecord
 from flwr.serverapp import Grid
 
-from flwr_robustcomp.flower.grids import grids_in
 from flwr_robustcomp.strategies.replies.receiver import same_model
+from flwr_robustcomp.wire.flower.grids import grids_in
 
 __all__ = ["Training", "training_on"]
 

@@ -6,10 +6,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
 from flwr_robustcomp.compressors import Choice, Compressor
+from flwr_robustcomp.compressors.packing import Granularity, Packing
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.flower import OldApiStrategy
-from flwr_robustcomp.packing import Granularity, Packing
-from flwr_robustcomp.protocol.old_api_records import WEIGHT_KEY
 from flwr_robustcomp.strategies.decompressed import Decompressed
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.old_api.protected_fit import HostedFit, OldHost
@@ -18,6 +16,8 @@ from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.server.packed_strategy import StandsFor
 from flwr_robustcomp.strategies.server.transport import Transport
+from flwr_robustcomp.wire.flower import OldApiStrategy
+from flwr_robustcomp.wire.protocol.old_api_records import WEIGHT_KEY
 
 __all__ = ["DecompressedFit"]
 

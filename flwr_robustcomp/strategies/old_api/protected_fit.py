@@ -12,9 +12,6 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 from flwr.serverapp import Grid
 
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.flower import ClientManager, FitRes, OldApiStrategy, Parameters, Scalar
-from flwr_robustcomp.flower.old_strategies import OldFedAvg
-from flwr_robustcomp.protocol.old_api_records import WEIGHT_KEY, numbers_of
 from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.flower.builtin import SAMPLING
 from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics, bounded
@@ -37,6 +34,9 @@ from flwr_robustcomp.strategies.protected import Facade
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metric_bound import MetricBound
 from flwr_robustcomp.wire.dense import each_stored, record_of
+from flwr_robustcomp.wire.flower import ClientManager, FitRes, OldApiStrategy, Parameters, Scalar
+from flwr_robustcomp.wire.flower.old_strategies import OldFedAvg
+from flwr_robustcomp.wire.protocol.old_api_records import WEIGHT_KEY, numbers_of
 
 __all__ = ["HostedFit", "OldHost", "ProtectedFit"]
 

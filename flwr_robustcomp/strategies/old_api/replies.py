@@ -9,9 +9,12 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRec
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.payload import dtype_name
-from flwr_robustcomp.downlink.records import UNPACKED
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower import (
+from flwr_robustcomp.strategies.replies.common import RESERVED
+from flwr_robustcomp.strategies.replies.screening import RoundRequest
+from flwr_robustcomp.wire.dense import stored_bytes
+from flwr_robustcomp.wire.downlink.records import UNPACKED
+from flwr_robustcomp.wire.flower import (
     ClientManager,
     ClientProxy,
     Criterion,
@@ -20,8 +23,8 @@ from flwr_robustcomp.flower import (
     Parameters,
     Scalar,
 )
-from flwr_robustcomp.flower.callers import callers
-from flwr_robustcomp.protocol.old_api_records import (
+from flwr_robustcomp.wire.flower.callers import callers
+from flwr_robustcomp.wire.protocol.old_api_records import (
     EXACT_METRIC,
     NORM_METRIC,
     SECAGG_REFUSED,
@@ -31,9 +34,6 @@ from flwr_robustcomp.protocol.old_api_records import (
     numbers_of,
     stypes_from_text,
 )
-from flwr_robustcomp.strategies.replies.common import RESERVED
-from flwr_robustcomp.strategies.replies.screening import RoundRequest
-from flwr_robustcomp.wire.dense import stored_bytes
 
 __all__ = [
     "OTHER_METRICS",

@@ -11,23 +11,7 @@ from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import Strategy
 
 from flwr_robustcomp._internal.one_slot import OneSlot
-from flwr_robustcomp.downlink.records import HEADER
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.flower import (
-    ClientManager,
-    ClientProxy,
-    Code,
-    EvaluateIns,
-    EvaluateRes,
-    FitIns,
-    FitRes,
-    OldApiStrategy,
-    Parameters,
-    Scalar,
-    parameters_to_ndarrays,
-)
-from flwr_robustcomp.flower.callers import old_servers_rounds
-from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.strategies.old_api.replies import (
     AvailableClients,
     evaluations,
@@ -40,6 +24,22 @@ from flwr_robustcomp.strategies.old_api.replies import (
 )
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.wire import bundle
+from flwr_robustcomp.wire.downlink.records import HEADER
+from flwr_robustcomp.wire.flower import (
+    ClientManager,
+    ClientProxy,
+    Code,
+    EvaluateIns,
+    EvaluateRes,
+    FitIns,
+    FitRes,
+    OldApiStrategy,
+    Parameters,
+    Scalar,
+    parameters_to_ndarrays,
+)
+from flwr_robustcomp.wire.flower.callers import old_servers_rounds
+from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
 __all__ = ["OldCall", "OldStrategy"]
 

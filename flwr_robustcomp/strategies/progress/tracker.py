@@ -12,13 +12,13 @@ from pydantic import BaseModel, ValidationError
 from flwr_robustcomp._internal.metric_names import main_metrics, numbers_in, sign_of, with_sign
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable, require
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.flower.callers import local_of, rounds_of_starts
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.best import BestModel
 from flwr_robustcomp.strategies.progress.falls import Curve
 from flwr_robustcomp.strategies.progress.node_curves import NodeCurves
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationSample
+from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.flower.callers import local_of, rounds_of_starts
 
 __all__ = ["PROGRESS_RECORDS", "Progress"]
 

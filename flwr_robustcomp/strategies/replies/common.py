@@ -19,12 +19,12 @@ from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Payload
+from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.padding import Padding
 from flwr_robustcomp.errors import WireError, in_words, where
-from flwr_robustcomp.flower import LOG, SERVER_NODE_ID, Metadata
-from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.packing.padding import Padding
 from flwr_robustcomp.strategies.report import Reason, Rejection
 from flwr_robustcomp.wire import bundle
+from flwr_robustcomp.wire.flower import LOG, SERVER_NODE_ID, Metadata
 
 __all__ = [
     "EVALUATION",

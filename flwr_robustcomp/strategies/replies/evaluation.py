@@ -8,7 +8,6 @@ from logging import INFO, WARNING
 
 from flwr.app import Message, MetricRecord
 
-from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.strategies.replies.common import (
     EVALUATION,
     Limits,
@@ -24,6 +23,7 @@ from flwr_robustcomp.strategies.replies.common import (
 from flwr_robustcomp.strategies.replies.inbox import Inbox
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, drops_in_words, late_in_words, node_label
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+from flwr_robustcomp.wire.flower import LOG, Metadata
 
 __all__ = ["Evaluation", "EvaluationReceiver", "EvaluationSample"]
 

@@ -19,10 +19,10 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors import Payload
 from flwr_robustcomp.errors import NodeError, WorkerError
-from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.strategies.replies.common import Rejected, Update, rejections, sender
 from flwr_robustcomp.strategies.report import STRANGERS, Reason, Rejection
 from flwr_robustcomp.strategies.streaming.stream import Stream
+from flwr_robustcomp.wire.flower import LOG, Metadata
 
 __all__ = ["Inbox", "Overflow", "mapped"]
 

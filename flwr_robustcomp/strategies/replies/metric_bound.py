@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.roster import Roster, Site
 from flwr_robustcomp.strategies.replies.common import RESERVED, Metrics
 from flwr_robustcomp.strategies.replies.mean_limits import Floats, Reports, limits_of
 from flwr_robustcomp.strategies.replies.metrics import agreed_metrics
 from flwr_robustcomp.strategies.report import listed, node_label
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["MetricBound"]
 

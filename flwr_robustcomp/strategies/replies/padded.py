@@ -12,7 +12,7 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.packing.padding import Padding, padded_entries
+from flwr_robustcomp.compressors.packing.padding import Padding, padded_entries
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
 

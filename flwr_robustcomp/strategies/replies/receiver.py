@@ -14,19 +14,19 @@ from flwr_robustcomp import kernels, wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import as_numpy
+from flwr_robustcomp.compressors.packing import Packing
+from flwr_robustcomp.compressors.packing.buffers import statistics_of
+from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.spared import is_replaced
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower import LOG, Metadata, addressed
-from flwr_robustcomp.flower.announced import Most
-from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.packing.buffers import statistics_of
-from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.packing.spared import is_replaced
 from flwr_robustcomp.strategies.replies.common import MODELS
 from flwr_robustcomp.strategies.replies.padded import PaddedModel, apply_padding
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened, screen
 from flwr_robustcomp.strategies.report import listed, node_label
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+from flwr_robustcomp.wire.flower import LOG, Metadata, addressed
+from flwr_robustcomp.wire.flower.announced import Most
 
 __all__ = ["UpdateReceiver", "model_in", "same_model", "with_round"]
 

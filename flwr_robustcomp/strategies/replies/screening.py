@@ -18,11 +18,10 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import is_finite
+from flwr_robustcomp.compressors.packing.buffers import keeps_non_finite, possible_statistics
+from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.spans import DELTA_METRIC, Span
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.flower import Metadata
-from flwr_robustcomp.packing.buffers import keeps_non_finite, possible_statistics
-from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.packing.spans import DELTA_METRIC, Span
 from flwr_robustcomp.strategies.replies.common import (
     MODELS,
     Limits,
@@ -42,6 +41,7 @@ from flwr_robustcomp.strategies.replies.common import (
 from flwr_robustcomp.strategies.replies.inbox import Inbox, Overflow
 from flwr_robustcomp.strategies.replies.sort_norm import combine_norms, sort_norm
 from flwr_robustcomp.strategies.report import Reason, Rejection
+from flwr_robustcomp.wire.flower import Metadata
 
 __all__ = ["RoundRequest", "Screened", "screen"]
 

@@ -15,17 +15,17 @@ from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.ops.count_sketch import CountSketch
 from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.compressors.packing.spans import Span, compress_spans, decompress_spans
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.flower import LOG, Metadata
-from flwr_robustcomp.packing.spans import Span, compress_spans, decompress_spans
-from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.inbox import Overflow
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened, screen
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Rejection
 from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals
+from flwr_robustcomp.wire.flower import LOG, Metadata
+from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
 __all__ = ["StandIns"]
 

@@ -6,13 +6,13 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
+from flwr_robustcomp.compressors.packing.spans import decompress_spans
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.packing.spans import decompress_spans
 from flwr_robustcomp.strategies.core.filtering import check_served
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.research.node_vectors import NodeVectors
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["NodeMomentum"]
 

@@ -17,14 +17,14 @@ from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.compressors import Identity, Payload
 from flwr_robustcomp.compressors.coding.values import is_finite, values_in_bytes
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.protocol.ef21_estimate import halved
 from flwr_robustcomp.strategies.core.next_model import as_dense
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.inbox import mapped
 from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 from flwr_robustcomp.strategies.server_step import check_vectors
+from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.protocol.ef21_estimate import halved
 
 __all__ = ["NodeVectors", "Precision", "VectorMemory", "as_sent"]
 

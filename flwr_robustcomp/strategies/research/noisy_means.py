@@ -15,12 +15,12 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.flame import majority_cluster
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.checks import checked_seed
 from flwr_robustcomp.strategies.server_step import check_step_size
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["NoisyFlame", "WeakDP"]
 

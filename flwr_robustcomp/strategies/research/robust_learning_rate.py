@@ -10,10 +10,10 @@ from torch import Tensor
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.server_step import check_step_size
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["RobustLearningRate"]
 

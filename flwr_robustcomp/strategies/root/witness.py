@@ -21,7 +21,6 @@ from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.filters.weights import Weights
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.core.filtering import LONGEST
 from flwr_robustcomp.strategies.core.finish import Finish, NextModel
 from flwr_robustcomp.strategies.core.next_model import stepped
@@ -42,6 +41,7 @@ from flwr_robustcomp.strategies.root.statistics import Model, moved_statistics, 
 from flwr_robustcomp.strategies.root.testimony import FAVOURED, MIDWAY, Records, Testimony, Trust, middle_third, upper_tercile
 from flwr_robustcomp.strategies.root.training import trained_update
 from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
+from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["RootVerdict", "RootWitness"]
 

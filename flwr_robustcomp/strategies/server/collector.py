@@ -12,9 +12,6 @@ from typing import TYPE_CHECKING, Protocol
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from flwr_robustcomp.flower import LOG, Metadata
-from flwr_robustcomp.flower.callers import callers
-from flwr_robustcomp.flower.grids import grids_in, is_simulated
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing, Sent
 from flwr_robustcomp.strategies.flower.dense_replies import mark_packed
@@ -24,6 +21,9 @@ from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals
 from flwr_robustcomp.strategies.streaming.grid import GridStream, Link, kind_of
 from flwr_robustcomp.strategies.streaming.pace import Pace
 from flwr_robustcomp.strategies.streaming.run_grid import RunGrid
+from flwr_robustcomp.wire.flower import LOG, Metadata
+from flwr_robustcomp.wire.flower.callers import callers
+from flwr_robustcomp.wire.flower.grids import grids_in, is_simulated
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.replies.stand_ins import StandIns

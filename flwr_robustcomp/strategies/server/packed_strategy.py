@@ -14,11 +14,10 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors.packing import Packing
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.flower import LOG, OldApiStrategy
-from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.flower.builtin import (
     check_hostable,
@@ -37,6 +36,7 @@ from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.server import Server
 from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+from flwr_robustcomp.wire.flower import LOG, OldApiStrategy
 
 __all__ = ["EvaluateFn", "PackedStrategy", "StandsFor", "of_transport", "start_inside"]
 

@@ -12,11 +12,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.flower import LOG, check_internals
-from flwr_robustcomp.flower.callers import callers
-from flwr_robustcomp.flower.grids import grids_in, is_simulated
 from flwr_robustcomp.strategies.bits.controller import BitController
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
@@ -34,6 +30,10 @@ from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.collector import Collected, Collector, Reader
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.streaming.grid import Link
+from flwr_robustcomp.wire.downlink import Downlink
+from flwr_robustcomp.wire.flower import LOG, check_internals
+from flwr_robustcomp.wire.flower.callers import callers
+from flwr_robustcomp.wire.flower.grids import grids_in, is_simulated
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.replies.stand_ins import StandIns

@@ -26,9 +26,9 @@ from flwr_robustcomp.compressors import (
     Sign,
     TopK,
 )
+from flwr_robustcomp.compressors.packing.layout import Layout, Slot
+from flwr_robustcomp.compressors.packing.spans import Span, compress_spans, decompress_spans
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.packing.layout import Layout, Slot
-from flwr_robustcomp.packing.spans import Span, compress_spans, decompress_spans
 from tests.support.apps import app, gaussian_model, node, request
 from tests.support.effort import effort
 from tests.support.parts.compressors import SAMPLES

@@ -26,11 +26,11 @@ from flwr_robustcomp.clients import PAGE, CompressionMod
 from flwr_robustcomp.clients.incoming import ARRAYS
 from flwr_robustcomp.clients.state.folder import SETTING, state_folder, with_vectors
 from flwr_robustcomp.compressors import Drive, RandomK, TopK
-from flwr_robustcomp.downlink import Downlink
-from flwr_robustcomp.downlink.records import RESEND
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import ByzEF21, CompressedStrategy, RobustCompressed
+from flwr_robustcomp.wire.downlink import Downlink
+from flwr_robustcomp.wire.downlink.records import RESEND
 from tests.support.apps import Model, app, gaussian_model
 from tests.support.deployed_node import Node, kept_bytes
 from tests.support.downlink_messages import Server

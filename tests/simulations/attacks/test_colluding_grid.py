@@ -16,10 +16,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.clients import Schedule
 from flwr_robustcomp.clients.incoming import with_model
 from flwr_robustcomp.compressors import COMPRESSORS
-from flwr_robustcomp.downlink import DOWNLINKS
-from flwr_robustcomp.downlink.records import HEADER, HELD
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower import server_context
 from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario
 from flwr_robustcomp.simulations.app import CLIENT_APP, serve
 from flwr_robustcomp.simulations.attacks import ATTACKS, InnerProduct, WarmUp
@@ -29,6 +26,9 @@ from flwr_robustcomp.simulations.runs.run import quiet_flower
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, check_components, make_strategy
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.wire.downlink import DOWNLINKS
+from flwr_robustcomp.wire.downlink.records import HEADER, HELD
+from flwr_robustcomp.wire.flower import server_context
 from tests.simulations.kit import digits, small, snapshot, training_messages
 from tests.support.apps import app, replied
 from tests.support.effort import effort, in_turn

@@ -10,7 +10,6 @@ import pytest
 import torch
 
 from flwr_robustcomp.compressors import COMPRESSORS, Compressor, Drive, Identity, L1Sign, Sign, TopK
-from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.simulations.attacks import (
     Bounce,
@@ -24,6 +23,7 @@ from flwr_robustcomp.simulations.attacks import (
     Swamp,
 )
 from flwr_robustcomp.simulations.attacks.search import against, carried, decoded_at, honest_length, orthonormal
+from flwr_robustcomp.wire.flower import LOG
 from tests.simulations.attacks.kit import gaussian, lengths, seen_of
 from tests.simulations.kit import digits, small
 from tests.support.effort import in_turn

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from PIL import Image
 
-from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
+from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.simulations.comparison.compare import compare
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from tests.simulations.kit import DIGITS, SMALL

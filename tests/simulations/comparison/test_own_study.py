@@ -16,8 +16,8 @@ import pytest
 
 from flwr_robustcomp import ConfigurationError
 from flwr_robustcomp.errors import NodeError
-from flwr_robustcomp.records.curves import read_cells, read_curves
-from flwr_robustcomp.records.record import Recorder
+from flwr_robustcomp.observers.records.curves import read_cells, read_curves
+from flwr_robustcomp.observers.records.record import Recorder
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.comparison.compare import compare
 from flwr_robustcomp.simulations.engines.incidents import collecting_warnings

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.comparison.summary import Row, curves_of, format_metric, headline, summarize
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
 from flwr_robustcomp.simulations.scenario.suite import Group, Suite, SuiteCell

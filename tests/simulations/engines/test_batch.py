@@ -15,13 +15,13 @@ from flwr_robustcomp.clients.incoming import ARRAYS
 from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.clients.state.training import RUN
 from flwr_robustcomp.compressors import COMPRESSORS
-from flwr_robustcomp.downlink.records import HELD, RESEND
-from flwr_robustcomp.flower.quick_reply import quick_reply
 from flwr_robustcomp.simulations import InProcessGrid, Scenario
 from flwr_robustcomp.simulations.app import client_app
 from flwr_robustcomp.simulations.engines import batch
 from flwr_robustcomp.simulations.engines.batch import train_batch
 from flwr_robustcomp.simulations.problems import LeastSquares
+from flwr_robustcomp.wire.downlink.records import HELD, RESEND
+from flwr_robustcomp.wire.flower.quick_reply import quick_reply
 from tests.simulations.kit import DIGITS, SMALL, normless, snapshot, training_messages
 from tests.support.batched_rounds import WIDE, Counted, play_packed
 from tests.support.effort import in_turn

@@ -9,8 +9,8 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower import server_context
 from flwr_robustcomp.simulations import InProcessGrid, run_server_app
+from flwr_robustcomp.wire.flower import server_context
 from tests.simulations import user_app
 from tests.simulations.kit import snapshot
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.records.curves import read_curves
+from flwr_robustcomp.observers.records.curves import read_curves
 from flwr_robustcomp.simulations import WorkerError, run_scenario
 from flwr_robustcomp.simulations.engines.ray_workers import capacity
 from flwr_robustcomp.simulations.problems import LeastSquares

@@ -14,10 +14,10 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower import server_context
-from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations import InProcessGrid, LocalGrid, RayGrid, Scenario, WorkerError, run_scenario
 from flwr_robustcomp.simulations.app import CLIENT_APP, serve
+from flwr_robustcomp.wire.flower import server_context
 from tests.checkpoints.kit import Stopped
 from tests.simulations import user_app
 from tests.simulations.kit import SMALL, alive, digits, gone, small, snapshot, training_messages, until

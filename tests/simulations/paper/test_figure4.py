@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.records.curves import ROUNDS_FILE
+from flwr_robustcomp.observers.records.curves import ROUNDS_FILE
 from flwr_robustcomp.simulations.paper import figure4
 from flwr_robustcomp.simulations.paper.figure4 import PANELS, reproduce_figure4
 from tests.simulations.problems.image_files import write_idx

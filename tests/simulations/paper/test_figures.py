@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
+from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.simulations.comparison.plots import draw
 from flwr_robustcomp.simulations.paper import figures
 from flwr_robustcomp.simulations.paper.figures import FIGURES, PAIRS, recommended_strategy, reproduce

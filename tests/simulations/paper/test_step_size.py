@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations.paper.step_size import best_step, inverse_smoothness, largest_descending_step
 
 

@@ -12,7 +12,7 @@ import torch
 
 from flwr_robustcomp.clients import BackdoorTrigger
 from flwr_robustcomp.clients.attacks.labels import Poison, with_trigger
-from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.problems import Classification
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, make_problem

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 import torch
 
-from flwr_robustcomp.charts.fates import fates_of
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.observers.charts.fates import fates_of
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.problems import Classification
 from flwr_robustcomp.simulations.problems.sites import load_sites

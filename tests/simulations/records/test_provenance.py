@@ -3,11 +3,11 @@ from __future__ import annotations
 import importlib.metadata
 from pathlib import Path
 
-from flwr_robustcomp.flower.versions import flower_version
-from flwr_robustcomp.records.record import read_records
-from flwr_robustcomp.records.schema import StartLine
+from flwr_robustcomp.observers.records.record import read_records
+from flwr_robustcomp.observers.records.schema import StartLine
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE, note_start, versions
 from flwr_robustcomp.simulations.scenario.suite import Suite
+from flwr_robustcomp.wire.flower.versions import flower_version
 from tests.simulations.kit import SMALL
 from tests.support.platforms import split_command
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from flwr_robustcomp.charts.library import library
-from flwr_robustcomp.charts.palette import DARK, LIGHT
-from flwr_robustcomp.charts.series import Chart
+from flwr_robustcomp.observers.charts.library import library
+from flwr_robustcomp.observers.charts.palette import DARK, LIGHT
+from flwr_robustcomp.observers.charts.series import Chart
 from flwr_robustcomp.simulations.report.page import chapters
 from flwr_robustcomp.simulations.report.study import read_study
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.records.curves import ROUNDS_FILE
+from flwr_robustcomp.observers.records.curves import ROUNDS_FILE
 from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE, note_start
 from flwr_robustcomp.simulations.report import report

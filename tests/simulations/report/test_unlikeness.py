@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from flwr_robustcomp.records.schema import RoundLine
+from flwr_robustcomp.observers.records.schema import RoundLine
 from flwr_robustcomp.simulations.report.filtering import unlikeness
 from tests.simulations.report.sections import run_of, section_with
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.randomness import seeded_python
-from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components, make_strategy
 from tests.checkpoints.kit import Stopped

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from flwr.app import ArrayRecord
 
-from flwr_robustcomp.records.curves import read_cells, read_curves
+from flwr_robustcomp.observers.records.curves import read_cells, read_curves
 from flwr_robustcomp.simulations import Scenario
 from flwr_robustcomp.simulations.apps.survey import resolve
 from flwr_robustcomp.simulations.engines.ray_session import ray_session

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.stock_flower import Backend, CompletedRun, LocalFlower, flwr_run
-from flwr_robustcomp.records.record import read_records
+from flwr_robustcomp.observers.records.record import read_records
 from flwr_robustcomp.simulations import run_scenario
 from tests.simulations.kit import ROOT, digits, nothing_left_running
 

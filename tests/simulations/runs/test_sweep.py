@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
-from flwr_robustcomp.records.record import Recorder, RecordError, RoundRecord, read_records
+from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
+from flwr_robustcomp.observers.records.record import Recorder, RecordError, RoundRecord, read_records
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE

@@ -3,7 +3,7 @@
 import pytest
 
 from flwr_robustcomp import ConfigurationError
-from flwr_robustcomp.charts.specs import drawing, specification
+from flwr_robustcomp.observers.charts.specs import drawing, specification
 from flwr_robustcomp.simulations.records.provenance import note_start
 from flwr_robustcomp.simulations.report.page import chapters
 from flwr_robustcomp.simulations.report.run_table import run_table

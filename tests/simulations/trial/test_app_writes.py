@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from flwr_robustcomp.records.curves import read_curves
+from flwr_robustcomp.observers.records.curves import read_curves
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.simulations.apps import confinement
 from flwr_robustcomp.simulations.apps.confinement import Confinement, OutsideWriteError

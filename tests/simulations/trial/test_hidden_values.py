@@ -9,7 +9,7 @@ import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.migrations.records import upgraded_start
-from flwr_robustcomp.records.curves import read_cells
+from flwr_robustcomp.observers.records.curves import read_cells
 from flwr_robustcomp.simulations.records.redaction import redacted_arguments
 from flwr_robustcomp.simulations.report import report
 from flwr_robustcomp.simulations.report.study import read_study

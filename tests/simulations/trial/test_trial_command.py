@@ -2,7 +2,7 @@
 
 import pytest
 
-from flwr_robustcomp.records.curves import read_curves
+from flwr_robustcomp.observers.records.curves import read_curves
 from flwr_robustcomp.simulations.trial.plan import plan
 from tests.simulations.trial.tiny_app import write_app
 from tests.support.command_line import caller

@@ -5,9 +5,9 @@ import math
 import numpy as np
 import pytest
 
-from flwr_robustcomp.records.schema import RoundLine
-from flwr_robustcomp.records.sites import Evaluation, evaluations_in, site_fields
-from flwr_robustcomp.records.tensorboard import scalars
+from flwr_robustcomp.observers.records.schema import RoundLine
+from flwr_robustcomp.observers.records.sites import Evaluation, evaluations_in, site_fields
+from flwr_robustcomp.observers.records.tensorboard import scalars
 from flwr_robustcomp.simulations.report import report
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.sites import worst_site, worst_sites

@@ -7,7 +7,7 @@ import torch
 
 from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.rules.alignment import model_cosines, near_median, sign_agreements
+from flwr_robustcomp.filters.rules.alignment import model_cosines, near_median, sign_agreements
 from flwr_robustcomp.strategies import AlignIns
 from tests.support.rounds import SAMPLING, answers, moved
 

@@ -9,8 +9,8 @@ from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 
 from flwr_robustcomp import Checkpointed, ConfigurationError, Settings, configured_mod, configured_strategy, wire
 from flwr_robustcomp.compressors.arraywise import budget
-from flwr_robustcomp.downlink.records import HEADER
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
+from flwr_robustcomp.wire.downlink.records import HEADER
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise, record, values
 from tests.support.low_rank_training import QUARTER, START, bits, error, have_equal_replicas, non_iid, regression

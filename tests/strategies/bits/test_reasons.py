@@ -10,7 +10,7 @@ import torch
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import Arraywise, RobustCompressed
-from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.strategies.bits.rate import BitRate
 from flwr_robustcomp.strategies.bits.reasons import Signals, reasons_for_two_bits
 from flwr_robustcomp.strategies.round_plan import RoundPlan

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, Identity, L1Sign, Sign, TopK
-from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.compressors.packing import Packing
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.strategies import NormThreshold
 from flwr_robustcomp.strategies.core.guarantee import delta_of_spans
 from tests.support.rounds import MODEL, SAMPLING, ask

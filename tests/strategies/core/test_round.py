@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign, Sign, TopK
+from flwr_robustcomp.compressors.packing import Granularity
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.packing import Granularity
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import (
     ByzFL,
     CompressedStrategy,

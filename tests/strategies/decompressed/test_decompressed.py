@@ -12,9 +12,9 @@ from flwr.serverapp.strategy import Bulyan, FedAvg, FedMedian, FedTrimmedAvg, Kr
 
 from flwr_robustcomp import from_arrays, to_arrays
 from flwr_robustcomp.compressors import QSGD, Compressor, Identity, L1Sign, TopK
+from flwr_robustcomp.compressors.packing import Granularity, Packing
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.packing import Granularity, Packing
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import Decompressed
 from tests.support.apps import flat, gaussian_model
 from tests.support.effort import in_turn

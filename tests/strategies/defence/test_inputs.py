@@ -9,7 +9,7 @@ import torch
 from flwr.app import Array
 
 from flwr_robustcomp import Aggregator, Arraywise, ConfigurationError, Drive, Identity, from_arrays
-from flwr_robustcomp.records.findings import findings_in
+from flwr_robustcomp.observers.records.findings import findings_in
 from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.strategies import Stage, default_defence

@@ -11,13 +11,13 @@ from flwr.serverapp import Grid
 
 from flwr_robustcomp import from_arrays, to_arrays
 from flwr_robustcomp.clients.incoming import with_model
-from flwr_robustcomp.downlink import Downlink
-from flwr_robustcomp.downlink.records import HEADER, HELD, RESEND, Held, Resend, array_bytes
-from flwr_robustcomp.flower import Run, empty_run, envelope, private_copy
-from flwr_robustcomp.flower import addressed as joined
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.wire.downlink import Downlink
+from flwr_robustcomp.wire.downlink.records import HEADER, HELD, RESEND, Held, Resend, array_bytes
+from flwr_robustcomp.wire.flower import Run, empty_run, envelope, private_copy
+from flwr_robustcomp.wire.flower import addressed as joined
 
 Model = dict[str, torch.Tensor]
 

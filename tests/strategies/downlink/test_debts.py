@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import to_arrays
 from flwr_robustcomp.compressors import Compressor, Drive, Eden
-from flwr_robustcomp.downlink import Downlink, Form
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.downlink.nodes import Node, Nodes
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.wire.downlink import Downlink, Form
 from tests.strategies.downlink.party import Party, random_model
 
 

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import to_arrays
 from flwr_robustcomp.compressors import Drive, Eden
-from flwr_robustcomp.downlink import Downlink
-from flwr_robustcomp.downlink.config import negotiated_replica
-from flwr_robustcomp.downlink.records import HEADER, HELD, array_bytes
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.wire.downlink import Downlink
+from flwr_robustcomp.wire.downlink.config import negotiated_replica
+from flwr_robustcomp.wire.downlink.records import HEADER, HELD, array_bytes
 from tests.strategies.downlink.party import Model, Party, new_outgoing, random_model, run_round
 from tests.support.effort import effort
 from tests.support.federation import noise

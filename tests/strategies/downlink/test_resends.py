@@ -10,7 +10,7 @@ import torch
 from flwr.app import Error, Message, RecordDict
 
 from flwr_robustcomp import to_arrays
-from flwr_robustcomp.downlink.records import RESEND, Resend
+from flwr_robustcomp.wire.downlink.records import RESEND, Resend
 from tests.strategies.downlink.party import Party, new_outgoing, random_model, run_round
 
 

@@ -9,10 +9,10 @@ from flwr.app import Error, Message, RecordDict
 
 from flwr_robustcomp import configured_mod, to_arrays
 from flwr_robustcomp.compressors import Drive, Eden
-from flwr_robustcomp.downlink import Downlink, Form
-from flwr_robustcomp.downlink.records import HELD, Held
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.wire.downlink import Downlink, Form
+from flwr_robustcomp.wire.downlink.records import HELD, Held
 from tests.strategies.downlink.party import Party, random_model
 from tests.support.federation import Federation
 

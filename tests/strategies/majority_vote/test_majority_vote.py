@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from flwr_robustcomp.compressors import L1Sign, Sign
+from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.strategies import SignMajorityVote
 from tests.support.rounds import SAMPLING, answers, moved, updates
 

@@ -9,10 +9,10 @@ from typer.testing import CliRunner
 
 from flwr_robustcomp import Arraywise, RobustCompressed, cli, configured_mod
 from flwr_robustcomp.observers import Recorder
+from flwr_robustcomp.observers.watch.answers import view_of
+from flwr_robustcomp.observers.watch.watched import Watched
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.stages import Stage
-from flwr_robustcomp.watch.answers import view_of
-from flwr_robustcomp.watch.watched import Watched
 from tests.support.federation import Federation, descend
 
 FAILING, HUGE = 1, 3

@@ -12,10 +12,10 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp import ConfigurationError, Policy, QuorumError, to_arrays
 from flwr_robustcomp.checkpoints.resumption import restore_strategy
 from flwr_robustcomp.compressors import L1Sign
-from flwr_robustcomp.flower import SERVER_NODE_ID, envelope
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, Rejection, RobustCompressed
 from flwr_robustcomp.strategies.flower.stateful import stateful
+from flwr_robustcomp.wire.flower import SERVER_NODE_ID, envelope
 from tests.support.rounds import MODEL, SAMPLING, answer, ask, updates
 
 NODES = 8

@@ -11,7 +11,7 @@ import torch
 from flwr.app import Message, RecordDict
 
 from flwr_robustcomp.compressors import Compressor, L1Sign, Payload
-from flwr_robustcomp.rules import TrimmedMean
+from flwr_robustcomp.filters.rules import TrimmedMean
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.inbox import Overflow
 from tests.compressors.samples import ALL, gaussian, rng

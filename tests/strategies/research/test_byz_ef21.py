@@ -16,14 +16,14 @@ from flwr_robustcomp import CompressionMod, ConfigurationError, Downlink, Drive,
 from flwr_robustcomp.clients import ClientMomentum
 from flwr_robustcomp.clients.state.estimate import KeptEstimate
 from flwr_robustcomp.compressors import Compressor, RotatedQuantizer
-from flwr_robustcomp.packing.spans import parts_of
-from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE, Estimate, halved
+from flwr_robustcomp.compressors.packing.spans import parts_of
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components
 from flwr_robustcomp.strategies import Arrivals, ByzEF21
+from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE, Estimate, halved
 from tests.support.apps import Model, app, gaussian_model
 from tests.support.effort import effort, in_turn
 from tests.support.rounds import MODEL, SAMPLING, answer, answers, ask, moved, updates

@@ -9,7 +9,7 @@ from sklearn.cluster import HDBSCAN
 
 from flwr_robustcomp import Identity, wire
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.rules.consistency import hessian_product, upper_cluster
+from flwr_robustcomp.filters.rules.consistency import hessian_product, upper_cluster
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.strategies import FLDetector, NoisyFlame, RobustLearningRate, WeakDP
 from tests.support.rounds import SAMPLING, answer, answers, ask, moved

@@ -9,9 +9,9 @@ import torch
 from flwr.serverapp.strategy import Bulyan, FedAvgM, FedMedian, Krum
 
 from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed
-from flwr_robustcomp.records.findings import finding_rows
-from flwr_robustcomp.records.round_record import deployed_record
-from flwr_robustcomp.records.schema import RoundLine
+from flwr_robustcomp.observers.records.findings import finding_rows
+from flwr_robustcomp.observers.records.round_record import deployed_record
+from flwr_robustcomp.observers.records.schema import RoundLine
 from flwr_robustcomp.strategies.finding import ROOT
 from flwr_robustcomp.strategies.root import testimony
 from flwr_robustcomp.strategies.root.judge import Judge

@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from flwr_robustcomp import ConfigurationError, Drive, RobustCompressed, Settings, TrustedRoot, from_arrays, to_arrays
 from flwr_robustcomp.component import Component
 from flwr_robustcomp.compressors import Identity, L1Sign, TopK
+from flwr_robustcomp.compressors.packing import Packing
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.filters import Filter, Zeno
-from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.registry import build_strategy
 from tests.support.rounds import MODEL, SAMPLING, answer, answers, ask, moved, root_of, updates
 

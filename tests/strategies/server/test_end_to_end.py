@@ -11,7 +11,7 @@ import torch
 from flwr_robustcomp import from_arrays
 from flwr_robustcomp.clients import CompressionMod
 from flwr_robustcomp.compressors import Compressor, L1Sign, TopK
-from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.strategies import NormThreshold
 from tests.compressors.samples import DTYPE_LIST, PACKINGS
 from tests.support.apps import Model, app, node

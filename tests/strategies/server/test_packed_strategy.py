@@ -6,8 +6,8 @@ import pytest
 from flwr.serverapp.strategy import Bulyan, FedAvg
 
 from flwr_robustcomp import Decompressed, L1Sign, NormThreshold, RobustCompressed, Sign, SignMajorityVote
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 from tests.support.rounds import MODEL, SAMPLING
 

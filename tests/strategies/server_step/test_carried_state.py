@@ -12,8 +12,8 @@ from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvg, FedAvgM, FedYog
 
 from flwr_robustcomp import from_arrays
 from flwr_robustcomp.compressors import Identity, L1Sign
+from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, RobustCompressed
 from flwr_robustcomp.strategies.flower.builtin import carried_by
 from flwr_robustcomp.strategies.server_step import Adam, Momentum, ServerStep

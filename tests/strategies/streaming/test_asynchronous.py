@@ -23,9 +23,9 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import Arrivals, Checkpointed, CompressionMod, configured_mod, configured_strategy, from_arrays, to_arrays
 from flwr_robustcomp.compressors import COMPRESSORS, Arraywise, Identity
+from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.records.round_record import deployed_record
+from flwr_robustcomp.observers.records.round_record import deployed_record
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.strategies import Decompressed, RobustCompressed

@@ -7,7 +7,6 @@ from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects
 from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents
 
 from flwr_robustcomp import Settings, configured_mod, to_arrays
-from flwr_robustcomp.protocol import bundling
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.attacks import HiddenAscent
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
@@ -16,6 +15,7 @@ from flwr_robustcomp.simulations.scenario.setup import knowledge_of
 from flwr_robustcomp.strategies import Reason
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.wire import bundle
+from flwr_robustcomp.wire.protocol import bundling
 from tests.support.apps import app
 
 GENERATOR = torch.Generator().manual_seed(0)

@@ -9,9 +9,9 @@ from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, FedAvg, strategy_utils
 
 from flwr_robustcomp import Arrivals, Checkpointed, L1Sign, NormThreshold, Policy, configured_strategy
-from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.simulations import ClockedGrid, InProcessGrid
 from flwr_robustcomp.strategies.replies import inbox
+from flwr_robustcomp.wire.flower.grids import PassingGrid
 from tests.strategies.streaming.slow_grid import SlowGrid
 from tests.strategies.streaming.timed_federation import ASYNCHRONOUS, NEVER, Site, TimedFederation, send_and_receive
 from tests.support.apps import app

@@ -10,7 +10,7 @@ from flwr.app import Error, Message
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import configured_strategy
-from flwr_robustcomp.flower import SERVER_NODE_ID
+from flwr_robustcomp.wire.flower import SERVER_NODE_ID
 from tests.strategies.streaming.timed_federation import ASYNCHRONOUS, NEVER, Site, TimedFederation
 
 DYING, OTHERS = 1000, [1001, 1002, 1003, 1004]

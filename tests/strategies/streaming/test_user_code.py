@@ -7,11 +7,11 @@ from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, Strategy
 
 from flwr_robustcomp import Arrivals, Checkpointed, Downlink, L1Sign, NormThreshold
-from flwr_robustcomp.downlink.records import HELD
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.observers import Board
 from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.wire.downlink.records import HELD
+from flwr_robustcomp.wire.flower.grids import PassingGrid
 from tests.strategies.streaming.slow_grid import SlowGrid
 from tests.support.reading_strategy import APP, MODEL, Reading
 

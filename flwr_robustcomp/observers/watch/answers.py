@@ -1,0 +1,195 @@
+"""Short answers to an operator's questions about a run."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from rich import filesize
+
+from flwr_robustcomp.observers.records.findings import findings_in
+from flwr_robustcomp.observers.records.record import RoundRecord, format_metric, node_names
+from flwr_robustcomp.observers.records.traffic import volume
+from flwr_robustcomp.observers.watch.accounts import WINDOW, Account, accounts_of
+from flwr_robustcomp.observers.watch.watched import WatchedRun
+from flwr_robustcomp.strategies.report import node_label
+
+__all__ = ["Answer", "View", "view_of"]
+
+_MOST_NODES = 1_000_000
+"""Above this many simulated nodes, the view does not label the Byzantine ones: working them out takes memory per node."""
+
+_MOST_NAMES = 3
+"""The most nodes that one status line of `robustcomp watch` names; its table of nodes lists the rest."""
+
+
+@dataclass(frozen=True)
+class Answer:
+    """One status line of `robustcomp watch`: a question and its answer (``text``). ``calls`` is true if it needs attention."""
+
+    question: str
+    text: str
+    calls: bool = False
+
+
+@dataclass(frozen=True)
+class View:
+    """The state of one run as the live page and the terminal display it.
+
+    ``accounts`` covers the nodes with recently excluded updates, the most suspicious first. ``warnings`` holds the strategy's
+    warnings, the newest first.
+    """
+
+    run: WatchedRun
+    records: Sequence[RoundRecord]
+    accounts: Sequence[Account]
+    answers: Sequence[Answer]
+    warnings: Sequence[str]
+
+    @property
+    def progress(self) -> str:
+        """A status line with the current round and the metric's latest value."""
+        done = self.records[-1]["round"] if self.records else 0
+        total = "" if self.run.total is None else f" of {self.run.total}"
+        metric = self.run.metric
+        value = next((record[metric] for record in reversed(self.records) if isinstance(record.get(metric), int | float)), None)
+        latest = f", {metric} {format_metric(metric, value)}" if value is not None else ""
+        return f"round {done}{total}{latest}"
+
+
+def view_of(run: WatchedRun) -> View:
+    """Summarise a run's records so far for display."""
+    records, scenario = run.records, run.scenario
+    partitions, attackers = 0, frozenset[int]()
+    if scenario is not None and scenario.nodes <= _MOST_NODES:
+        partitions = 0 if scenario.sampled else scenario.nodes
+        attackers = scenario.byzantine_partitions
+    accounts = accounts_of(records, partitions, attackers)
+    answers = [
+        _suspicious(accounts),
+        _honest(accounts, records, attackers),
+        _saved(records),
+        _late(records),
+        _duration(records),
+        _broken(records),
+        Answer(
+            "Which round is best?",
+            " ".join(mark.sentence for mark in run.milestones) or f"No round has reported {run.metric} yet.",
+        ),
+    ]
+    return View(run, records, accounts, answers, _warnings(records))
+
+
+def _broken(records: Sequence[RoundRecord]) -> Answer:
+    names, findings = node_names(records), [finding for finding in findings_in(records) if not finding.cleared]
+    named = [f"{node_label(finding.node, names)} ({finding.status})" for finding in findings[:_MOST_NAMES]]
+    return Answer("Who looks broken or unusual?", _listed(named, len(findings)) or "Nobody.", bool(findings))
+
+
+def _suspicious(accounts: Sequence[Account]) -> Answer:
+    question = "Who is suspicious?"
+    suspects = [account for account in accounts if account.verdict == "suspicious"]
+    if suspects:
+        return Answer(
+            question,
+            _listed([f"{account.name} ({account.reason})" for account in suspects[:_MOST_NAMES]], len(suspects)),
+            calls=True,
+        )
+    unclear = [account.name for account in accounts if account.verdict == "unclear"]
+    if unclear:
+        names = _listed(unclear[:_MOST_NAMES], len(unclear))
+        return Answer(question, f"Perhaps {names}: trimmed more often than chance would have it, or with a finding.")
+    return Answer(question, "Nobody.")
+
+
+def _honest(accounts: Sequence[Account], records: Sequence[RoundRecord], attackers: Collection[int]) -> Answer:
+    question = "Am I trimming honest nodes?"
+    trimmed = [account for account in accounts if account.trimmed]
+    if not trimmed:
+        return Answer(question, "No: nobody was trimmed.")
+    if attackers:  # known in a simulation
+        honest = sum(account.trimmed for account in trimmed if not account.byzantine)
+        share = honest / sum(account.trimmed for account in trimmed)
+        return Answer(question, f"{share:.0%} of the updates that were trimmed came from honest nodes.", share > 0.5)
+    harmless = [account for account in trimmed if account.verdict == "probably honest"]
+    if not harmless:
+        return Answer(question, "Probably not: every trimmed node stands out.")
+    warned = any(record.get("minority_warning") for record in records)
+    more = "; the strategy warned of it, see below" if warned else ""
+    return Answer(question, f"Probably: {len(harmless)} of {len(trimmed)} trimmed nodes do not stand out{more}.", warned)
+
+
+def _saved(records: Sequence[RoundRecord]) -> Answer:
+    question = "How much traffic is saved?"
+    sent = volume(records)
+    if not sent.total or sent.dense is None:
+        return Answer(question, f"Unknown; the replies had {filesize.decimal(sent.up)}.")
+    ways = f"{filesize.decimal(sent.up)} up, {filesize.decimal(sent.down or 0)} down"
+    saved = filesize.decimal(sent.dense - sent.total)
+    return Answer(question, f"{saved}: {sent.dense / sent.total:.3g} times less than dense ({ways}).")
+
+
+def _late(records: Sequence[RoundRecord]) -> Answer:
+    counts: dict[int, int] = defaultdict(int)
+    recent = [record for record in records if record["round"] > 0][-WINDOW:]
+    for record in recent:
+        for node in {*record.get("late", ()), *map(int, record.get("staleness", ()))}:
+            counts[node] += 1
+    replaced = Counter(int(node) for record in recent for node in record.get("staleness", ()))
+    stood_in = {node: f"; an earlier update stood in for it in {count}" for node, count in replaced.items()}
+    worst = sorted(counts, key=lambda node: (-counts[node], node))
+    names = node_names(records)
+    named = [
+        f"{node_label(node, names)} (in {counts[node]} of {len(recent)} rounds{stood_in.get(node, '')})"
+        for node in worst[:_MOST_NAMES]
+    ]
+    return Answer("Who is late?", _listed(named, len(worst)) or "Nobody.", bool(worst))
+
+
+def _duration(records: Sequence[RoundRecord]) -> Answer:
+    question = "How long does a round take, and why?"
+    recent = [record for record in records if record.get("seconds")][-WINDOW:]
+    if not recent:
+        return Answer(question, "The record of a simulation does not say: it is the same on every machine.")
+    nodes: dict[str, list[float]] = defaultdict(list)
+    for record in recent:
+        for node, seconds in record.get("arrived", {}).items():
+            nodes[node].append(seconds)
+        for node in record.get("late", ()):  # slower than any that was waited for
+            nodes[str(node)].append(math.inf)
+    # Use the median round: its parts add up to its total, which the medians of the parts would not.
+    typical = sorted((record["seconds"] for record in recent), key=lambda seconds: sum(seconds.values()))[len(recent) // 2]
+    parts = ", ".join(f"{name} {_seconds(typical[name])}" for name in sorted(typical, key=typical.__getitem__, reverse=True))
+    slowest = max(nodes, key=lambda node: statistics.median(nodes[node]), default=None)
+    names = node_names(records)
+    why = "" if slowest is None else f" The slowest node is {node_label(int(slowest), names)}: {_slowness(nodes[slowest])}."
+    return Answer(question, f"{_seconds(sum(typical.values()))}: {parts}.{why}")
+
+
+def _slowness(seconds: Sequence[float]) -> str:
+    middle = statistics.median(seconds)
+    return _seconds(middle) if math.isfinite(middle) else f"late in {seconds.count(math.inf)} of {len(seconds)} rounds"
+
+
+def _warnings(records: Sequence[RoundRecord]) -> list[str]:
+    warnings = []
+    for record in reversed(records):
+        for kind in ("alarm", "skipped", "minority_warning", "roster_warning"):
+            tabled = kind == "roster_warning" and "node_findings" in record
+            if (text := record.get(kind)) and not tabled:
+                prefix = {"alarm": "ALARM: ", "skipped": "the model was left as it is: "}.get(kind, "")
+                warnings.append(f"round {record['round']}: {prefix}{text}")
+    return warnings[:8]
+
+
+def _listed(named: Sequence[str], count: int) -> str:
+    """Join node names with commas. If the total, ``count``, is larger than their number, append ", and N more"."""
+    more = f", and {count - len(named)} more" if count > len(named) else ""
+    return ", ".join(named) + more
+
+
+def _seconds(value: float) -> str:
+    return f"{value * 1000:.0f} ms" if value < 1 else f"{value:.1f} s" if value < 120 else f"{value / 60:.1f} min"

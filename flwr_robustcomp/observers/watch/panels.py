@@ -1,0 +1,87 @@
+"""The live page's charts: metric, traffic, excluded nodes, weights, update norms and round time."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from flwr_robustcomp.observers.charts.fates import fates_of
+from flwr_robustcomp.observers.charts.series import Chart, Series, axis_of, norm_series, number
+from flwr_robustcomp.observers.charts.specs import Panel
+from flwr_robustcomp.observers.charts.weights import weights_of
+from flwr_robustcomp.observers.records.record import RoundRecord
+from flwr_robustcomp.observers.watch.answers import View
+
+__all__ = ["panels_of"]
+
+_GROUPS = ("honest", "byzantine", "kept", "trimmed")
+"""The groups of update norms in a record: honest and Byzantine in a simulation, kept and trimmed in a deployment."""
+
+_STATIONS = ("replies", "aggregation", "evaluation")
+
+
+def panels_of(view: View) -> Iterator[Panel]:
+    """Yield each chart for which the run has recorded data."""
+    records = view.records
+    trained = [record for record in records if record["round"] > 0]
+    metric = view.run.metric
+    if any(isinstance(record.get(metric), int | float) for record in records):
+        values = [number(record.get(metric)) for record in records]
+        chart = _chart("metric", metric.capitalize(), records, [(metric, 0, values)], metric, percent=metric == "accuracy")
+        yield replace(chart, marks=[(mark.round_, mark.label) for mark in view.run.milestones])
+    if trained:
+        yield _traffic(trained)
+    if any(record.get("norms") for record in trained):
+        yield _norms(trained)
+    if any(record.get("seconds") for record in trained):
+        lines = [
+            (station, index, [number(record.get("seconds", {}).get(station)) for record in trained])
+            for index, station in enumerate(_STATIONS)
+        ]
+        yield _chart("seconds", "Time of a round by station", trained, lines, "seconds", log=True)
+    byzantine = view.run.scenario.byzantine_partitions if view.run.scenario else ()
+    if weights := weights_of(records, byzantine, name="weights", title="Weights by round, where 1 is an equal share"):
+        yield weights
+    if trained:  # the last one, which the page makes as wide as it can
+        scenario = view.run.scenario
+        attackers = {account.node for account in view.accounts if account.byzantine}
+        # A deployment's nodes are not numbered from 0, so only those with excluded updates are shown.
+        title = "Nodes by round" if scenario else "Nodes that were left out, by round"
+        yield fates_of(records, 0 if scenario is None else scenario.nodes, attackers, title=title)
+
+
+def _traffic(records: Sequence[RoundRecord]) -> Chart:
+    """Chart the cumulative traffic, beside the traffic that dense models would have needed."""
+    sent = _summed(record.get("bytes", 0) + (record.get("bytes_sent") or 0) for record in records)
+    dense = _summed(2 * (record.get("bytes_dense") or 0) for record in records)
+    lines = [("sent", 0, sent), ("dense", 7, dense)] if dense[-1] else [("sent", 0, sent)]
+    return _chart("traffic", "Traffic so far, both ways", records, lines, "MB")
+
+
+def _norms(records: Sequence[RoundRecord]) -> Chart:
+    """Chart by round the norm threshold, and the min, median and max update norm of each node group, such as honest nodes."""
+    series = norm_series(records, {group: group for group in _GROUPS}, threshold_look=7)
+    values = [value for line in series for value in (*line.mid, *line.low, *line.high)]
+    x, y = axis_of("round", [0, records[-1]["round"]]), axis_of("norm of the update", values, log=True)
+    return Chart("norms", "Norms against the threshold", series, x, y)
+
+
+def _chart(
+    name: str,
+    title: str,
+    records: Sequence[RoundRecord],
+    lines: Sequence[tuple[str, int, list[float]]],
+    label: str,
+    *,
+    log: bool = False,
+    percent: bool = False,
+) -> Chart:
+    rounds = [record["round"] for record in records]
+    series = [Series(line, look, rounds, values) for line, look, values in lines]
+    values = [value for line in series for value in line.mid]
+    return Chart(name, title, series, axis_of("round", [0, rounds[-1]]), axis_of(label, values, log=log, percent=percent))
+
+
+def _summed(counts: Iterator[int]) -> list[float]:
+    return [total / 1e6 for total in itertools.accumulate(counts)]

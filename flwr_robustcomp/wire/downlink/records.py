@@ -1,0 +1,338 @@
+"""The downlink's message records: serialisation and validation.
+
+The server replaces the model's Arrays with compressed ones, and describes them in a `HEADER` record. The node's reply either
+has a `HELD` record with the model version that it now holds, or is just a `RESEND` record. Both sides distrust all input.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Annotated, Literal, Self
+
+from flwr.app import Array, ArrayRecord, RecordDict
+from pydantic import Field
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors.packing.threads import each_array
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_name
+from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.wire import npy
+from flwr_robustcomp.wire.dense import record_of
+from flwr_robustcomp.wire.downlink.config import Form
+from flwr_robustcomp.wire.downlink.replica import Added, Change, Part, Replaced, Replica, compact, plus
+from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
+from flwr_robustcomp.wire.flower.sent_as import SentAs
+from flwr_robustcomp.wire.packed import unpack_values
+
+__all__ = [
+    "HEADER",
+    "HELD",
+    "NOTHING",
+    "RESEND",
+    "UNPACKED",
+    "Acknowledgement",
+    "Header",
+    "Held",
+    "Kept",
+    "Resend",
+    "array_bytes",
+    "arrays_after",
+    "arrays_digest",
+    "change_record",
+    "has_downlink",
+    "model_record",
+    "narrow_dtypes",
+    "objects_of",
+    "part_of",
+    "read_change",
+    "read_changes",
+    "read_model",
+    "read_snapshot",
+    "references_in",
+    "shares_data",
+    "snapshot_record",
+]
+
+HEADER = "robustcomp.downlink"
+"""Name of the ConfigRecord in a server's message that says how the model is encoded (a `Header`)."""
+
+HELD = "robustcomp.replica"
+"""Name of the ConfigRecord with the version of a node's copy of the model, in its reply and in its stored state."""
+
+RESEND = "robustcomp.resend"
+"""Name of the ConfigRecord with which a node asks for the model again, in a form that it can decode."""
+
+UNPACKED = " (raised after the model was unpacked)"
+"""Suffix that the client mod adds to an app's errors, so the server knows that a missing mod did not cause them."""
+
+Version = Annotated[int, Field(ge=0, lt=2**32)]
+"""The version number of the model copy that server and nodes share. It also seeds the random rotation, hence 32 bits."""
+
+Digest = Annotated[str, Field(max_length=16)]
+"""The hash of one version of the shared model copy; empty for version 0, which has no content."""
+
+
+Names = Annotated[tuple[str, ...], Field(strict=False)]
+"""A tuple of strings that also accepts a list, since Flower's records hold no tuples."""
+
+
+_MOST_SIDES = 32
+"""Maximum number of array dimensions; every NumPy version supports this many."""
+
+
+class Held(TypedRecord):
+    """Identifies a node's copy of the model (its replica) by version number and hash; version 0 means that it has none.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.wire.downlink.records import Held
+    >>> Held.read(Held(version=3, digest="00ff00ff00ff00ff").record()).version
+    3
+    """
+
+    version: Version = 0
+    digest: Digest = ""
+
+    @property
+    def held(self) -> Held:
+        """The version and digest, without the fields of a subclass."""
+        return Held(version=self.version, digest=self.digest)
+
+    def __str__(self) -> str:
+        return f"version {self.version} ({self.digest})" if self.version else "no version"
+
+
+NOTHING = Held()
+"""The version and hash that stand for a node holding no copy of the model."""
+
+
+class Resend(Held):
+    """A node's request for a resend: the model version that it holds, and why it could not decode the message."""
+
+    why: Annotated[str, Field(max_length=200)] = ""
+    lacks: Names = ()  # the digests of the message's references that it could not find
+    resolved: Literal[True] | None = None  # the message had references, and it found them all
+
+
+class Acknowledgement(Held):
+    """A reply's word on the version that its node now holds."""
+
+    format: Literal[3] | None = None  # of the `Header` that the node can read; said only to a server that makes such digests
+
+
+class Kept(Held):
+    """The metadata that a node stores with its copy of the model: version, hash and the model's dtypes."""
+
+    format: Literal[2] = 2
+    dtypes: Names = ()
+
+
+class Header(TypedRecord):
+    """Describes the model in a server's message: its encoding, and the node's model version before and after decoding."""
+
+    format: Literal[1, 2, 3] = 1
+    form: Annotated[Form, Field(strict=False)]
+    key: str  # of the model's ArrayRecord
+    base: Version = 0  # the replica version needed for decoding; 0 for none
+    base_digest: Digest = ""
+    version: Version = 0  # the version after decoding; 0 if the node keeps no replica
+    digest: Digest = ""
+    dtypes: Names = ()  # for a dense replica: see `narrow_dtypes`
+    checksum: int | None = None  # in format 2, which a server of `wire.release.OLDEST` sends first; not used
+
+    @classmethod
+    def between(cls, key: str, base: Held, target: Held) -> Self:
+        """Return the header for diffs from model version ``base`` to ``target``, sent in the ArrayRecord ``key``."""
+        versions = {"base": base.version, "base_digest": base.digest, "version": target.version, "digest": target.digest}
+        return cls(form=Form.REPLICA, key=key, **versions)  # type: ignore[arg-type]
+
+    @property
+    def source(self) -> Held:
+        """The model version that the node must already hold to decode the message; version 0 if it needs none."""
+        return Held(version=self.base, digest=self.base_digest)
+
+    @property
+    def target(self) -> Held:
+        """The model version that the node holds after decoding; version 0 if it keeps no copy."""
+        return Held(version=self.version, digest=self.digest)
+
+
+# -- written by the server ------------------------------------------------------------------------------------------------
+
+
+def change_record(change: Change, version: int | None = None) -> ArrayRecord:
+    """Serialise a model diff as one Array per changed array. With a ``version``, their names get the prefix ``<version>:``."""
+    prefix = "" if version is None else f"{version}:"
+    arrays = each_array(lambda name: _array_of(change[name]), change)
+    return record_of((prefix + name, array) for name, array in arrays.items())
+
+
+def _array_of(part: Part) -> Array:
+    if isinstance(part, Added):
+        return wire.pack(part.payload, part.compressor)
+    if isinstance(part, Replaced) and part.kind is not None:
+        return wire.rounded.write(part.values, part.dtype, wire.rounded.Kind(part.kind))
+    return npy.write(npy.Stored.of(part.values, part.dtype))
+
+
+def snapshot_record(replica: Replica) -> ArrayRecord:
+    """Serialise the shared model copy as dense Arrays, in the precision in which it is stored."""
+    return record_of((name, npy.write(npy.Stored.of(v, dtype_name(v.dtype)))) for name, v in replica.values.items())
+
+
+def model_record(replica: Replica) -> ArrayRecord:
+    """Serialise the shared model copy as dense Arrays in the model's original dtypes."""
+    return record_of((name, npy.write(npy.Stored.of(v, replica.dtypes[name]))) for name, v in replica.values.items())
+
+
+def narrow_dtypes(replica: Replica) -> tuple[str, ...]:
+    """Return the original dtype of each array if the model copy stores half-precision arrays as float32; else ``()``."""
+    if all(dtype_name(values.dtype) == replica.dtypes[name] for name, values in replica.values.items()):
+        return ()
+    return tuple(dtype if dtype in DTYPE_NAMES else "" for dtype in replica.dtypes.values())
+
+
+def array_bytes(content: RecordDict | ArrayRecord) -> int:
+    """Return the bytes of Array data in a message's content, or in one record."""
+    records = [content] if isinstance(content, ArrayRecord) else list(content.array_records.values())
+    return sum(len(array.data) for record in records for array in record.values())
+
+
+def objects_of(content: RecordDict) -> int:
+    """Count the network requests in which Flower transfers a message's arrays: one per Array, plus one per 5 MiB chunk.
+
+    A record whose arrays travel joined into one counts as a single Array.
+    """
+    sizes = []
+    for record in content.array_records.values():
+        sizes += [array_bytes(record)] if isinstance(record, SentAs) else [len(array.data) for array in record.values()]
+    return sum(1 - size // -(5 << 20) for size in sizes)
+
+
+def references_in(content: RecordDict) -> frozenset[str]:
+    """Return the digests of the arrays that a message only refers to."""
+    records = content.array_records.values()
+    return frozenset(digest for record in records for digest in wire.reference.named_in(record).values())
+
+
+def shares_data(one: ArrayRecord, other: ArrayRecord) -> bool:
+    """Whether two records share the same byte objects under the same names; equal copies do not count."""
+    if one is other:
+        return True
+    return [*one] == [*other] and all(a.data is b.data for a, b in zip(one.values(), other.values(), strict=True))
+
+
+def arrays_digest(arrays: ArrayRecord) -> str:
+    """Return a hash of a model's arrays, compressed or dense, as 16 hexadecimal digits."""
+    digest = hashlib.blake2b(digest_size=8)
+    for name, array in arrays.items():
+        digest.update(f"\0{name}\0{array.stype}\0{array.dtype}\0{tuple(array.shape)}\0{len(array.data)}\0".encode())
+        digest.update(array.data)
+    return digest.hexdigest()
+
+
+# -- read by the node -----------------------------------------------------------------------------------------------------
+
+
+def has_downlink(content: RecordDict) -> bool:
+    """Whether a message has a compressed model, or a dense one that the node is asked to keep."""
+    return HEADER in content or wire.offer.KEEP in content.get(wire.ROUND_RECORD, ())
+
+
+def read_changes(arrays: Mapping[str, Array], header: Header) -> list[dict[str, Array]]:
+    """Split a message's Arrays into one model diff per version, oldest first; `WireError` for a stray or missing version."""
+    first, last = header.base + 1, header.version
+    if not 0 <= last + 1 - first <= len(arrays):  # no change is empty, so the number of Arrays bounds the number of changes
+        raise WireError(f"version must be {first - 1} to {first - 1 + len(arrays)}, got {last}")
+    changes: list[dict[str, Array]] = [{} for _ in range(first, last + 1)]
+    for label, array in arrays.items():
+        number, mark, name = label.partition(":")
+        if not mark or not number.isascii() or not number.isdecimal() or len(number) > 10 or not first <= int(number) <= last:
+            raise WireError(f"an array must be of version {first} to {last}, got {label[:64]!r}")
+        changes[int(number) - first][name] = array
+    if not all(changes):
+        raise WireError(f"every version from {first} to {last} must have an array")
+    return changes
+
+
+def read_change(arrays: Mapping[str, Array], replica: Replica) -> Replica:
+    """Validate an untrusted model diff, and return the node's model copy ``replica`` with it applied; else `WireError`.
+
+    For an empty replica, shapes and dtypes come from the Arrays. Only codecs whose size follows from the shape are then
+    accepted, so that the received bytes bound the allocation.
+    """
+    return replica.after({name: part_of(array, name, replica) for name, array in arrays.items()})
+
+
+def arrays_after(changes: Sequence[Mapping[str, Array]], replica: Replica) -> Iterator[Replica]:
+    """Apply untrusted changes as `read_change` does, but yield each array of the result by itself, in the model's order."""
+    names = replica.values.keys() if replica.version or not changes else changes[0].keys()
+    for change in changes:
+        for name in change.keys() - names:
+            raise WireError(f"the replica has no array {name[:64]!r}")
+    for name in names:
+        one = Replica.empty()
+        if replica.version:
+            one = Replica(replica.version, {name: replica.values[name]}, {name: replica.dtypes[name]})
+        for change in changes:
+            one = read_change({name: change[name]} if name in change else {}, one)
+        yield one
+
+
+def part_of(array: Array, name: str, replica: Replica) -> Part:
+    """Parse an untrusted Array as a change to array ``name`` of the node's model copy; `WireError` if it is malformed."""
+    old = replica.values.get(name)
+    if old is None and replica.version:
+        raise WireError(f"the replica has no array {name[:64]!r}")
+    if array.stype == wire.rounded.STYPE:
+        return Replaced(wire.rounded.read(array, old), array.dtype)
+    if not wire.is_packed(array):
+        stored = npy.read(array, None if old is None else old.shape, replica.dtypes.get(name))
+        return Replaced(stored.view, stored.dtype)
+    compressor = wire.compressor_of(array)
+    if not compressor.exact_decode or compressor.wants_matrices:
+        raise WireError(f"a model is not sent by {compressor.codec!r}")
+    if old is not None:
+        dtype = replica.dtypes[name]
+        if dtype not in DTYPE_NAMES or not old.size:
+            raise WireError(f"array {name[:64]!r} is {old.shape[:8]} of {dtype}, which is not packed")
+        if type(compressor) is Arraywise:  # the default needs no torch
+            return Replaced(plus(old, unpack_values(array, compressor, old.shape, dtype), dtype), dtype)
+        return Added(compressor, wire.read_packed(array, compressor, old.shape, torch_dtype(dtype)))
+    if not compressor.exact_size or compressor.sparse:
+        raise WireError(f"a whole model is not sent by {compressor.codec!r}")
+    if array.dtype not in DTYPE_NAMES or not _is_shape(array.shape):
+        raise WireError(f"a packed array must have a shape and one of {', '.join(DTYPE_NAMES)}, got {array.dtype[:32]!r}")
+    if math.prod(array.shape) > (most := 8 * len(array.data)):
+        raise WireError(f"a packed array of {len(array.data)} bytes has at most {most} coordinates, got {array.shape[:8]}")
+    return Added(compressor, wire.read_packed(array, compressor, tuple(array.shape), torch_dtype(array.dtype)))
+
+
+def _is_shape(shape: Sequence[object]) -> bool:
+    return len(shape) <= _MOST_SIDES and all(type(side) is int and side > 0 for side in shape)
+
+
+def read_snapshot(arrays: Mapping[str, Array], version: int, narrow: Sequence[str]) -> Replica:
+    """Parse dense Arrays, as `snapshot_record` writes them, into a model copy; `WireError` if they are malformed.
+
+    ``narrow`` lists the model's original dtypes if some arrays are stored wider (half types as float32); else it is empty.
+    """
+    kept = {name: npy.read(array) for name, array in arrays.items()}
+    if narrow and len(narrow) != len(kept):
+        raise WireError(f"dtypes must be {len(kept)} names, got {len(narrow)}")
+    named = dict(zip(kept, narrow, strict=False))
+    dtypes = {name: named[name] if named.get(name) in DTYPE_NAMES else stored.dtype for name, stored in kept.items()}
+    for name, stored in kept.items():
+        if stored.dtype not in (dtypes[name], working_name(dtypes[name])):
+            raise WireError(f"array {name[:64]!r} of {dtypes[name]} is not kept in {stored.dtype}")
+    return Replica(version, {name: compact(stored.view, dtypes[name]) for name, stored in kept.items()}, dtypes)
+
+
+def read_model(arrays: ArrayRecord, version: int) -> Replica:
+    """Return a dense model as this ``version`` of the shared model copy; `ConfigurationError` if an Array cannot be read."""
+    model = npy.shared_model(arrays)
+    dtypes = {name: stored.dtype for name, stored in model.stored.items()}
+    return Replica(version, model.views, dtypes)
