@@ -30,9 +30,12 @@ GENERATORS = {
 _FOLDER = "simulations/problems/folder.py"
 """Reads files that the user names, which are no peer's; never pickles."""
 
+_STORED = "migrations/payloads.py"
+"""Converts the payloads in the server's own checkpoints, which `wire` then reads like any other."""
+
 READS_BYTES = {
     "struct.unpack": set(),
-    "struct.unpack_from": {"wire/packed.py", "wire/npy.py", "compressors/coding/nested.py"},
+    "struct.unpack_from": {"wire/packed.py", "wire/npy.py", "compressors/coding/nested.py", _STORED},
     "struct.iter_unpack": set(),
     "int.from_bytes": set(),
     "ast.literal_eval": {"wire/npy.py"},
@@ -71,6 +74,7 @@ TOUCHES_ARRAY_DATA = {
         "simulations/engines/parcel.py",
     ),
     "checkpoints/records.py",
+    _STORED,
     "clients/state/folder.py",
     "testing/compressor.py",
 }

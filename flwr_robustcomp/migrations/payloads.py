@@ -121,6 +121,6 @@ def upgraded_random_k(array: Array) -> Array:
         raise WireError(f"a payload of random-k must hold {k} of its {size} entries, got {len(body)} bytes")
     values = values_from_bytes(body, torch_dtype(array.dtype))
     positions = np.sort(np.argsort(splitmix64(seed, size), kind="stable")[:k])
-    x = torch.zeros(size, dtype=values.dtype)
+    x = torch.zeros(size, dtype=values.dtype, device="cpu")
     x[torch.from_numpy(positions)] = values * (size / k) if flags & _UNBIASED else values
     return wire.pack(IDENTITY.compress(x.reshape(tuple(array.shape))), IDENTITY)
