@@ -125,7 +125,7 @@ class Settings(ClientSettings):
         with self._isolated(self.strategy):
             strategy = self._build_strategy(options)
         if isinstance(strategy, PackedStrategy):
-            suspects = strategy.history.own_suspects
+            suspects = strategy.history.monitor.own_suspects
             suspects.has_run_config = True
             if suspects.lossless is not None:
                 suspects.lossless = self._lossless_settings()

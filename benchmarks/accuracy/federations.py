@@ -32,7 +32,7 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
-from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.strategies.nodes.patience import Patience
 
 Fields = dict[str, Any]
 
@@ -274,7 +274,7 @@ def run_quickly(scenario: Scenario) -> tuple[QuickProblem, Sequence[RoundRecord]
     )
     problem.models, problem.with_torch = [], () if plain else scenario.byzantine_partitions
     # FLTrust can skip ten rounds in a row, which would end the run.
-    with quiet_flower(), mock.patch.object(RunHistory, "_check_patience", RunHistory.check):
+    with quiet_flower(), mock.patch.object(Patience, "check", Patience.check_common_fault):
         return problem, run_scenario(scenario)[1:]
 
 

@@ -27,7 +27,7 @@ from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
 from flwr_robustcomp.strategies import RobustCompressed, RoundReport
-from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.strategies.nodes.monitor import Monitor
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 
 FAULTS = {
@@ -132,7 +132,7 @@ def measure(scenario: Scenario) -> list[object]:
     with (
         quiet_flower(),
         contextlib.suppress(_Enough),
-        _timed(RunHistory, "_add_findings", diagnosing, reports),
+        _timed(Monitor, "judge", diagnosing, reports),
         _timed(Evidence, "compare_variances", diagnosing),
         _timed(RobustCompressed, "configure_train", serving),
         _timed(RobustCompressed, "aggregate_train", serving),

@@ -212,11 +212,12 @@ class Checkpointed(Strategy):
             metrics = self._result.evaluate_metrics_serverapp.get(self._done)
             if metrics:  # in case the policy has only now begun to keep the best model
                 history.progress.hear_server(self._done, metrics, self._result.arrays)
-            history.way_back = functools.partial(self._way_back, grid) if self.keep else None
+            history.monitor.way_back = functools.partial(self._way_back, grid) if self.keep else None
             try:
-                history.guarded(lambda: history.progress.run(rounds), self._result)
+                with history.running(self._result):
+                    rounds()
             finally:
-                history.way_back = None
+                history.monitor.way_back = None
                 history.run = None
         return history.conclude(self._result)
 
@@ -315,7 +316,7 @@ class Checkpointed(Strategy):
             training_on(grid).branch = rollback.branch
         history = self._history
         if history is not None:
-            history.exclusion = self._exclusion
+            history.nodes.exclusion = self._exclusion
             history.run = RunId(rollback.identity, rollback.former_identity)
             history.rolled_back = None if rollback.abandoned is None else RolledBack(rollback.abandoned, rollback.without)
 
@@ -331,7 +332,7 @@ class Checkpointed(Strategy):
 
         An alarm's round is kept even then.
         """
-        roster = cast("RunHistory", self._history).roster or resolved_on(Roster(), grid)
+        roster = cast("RunHistory", self._history).nodes.roster or resolved_on(Roster(), grid)
         without = [self._exclusion.key_of(node, roster) for node in sorted(nodes)]
         if self._saved is None:
             return None
@@ -356,7 +357,7 @@ class Checkpointed(Strategy):
 
     def _goes_on_without(self, keys: Collection[int | str], grid: Grid) -> bool:
         """Whether the run could train on if it left out these nodes too."""
-        sample = cast("RunHistory", self._history).last_sample
+        sample = cast("RunHistory", self._history).sampling.last_sample
         if not keys or sample is None:
             return True
         shortage = sample.shortage(self._exclusion.extended(keys), list(grid.get_node_ids()))

@@ -22,7 +22,7 @@ from flwr_robustcomp.randomness import reseed_global_generators, restored_sample
 from flwr_robustcomp.strategies import Decompressed
 from flwr_robustcomp.strategies.flower.private import PRIVATE
 from flwr_robustcomp.strategies.flower.stateful import CLIP_RECORD, SPENT_RECORD, check_state, stateful
-from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
+from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
 from flwr_robustcomp.strategies.progress.tracker import PROGRESS_RECORDS
 from flwr_robustcomp.strategies.protected import Protected
 from flwr_robustcomp.wire.flower import LOG

@@ -37,7 +37,6 @@ from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
-from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, of_transport
 from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.server_step import check_vectors
@@ -254,7 +253,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
         Returns the new model, projected if ``radius`` is set (None if the round is skipped), and client and report metrics.
         """
-        result = self._server.aggregate_train(server_round, replies, self._aggregation_plan())
+        result = self._server.aggregate_train(self._round_plan(server_round), replies, self._defend)
         report = result.report
         screened = result.screened
         if result.arrays is None or result.outcome is None:
@@ -264,9 +263,6 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         if result.metrics is not None:
             return result.arrays, MetricRecord({**result.metrics, **self.history.publish(report, screened)})
         return result.arrays, self._publish(report, screened)
-
-    def _aggregation_plan(self) -> AggregationPlan:
-        return AggregationPlan(type(self).__name__, self._defend, self.trim, radius=self._projection_radius)
 
     def _defend(self, round_: Round) -> Outcome:
         return self.aggregate(round_, self.handed())
@@ -313,7 +309,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return self._ask_to_train(server_round, arrays, grid, functools.partial(configure, server_round, arrays, config), need)
 
     def _round_plan(self, server_round: int) -> RoundPlan:
-        return RoundPlan(server_round, reads_padding=True)
+        return RoundPlan(server_round, type(self).__name__, reads_padding=True, trim=self.trim, radius=self._projection_radius)
 
     def _ask_to_train(
         self, server_round: int, arrays: ArrayRecord, grid: Grid, sample: Callable[[Grid], Iterable[Message]], need: Need
@@ -346,7 +342,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             first = self.arrivals.enough(nodes)
             if first < nodes:
                 # All Byzantine clients can be among the first to reply: the trim is for all nodes, and the replies are fewer.
-                trims = [strategy.trim, *strategy._aggregation_plan().trims]
+                trims = strategy._round_plan(0).trims
                 strategy.with_trim(max(trim_of(trim, nodes) for trim in trims)).check_nodes(first)
 
         def largest_trim(nodes: int) -> int | None:
@@ -360,7 +356,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             host = self._server.host
             if host is not None and not host.replaced:
                 check_nodes(host.core, nodes)
-            counts = [trim for trim in (self.trim, *self._aggregation_plan().trims) if isinstance(trim, int)]
+            counts = [trim for trim in self._round_plan(0).trims if isinstance(trim, int)]
             try:
                 check(self, nodes)
             except ConfigurationError:

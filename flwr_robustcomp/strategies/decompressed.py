@@ -23,7 +23,6 @@ from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
-from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, StandsFor, start_inside
 from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.server_step import check_step_size
@@ -120,7 +119,7 @@ class Decompressed(StandsFor, PackedStrategy):
         require(reply in ("weights", "update"), "reply", reply, "one of weights, update")
         self.step_size, host.differences, transport.receiver.weight_required = step_size, reply == "update", True
         self._serve(transport)
-        self._server.take_host(host)
+        self._serve_app(host)
         check_wrapped(self)
         self.strategy = host.strategy
         self._host = host  # last: from now on, other attributes are the strategy's
@@ -158,11 +157,14 @@ class Decompressed(StandsFor, PackedStrategy):
         options: Any = SimpleNamespace(**{"fraction_train": 1.0, "configrecord_key": "config", **host.sampling()})
         draw = functools.partial(host.train_messages, server_round, arrays, config)
         sampler = Sampler(type(self).__name__, options, draw, Need(type(host.core).__name__, self.check_nodes))
-        return self._server.configure_train(RoundPlan(server_round, reads_padding=self.step_size == 1), arrays, grid, sampler)
+        return self._server.configure_train(self._round_plan(server_round), arrays, grid, sampler)
+
+    def _round_plan(self, server_round: int) -> RoundPlan:
+        return RoundPlan(server_round, "Decompressed", reads_padding=self.step_size == 1, step_size=self.step_size)
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Validate and decompress the replies, and let the inner strategy aggregate them."""
-        result = self._server.aggregate_train(server_round, replies, AggregationPlan("Decompressed", step_size=self.step_size))
+        result = self._server.aggregate_train(self._round_plan(server_round), replies, None)
         return result.arrays, MetricRecord({**(result.metrics or {}), **self.history.publish(result.report, result.screened)})
 
     def configure_evaluate(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:

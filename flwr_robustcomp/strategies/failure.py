@@ -7,8 +7,9 @@ import time
 import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from flwr.app import Array, ArrayRecord
 from flwr.serverapp.strategy import Result
@@ -21,12 +22,17 @@ from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.callers import local_of
 from flwr_robustcomp.wire.flower.supernode import flower_home
 
-__all__ = ["HandOver"]
-
-T = TypeVar("T")
+__all__ = ["HandOver", "Run"]
 
 Conclude = Callable[[Result], Result]
 """Puts the best model into a result, if the policy keeps one."""
+
+
+@dataclass
+class Run:
+    """A ``start`` in progress. Its caller stores the ``result``, which an override may give any type."""
+
+    result: Any = None
 
 
 class HandOver:
@@ -50,7 +56,7 @@ class HandOver:
         self.checkpoint: Path | None = None
         self.only_measures = False
         self._aggregated_round = 0
-        self._starts = 0  # calls of `run` in progress
+        self._starts = 0  # contexts of `running` in progress
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for pickling, without what belongs to a run in progress."""
@@ -78,21 +84,20 @@ class HandOver:
             self._attach(error, Result(), conclude)
             raise
 
-    def run(self, start: Callable[[], T], check: Callable[[], None], conclude: Conclude, so_far: Result | None = None) -> T:
-        """Guard a whole ``start``, and ``check`` its end. ``so_far`` is a result that fills as the rounds go."""
-        result: object = so_far
+    @contextmanager
+    def running(self, conclude: Conclude, so_far: Result | None = None) -> Iterator[Run]:
+        """Guard a whole ``start``. ``so_far`` is a result that fills as the rounds go."""
+        run = Run()
         try:
             self._starts += 1
             try:
-                returned = start()
-                result = so_far or returned
-                check()
+                yield run
             finally:
                 self._starts -= 1
         except Exception as error:
+            result = so_far or run.result
             self._attach(error, result if isinstance(result, Result) else local_of(error, Result) or Result(), conclude)
             raise
-        return returned
 
     def _attach(self, error: Exception, result: Result, conclude: Conclude) -> None:
         if not isinstance(vars(error).get("result", result), Result):  # the exception's class uses that name

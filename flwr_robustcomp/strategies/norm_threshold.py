@@ -27,7 +27,6 @@ from flwr_robustcomp.strategies.flower.private import enclosing_wrapper
 from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.round_plan import RoundPlan
-from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.theory import Theorem
 from flwr_robustcomp.theory.coverage import Adversary
@@ -112,9 +111,6 @@ class NormThreshold(CompressedStrategy):
         self.weighting = weighting
         self._said = False
 
-    def _aggregation_plan(self) -> AggregationPlan:
-        return replace(super()._aggregation_plan(), believes_sizes=self.weighting == "examples")
-
     def _private_quorum(self) -> int:
         """Return the fewest replies that the noise of a privacy wrapper around this strategy fits; 0 without a wrapper.
 
@@ -127,7 +123,8 @@ class NormThreshold(CompressedStrategy):
         return max(int(wrapper.num_sampled_clients) + trim, 2 * trim + 1)
 
     def _round_plan(self, server_round: int) -> RoundPlan:
-        return replace(super()._round_plan(server_round), quorum=self._private_quorum())
+        plan = super()._round_plan(server_round)
+        return replace(plan, believes_sizes=self.weighting == "examples", quorum=self._private_quorum())
 
     def _need(self) -> Need:
         need = super()._need()

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from collections.abc import Iterable
+from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
-from flwr.serverapp.strategy import Result, Strategy
+from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.base import CompressedStrategy
@@ -19,8 +19,6 @@ from flwr_robustcomp.strategies.server.packed_strategy import StandsFor, start_i
 
 __all__ = ["Facade", "Protected", "server_of"]
 
-T = TypeVar("T")
-
 
 class Facade(StandsFor):
     """A proxy for the app's strategy. Attributes that the strategy lacks are looked up on the Byzantine defence."""
@@ -29,7 +27,7 @@ class Facade(StandsFor):
 
     def _stand_for(self, host: Host, defence: CompressedStrategy) -> None:
         """Make this object a proxy for the app's strategy (``host.strategy``), with ``defence`` filtering its replies."""
-        defence._server.take_host(host)
+        defence._serve_app(host)
         vars(self).update(strategy=host.strategy, defence=defence, _host=host)
 
     def _adopt(self, strategy: Any) -> None:
@@ -46,7 +44,7 @@ class Facade(StandsFor):
         return self.strategy
 
 
-class Protected(Facade, Strategy):
+class Protected(Facade, FedAvg):
     """Wrap the app's strategy in a Byzantine defence, so that it aggregates only filtered and clipped updates.
 
     The defence receives, validates and filters the replies. The strategy's ``aggregate_train`` then gets the kept replies, with
@@ -66,14 +64,6 @@ class Protected(Facade, Strategy):
     def __init__(self, strategy: Strategy, defence: CompressedStrategy, *, differences: bool = False) -> None:
         self._stand_for(Host(strategy, defence.ledger, differences=differences), defence)
 
-    @property  # type: ignore[misc]
-    def __class__(self) -> type:
-        """The class of the wrapped defence, such as `RobustCompressed`, so that ``isinstance`` checks for it succeed."""
-        return type(vars(self).get("defence", self))
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return object.__new__, (type(self),), vars(self)
-
     def start(self, *args: Any, **options: Any) -> Result:
         """Run the app strategy's ``start``, with this object's configure and aggregate methods."""
         return start_inside(self, self.defence, self.strategy, *args, **options)
@@ -83,37 +73,33 @@ class Protected(Facade, Strategy):
         self.strategy.summary()
         self.defence.summary()
 
-    def _through(self, method: Callable[..., T], arguments: tuple[Any, ...], args: Any, options: Any) -> T:
-        """Return ``method(*arguments)``. If it calls the app's strategy, ``args`` and ``options`` are added to that call."""
-        self._host.call = {"args": args, "options": options}
-        try:
-            return method(*arguments)
-        finally:
-            self._host.call = {}
-
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid, *args: Any, **options: Any
     ) -> Iterable[Message]:
         """Return the app strategy's training messages, with the model compressed for sending."""
-        return self._through(self.defence.configure_train, (server_round, arrays, config, grid), args, options)
+        with self._host.passing(args, options):
+            return self.defence.configure_train(server_round, arrays, config, grid)
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message], *args: Any, **options: Any
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Run the defence on the replies, and let the app's strategy aggregate the kept updates."""
-        return self._through(self.defence.aggregate_train, (server_round, replies), args, options)
+        with self._host.passing(args, options):
+            return self.defence.aggregate_train(server_round, replies)
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid, *args: Any, **options: Any
     ) -> Iterable[Message]:
         """Return the app strategy's evaluation messages, with the model compressed for sending."""
-        return self._through(self.defence.configure_evaluate, (server_round, arrays, config, grid), args, options)
+        with self._host.passing(args, options):
+            return self.defence.configure_evaluate(server_round, arrays, config, grid)
 
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message], *args: Any, **options: Any
     ) -> MetricRecord | None:
         """Validate the evaluation replies, and let the app's strategy aggregate their metrics."""
-        return self._through(self.defence.aggregate_evaluate, (server_round, replies), args, options)
+        with self._host.passing(args, options):
+            return self.defence.aggregate_evaluate(server_round, replies)
 
     @property
     def optimiser_attributes(self) -> tuple[str, ...]:

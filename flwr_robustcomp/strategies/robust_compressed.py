@@ -39,7 +39,6 @@ from flwr_robustcomp.strategies.defence.stage import Notice, Stage
 from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.root.trusted_root import RootFunction, TrustedRoot, checked_root
 from flwr_robustcomp.strategies.round_plan import RoundPlan
-from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server_step import Adam, Plain, ServerStep
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.identities import resolved_on
@@ -198,7 +197,7 @@ class RobustCompressed(CompressedStrategy):
         self.seed = checked_seed(seed)
         self.step = Plain(step_size) if step is None else step
         self.root = TrustedRoot.of(root)
-        self.roster = self.history.roster = load_roster(roster)
+        self.roster = self.history.nodes.roster = load_roster(roster)
         self._warned: set[str] = set()
         self._connected: list[int] = []
 
@@ -242,12 +241,6 @@ class RobustCompressed(CompressedStrategy):
             remember=self.remember,
             logged=self._warned,
         )
-
-    def _aggregation_plan(self) -> AggregationPlan:
-        plan = super()._aggregation_plan()
-        chain = self._chain
-        plan = replace(plan, learning_rate=self.step.step_size)
-        return replace(plan, trims=chain.trims, believes_sizes=chain.weighting != "equal", rooted=bool(chain.root_stage))
 
     def shows(self) -> tuple[str, ...]:
         """Return the names of the extra inputs that this strategy can give its filters.
@@ -323,8 +316,8 @@ class RobustCompressed(CompressedStrategy):
         self._before_round = None
         chain = self._chain
         messages = list(super().configure_train(server_round, arrays, config, grid))
-        self.roster = self.history.roster = resolved_on(self.roster, grid)
-        self.history.label_nodes()
+        self.roster = resolved_on(self.roster, grid)
+        self.history.nodes.set_roster(self.roster)
         self._connected = []
         if self.roster.sites or self._server.plan.uncapped_sizes:
             self._connected = list(grid.get_node_ids())
@@ -339,8 +332,11 @@ class RobustCompressed(CompressedStrategy):
 
     def _round_plan(self, server_round: int) -> RoundPlan:
         chain = self._chain
-        return RoundPlan(
-            server_round,
+        return replace(
+            super()._round_plan(server_round),
+            stage_trims=chain.trims,
+            believes_sizes=chain.weighting != "equal",
+            learning_rate=self.step.step_size,
             strict=chain.is_strict,
             adaptive_step=isinstance(self.step, Adam),
             reads_padding=self.root is None,  # padding bypasses the stages where a majority agrees on it
@@ -373,14 +369,14 @@ class RobustCompressed(CompressedStrategy):
         chain = self._chain
         facts = self._facts()
         if not self._server.plan.private and not self.sees_dense:  # the deviation would reveal the mean without its noise
-            facts = replace(facts, deviation=self.history.deviation)
+            facts = replace(facts, deviation=self.history.monitor.deviation)
         host = self._server.host
         if host is not None and not host.decodes_replies:  # if it does after all, the chain sums the updates again
             round_ = replace(round_, needs_terms=False)
-        outcome = chain.run(round_, state, states, facts, self.history.evidence)
+        outcome = chain.run(round_, state, states, facts, self.history.monitor.evidence)
         last_stage = next((stage.name for stage in chain.stages if stage.runs_last), None)
         if outcome.has_momentum and last_stage is not None:
-            self.history.own_suspects.momentum = (round_.number, last_stage)
+            self.history.monitor.own_suspects.momentum = (round_.number, last_stage)
         return outcome
 
     def _states_before(self, server_round: int) -> Mapping[str, Any]:

@@ -2,32 +2,49 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
 
 __all__ = ["RoundPlan"]
 
 
 @dataclass(frozen=True)
 class RoundPlan:
-    """The facts about a round that are settled before its messages leave. The parts of the `Server` only read them.
+    """What is settled about a round, apart from its replies. The parts of the `Server` only read it.
 
-    The strategy states its own, and `Server.configure_train` adds those of the combiner, the sample and the Grid. The trim and
-    the step are not among them, because an override of ``aggregate_train`` may still change those (`AggregationPlan`).
+    The strategy states its own part, and the server adds those of the combiner, the sample and the Grid.
     """
 
     number: int = 0
+    strategy: str = ""  # its class name, for messages
 
     # From the strategy
     strict: bool = False
     adaptive_step: bool = False  # whether the server's step is Adam's
     reads_padding: bool = False  # whether the nodes may be offered `wire.padding`; the combiner must agree
 
+    # From the strategy, for the aggregation
+    trim: int | float = 0  # the count or fraction of Byzantine nodes that the strategy expects
+    stage_trims: Sequence[int | float] = ()  # the same for each filter that expects any
+    radius: float | None = None  # of the l2 ball that the model is projected onto
+    believes_sizes: bool = False  # whether reported example counts serve as weights when no Byzantine nodes are expected
+    root_sets_weights: bool = False  # whether a stage weights the nodes by clean examples; a filter that reads them does not
+    step_size: float = 1.0  # the factor on the updates, where no defence runs
+    learning_rate: float = 1.0  # the factor on the mean update that the defence has already put into its step
+
     # From the strategy, for the advice in the log
     uncapped_sizes: bool = False  # whether the cap on reported sizes is lifted
-    root_sets_weights: bool = False  # whether a stage weights the nodes by clean examples; a filter that reads them does not
-    could_use_root: bool = False  # whether such a stage would, if the user gave some
+    could_use_root: bool = False  # whether a stage would weight the nodes by clean examples, if the user gave some
     removable_stages: Collection[str] = ()  # those that the value false removes, without a conflict with other settings
+
+    # From the combiner; the defaults are those of a plain mean
+    takes_plain_steps: bool = True  # whether the model follows the mean, without an optimiser or a step of the app's
+    has_optimiser: bool = False
+    has_adaptive_optimiser: bool = False
+    may_lengthen_steps: bool = False  # whether an optimiser or the app's code can take the model beyond the mean
+    has_rule: bool = False  # whether it is a robust rule of Flower's
+    rule_trims: Sequence[int | float] = ()  # the count or fraction of Byzantine nodes that this rule expects
+    reads_updates: bool = False  # one by one, and not only their mean
 
     # Differential privacy
     quorum: int = 0  # the fewest replies that the noise of a wrapper around the strategy fits
@@ -49,3 +66,22 @@ class RoundPlan:
     def private(self) -> bool:
         """Whether anybody adds noise for differential privacy. Nothing may then reveal the mean without that noise."""
         return self.adds_noise or self.nodes_clip
+
+    @property
+    def trims(self) -> tuple[int | float, ...]:
+        """Every count or fraction of Byzantine nodes that a part of the round expects."""
+        return (self.trim, *self.stage_trims, *self.rule_trims)
+
+    def aggregating_as(self, later: RoundPlan) -> RoundPlan:
+        """Take the aggregation's settings from a ``later`` plan, because an override of ``aggregate_train`` may change them."""
+        return replace(
+            self,
+            strategy=later.strategy,
+            trim=later.trim,
+            stage_trims=later.stage_trims,
+            radius=later.radius,
+            believes_sizes=later.believes_sizes,
+            root_sets_weights=later.root_sets_weights,
+            step_size=later.step_size,
+            learning_rate=later.learning_rate,
+        )

@@ -140,7 +140,7 @@ def after_a_bug(wards, folder, make):
         if round_ == 2:
             wards.bugs = {1: "huge"}
         if round_ == 3:
-            commands.append(server.strategy.history.way_back(2, [FIRST + 1], True))
+            commands.append(server.strategy.history.monitor.way_back(2, [FIRST + 1], True))
 
     wards.start(server, 3, watch=watch)
     roll_back(folder, 2, without=["partition-1"])

@@ -159,7 +159,7 @@ def test_the_last_drops_of_0_3_are_kept(frozen):
     ((kept, dropped),) = json.loads(raw(path)[1]["strategy"]["robustcomp.ledger"]["drops"])["rounds"]
     strategy = entries.build("fed-avg", entries.SMALL)
     strategy.restore(read_snapshot(path).records["strategy"])
-    assert strategy.history.node_watch.drops == [(set(kept), set(dropped))]
+    assert strategy.history.monitor.node_watch.drops == [(set(kept), set(dropped))]
 
 
 @pytest.mark.parametrize("strict", [False, True])

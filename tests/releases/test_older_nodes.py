@@ -113,7 +113,7 @@ def test_versions_compare_as_numbers(monkeypatch, theirs, ours, is_older):
 
 def test_sampling_does_not_bring_a_line_in_every_round(named):
     strategy = server(Arraywise(), fraction_train=0.05, trim=0)
-    strategy.history.sampling_seed = 0
+    strategy.history.sampling.seed = 0
     lines = named(strategy, [claiming(None)] * 40, rounds=8)
     assert len(lines) <= 4
     assert sum(map(len, lines)) == len({node for report in strategy.reports for node in report.kept})

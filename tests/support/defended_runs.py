@@ -38,7 +38,7 @@ class Run:
         if self.connected:
             strategy.fraction_train = 1e-9
             strategy.min_train_nodes = len(rows)
-            strategy.history.sampling_seed = 0
+            strategy.history.sampling.seed = 0
         grid = InProcessGrid(ClientApp(), self.connected or len(rows))
         messages = strategy.configure_train(self.round_, to_arrays(self.model), ConfigRecord(), grid)
         messages = sorted(messages, key=lambda message: message.metadata.dst_node_id)

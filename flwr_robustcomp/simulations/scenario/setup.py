@@ -268,7 +268,7 @@ def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
     if isinstance(strategy, RobustCompressed) and strategy._chain.root_stage:
         strategy.root = dataclasses.replace(rooted["root"], loss=None)  # only filters use it
     if scenario.sampled:
-        strategy.history.sampling_seed = scenario.seed
+        strategy.history.sampling.seed = scenario.seed
     if "seed" not in scenario.strategy.params:
         strategy.draw_from(scenario.seed)  # a deployment would use a secret seed
     return strategy

@@ -208,7 +208,7 @@ class Outgoing:
         every = [Sent(message, message.content) for message in plain]
         self._sent = {sent.node: sent for sent in reversed(every)}  # of several messages to a node, only the first is packed
         if plain and self._packs(arrays):
-            step = None if hides_step and self.negotiates else self.history.longest_step
+            step = None if hides_step and self.negotiates else self.history.monitor.steps.longest
             forms = self._pack_model(arrays, step, self._first_choice(arrays, folded or {}))
             self.traffic.forms.update([*forms, *[Form.DENSE] * (len(every) - len(forms))])
         packed = [sent.message for sent in every]
@@ -277,7 +277,7 @@ class Outgoing:
         """
         if (why := self._unread(reply, sent)) is None:
             return True
-        label = self.history.label(sent.node)
+        label = self.history.nodes.label(sent.node)
         LOG.warning("\t> node %s gets the model again with its next message (%s): %s", label, sent.kind, why)
         if (next_ := self._sent.get(sent.node)) is not None and next_.compressed and any(next_.message is m for m in held):
             self.take_back([next_.message])
@@ -329,7 +329,7 @@ class Outgoing:
         The arrays that are ``folded`` on the uplink bear noise well, and do without the further bit.
         """
         downlink = cast("Downlink", self.downlink)
-        if not downlink.negotiates or self.history.stretch < _LONG_STEP:
+        if not downlink.negotiates or self.history.monitor.steps.gain < _LONG_STEP:
             return folded
         coarsest = cast("Arraywise", downlink.rungs[0])
         if coarsest.planes == _MOST_BITS:
@@ -382,7 +382,7 @@ class Outgoing:
         for id_ in sorted(forms, key=lambda id_: (self._nodes.by_id[id_].version, id_)):
             if 0 < (node := self._nodes.by_id[id_]).version < min(version - 1, last_sent) and node.logged != node.version:
                 node.logged = node.version
-                missed.append(f"node {self.history.label(id_)} missed {version - node.version} ({forms[id_]})")
+                missed.append(f"node {self.history.nodes.label(id_)} missed {version - node.version} ({forms[id_]})")
         if missed:
             LOG.info("\t> changes of the model to catch up with: %s", listed(missed))
 
@@ -427,7 +427,7 @@ class Outgoing:
         if self.negotiates and needs_replica:
             node.built_on_replica(could=RESEND not in content)
             if node.losses == _REPORTED_LOSSES:
-                LOG.warning(_LOSES_STATE, self.history.label(sent.node))
+                LOG.warning(_LOSES_STATE, self.history.nodes.label(sent.node))
         if RESEND in content:
             asks = Resend.read(content[RESEND])
             node.version, why = self._known(asks), printable(asks.why, 200)
@@ -439,7 +439,7 @@ class Outgoing:
             reported = Acknowledgement.read(content.pop(HELD)).held
             node.version = self._known(reported)
             if self.contents.ring is not None and not self.contents.ring.made(reported) and reported != sent.header.target:
-                label = self.history.label(sent.node)
+                label = self.history.nodes.label(sent.node)
                 LOG.warning("\t> node %s says that it holds %s, which was never sent: it gets the whole model", label, reported)
         return None
 
@@ -469,7 +469,9 @@ class Outgoing:
                 self.traffic.again[sent.node] = why
                 now.append(sent)
             when = "" if at_once else "when it is next asked "
-            LOG.warning("\t> node %s gets the model again %s(%s): %s", self.history.label(sent.node), when, sent.kind, why)
+            LOG.warning(
+                "\t> node %s gets the model again %s(%s): %s", self.history.nodes.label(sent.node), when, sent.kind, why
+            )
         return now
 
     def _send_again(self, stream: Stream, again: Sequence[Sent]) -> dict[str, Metadata]:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
@@ -99,8 +100,6 @@ class Host:
         Whether the defence's rule or server step replaces Flower's aggregation.
     decodes_replies : bool
         Whether the strategy has read single replies in the last round, and so is likely to do it again.
-    call : dict
-        The further "args" and "options" that the strategy's ``start`` has passed to the call in progress.
     """
 
     method: ClassVar[str] = "aggregate_train"
@@ -113,7 +112,7 @@ class Host:
         self.wrapper = wrapper
         self.differences = differences
         self.replaced = False
-        self.call: dict[str, Any] = {}
+        self._further: tuple[Sequence[Any], Mapping[str, Any]] = ((), {})
         self._ledger = ledger
         self._nodes = 0
         self._warned: set[str] = set()
@@ -127,7 +126,7 @@ class Host:
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for pickling, without the arguments of the call in progress, which may hold a Grid."""
-        return {name: value for name, value in vars(self).items() if name != "old_call"} | {"call": {}}
+        return {name: value for name, value in vars(self).items() if name != "old_call"} | {"_further": ((), {})}
 
     @property
     def core(self) -> Any:
@@ -183,8 +182,18 @@ class Host:
         """Return the strategy's current sampling options and record keys, by their names in Flower's Message API."""
         return {"min_train_nodes": 1, "min_available_nodes": 1} | sampling_of(self.core)
 
+    @contextmanager
+    def passing(self, args: Sequence[Any], options: Mapping[str, Any]) -> Iterator[None]:
+        """Return a context in which the strategy's method also gets these arguments, which its own ``start`` has passed."""
+        self._further = (args, options)
+        try:
+            yield
+        finally:
+            self._further = ((), {})
+
     def _run(self, method: str, *args: Any) -> Any:
-        return getattr(self.strategy, method)(*args, *self.call.get("args", ()), **self.call.get("options", {}))
+        further, options = self._further
+        return getattr(self.strategy, method)(*args, *further, **options)
 
     def train_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
         """Return the training messages that the app's strategy builds."""

@@ -15,7 +15,10 @@ from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.report import NO_GARBAGE, STRANGERS, Reason, Rejection, node_label
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["Ledger", "Standing"]
+__all__ = ["LEDGER_RECORD", "Ledger", "Standing"]
+
+LEDGER_RECORD = "robustcomp.ledger"
+"""Name of the checkpoint's ConfigRecord with the nodes' rejection counts, their quarantine and the findings."""
 
 _MOST_DOUBLINGS = 4
 _MOST_LISTED = 16

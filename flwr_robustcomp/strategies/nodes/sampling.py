@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
@@ -12,8 +13,13 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp.compressors.packing import RARELY_SAMPLED
 from flwr_robustcomp.errors import ConfigurationError, printable, require
+from flwr_robustcomp.filters.base import trim_of
+from flwr_robustcomp.randomness import seeded_python
+from flwr_robustcomp.strategies.nodes.directory import NodeDirectory
 from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
+from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.report import listed
+from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.grids import PassingGrid
 
@@ -21,6 +27,7 @@ __all__ = [
     "Need",
     "Sample",
     "Sampler",
+    "Sampling",
     "SamplingView",
     "ask_enough",
     "ask_remaining",
@@ -104,6 +111,90 @@ class Sample:
             except ConfigurationError as error:
                 return f"a round has {asked}, and {error}"
         return None
+
+
+class Sampling:
+    """Lets a strategy sample among the nodes that are not in quarantine, and checks that a run has enough of them."""
+
+    last_sample: Sample | None = None  # of the latest round that trained, since the last start from a checkpoint
+
+    def __init__(self, nodes: NodeDirectory, policy: Policy, arrivals: Arrivals) -> None:
+        self._nodes = nodes
+        self._policy = policy
+        self._arrivals = arrivals
+        self.seed: int | None = None  # None leaves Flower's sampling to Python's global generator
+        self.connected = 0
+        self.resting = 0  # nodes that quarantine keeps out of the round; a fractional trim counts them
+        self._excluded = 0  # among the connected ones
+
+    def __getstate__(self) -> dict[str, object]:
+        """Return the state for pickling, without what is tied to the run's Grid."""
+        return {name: value for name, value in vars(self).items() if name != "last_sample"}
+
+    @property
+    def admitted(self) -> int:
+        """The number of connected nodes that no rollback has excluded."""
+        return self.connected - self._excluded
+
+    def sample(self, server_round: int, grid: Grid, sampler: Sampler, *, is_first: bool) -> list[Message]:
+        """Return the round's messages. The first round raises `ConfigurationError` if it cannot get enough nodes."""
+        exclusion = self._nodes.exclusion
+        nodes = list(grid.get_node_ids())
+        self.connected = len(nodes)
+        self._excluded = sum(node in exclusion for node in nodes)
+        self.resting = 0
+        view = SamplingView(grid, functools.partial(self._available, server_round, sampler.options, sampler.need))
+        draw = functools.partial(self._draw, server_round, sampler.draw, view)
+        needs = (sampler.need, Need(f"policy.quorum = {self._policy.quorum}", self._check_quorum))
+        if exclusion and self.last_sample is None:
+            messages = ask_remaining(draw, needs, grid, exclusion)
+        elif is_first:
+            messages = ask_enough(draw, needs, view, sampler.options)
+        else:
+            messages = draw()
+        if messages:
+            self.last_sample = Sample(len(messages) + self.resting, needs)
+        return messages
+
+    def leaves_out_nodes(self, asked: int) -> bool:
+        """Whether the latest sample, of ``asked`` nodes, lacks some that are neither offline nor in quarantine."""
+        return asked + self.resting < self.connected
+
+    def _available(self, server_round: int, sampling: FedAvg, need: Need, nodes: Iterable[int]) -> list[int]:
+        """Return the nodes that may be sampled: normally those outside quarantine.
+
+        All ``nodes`` are returned if too few would remain, or if the smaller sample would let the defence trim fewer updates.
+        """
+        connected = list(nodes)
+        self.connected = len(connected)  # nodes register while sampling waits
+        self.resting = 0
+        admitted = self._nodes.ledger.available(
+            server_round, connected, max(sampling.min_available_nodes, sampling.min_train_nodes)
+        )
+        if not 0 < len(admitted) < len(connected):
+            return connected
+        asked = sample_size(sampling, len(admitted))
+        # The attackers may all be among the admitted nodes, so the trim is that of a sample with its share of the others.
+        whole = max(sample_size(sampling, len(connected)), asked * len(connected) // len(admitted))
+        if (need.trim(asked) or 0) < trim_of(getattr(sampling, "trim", 0), whole):
+            return connected
+        self.resting = whole - asked
+        return admitted
+
+    def _draw(self, server_round: int, sample: Callable[[Grid], Iterable[Message]], view: Grid) -> list[Message]:
+        if self.seed is None:
+            return list(sample(view))
+        with seeded_python(self.seed, "sample", round_=server_round):
+            return list(sample(view))
+
+    def _check_quorum(self, nodes: int) -> None:
+        quorum = self._policy.quorum
+        first = self._arrivals.enough(nodes)
+        if first == nodes:
+            waited = f"the {nodes} nodes of a round"
+        else:
+            waited = f"the {first} of {nodes} nodes that a round waits for"
+        require(self._policy.needed(nodes) <= first, "policy.quorum", quorum, f"at most {waited}")
 
 
 _PAUSE = 0.5  # seconds

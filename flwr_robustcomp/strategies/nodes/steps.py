@@ -29,8 +29,20 @@ class StepWatch:
     [None, None, 'the step is 5e+03 long, the last ones 0.95 (median)', 'the step is zero: the model stays as it is']
     """
 
-    def __init__(self, norms: Iterable[float] = ()) -> None:
+    def __init__(self, norms: Iterable[float] = (), gain: float = 1.0) -> None:
         self.norms = deque(norms, maxlen=_REMEMBERED)
+        self.gain = gain  # the factor by which an optimiser has lengthened the latest step
+
+    @property
+    def longest(self) -> float | None:
+        """The largest norm among the model's last ten steps; None before the first."""
+        return max(self.norms, default=None)
+
+    def note_gain(self, norm: float, aggregate_norm: float | None) -> None:
+        """Keep the `gain` of a step. The norm of the aggregate is None if no optimiser has acted on it."""
+        self.gain = 1.0
+        if aggregate_norm and math.isfinite(norm / aggregate_norm):
+            self.gain = norm / aggregate_norm
 
     def judge(self, norm: float) -> str | None:
         """Record a step's norm; return a warning if it is abnormal, else None."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
@@ -12,6 +13,7 @@ from pydantic import BaseModel, ValidationError
 from flwr_robustcomp._internal.metric_names import main_metrics, numbers_in, sign_of, with_sign
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable, require
+from flwr_robustcomp.strategies.failure import Run
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.best import BestModel
 from flwr_robustcomp.strategies.progress.falls import Curve
@@ -169,13 +171,17 @@ class Progress:
             self._unwatched = others
         return signs
 
-    def run(self, start: Callable[[], Result]) -> Result:
-        """Return the result of Flower's own ``start``, which ends early if the training stops."""
+    @contextmanager
+    def stoppable(self, run: Run, *, in_flowers_loop: bool) -> Iterator[None]:
+        """Return a context in which Flower's own ``start`` ends early, with its result so far, if the training stops."""
+        if not in_flowers_loop:
+            yield
+            return
         self._in_flowers_loop = True
         try:
-            return start()
+            yield
         except _Stop as stop:
-            return local_of(stop, Result) or Result()
+            run.result = local_of(stop, Result) or Result()
         finally:
             self._in_flowers_loop = False
 

@@ -93,7 +93,7 @@ class FLDetector(CompressedStrategy):
             raise SkippedRound("FLDetector has removed every node of this round", filtered=dropped)
         weights = [0.0 if node in dropped else 1 / count for node in round_.nodes]
         if self.removed and _FIRST in state:
-            labels = ", ".join(map(self.history.label, sorted(self.removed)))
+            labels = ", ".join(map(self.history.nodes.label, sorted(self.removed)))
             LOG.warning("FLDetector removes the nodes %s, and returns to the first model", labels)
             return Outcome(model - state[_FIRST], weights, filtered=dropped)
         return Outcome(round_.packed_sum(weights), weights, self.step_size, state=next_state, filtered=dropped)

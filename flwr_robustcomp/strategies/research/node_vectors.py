@@ -143,7 +143,7 @@ class NodeVectors(RobustCompressed):
 
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         """Fold each update into its node's stored vector (such as a momentum); then filter and average those vectors."""
-        before = {node: vector for node, vector in self.vectors_in(state).items() if node not in self.history.exclusion}
+        before = {node: vector for node, vector in self.vectors_in(state).items() if node not in self.history.nodes.exclusion}
         after = {}
         self._expect(
             len({*before, *round_.nodes}) + len(round_), round_.layout.dim * self._kept(round_.layout.working_dtype).itemsize

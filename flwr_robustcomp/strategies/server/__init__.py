@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from flwr_robustcomp.strategies.server.server import AggregationPlan, RoundResult, Server
+from flwr_robustcomp.strategies.server.server import RoundResult, Server
 
-__all__ = ["AggregationPlan", "RoundResult", "Server"]
+__all__ = ["RoundResult", "Server"]

@@ -144,7 +144,7 @@ class Collector:
             return self.stand_ins is not None
         if kind_of(request) != "train":
             return self._transport.arrivals.asynchronous
-        label = self._transport.outgoing.history.label(request.dst_node_id)
+        label = self._transport.outgoing.history.nodes.label(request.dst_node_id)
         return self.stand_ins is not None and self.stand_ins.take_late(round_, request, reply, label)
 
     def deliver(self, stream: GridStream, *, to_loop: bool) -> Iterable[Message]:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 from flwr.serverapp.strategy import Bulyan, FedTrimmedAvg, MultiKrum
@@ -18,32 +17,16 @@ from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.transport import Transport
 
-__all__ = ["AppStrategy", "Combiner", "PackedMean", "Traits"]
-
-
-@dataclass(frozen=True)
-class Traits:
-    """The properties of a combiner that the other parts must allow for. The defaults are those of a plain mean."""
-
-    takes_plain_steps: bool = True  # whether the model follows the mean, without an optimiser or a step of the app's
-    has_optimiser: bool = False
-    has_adaptive_optimiser: bool = False
-    may_lengthen_steps: bool = False  # whether an optimiser or the app's code can take the model beyond the mean
-    has_rule: bool = False  # whether it is a robust rule of Flower's
-    trims: Sequence[int | float] = ()  # the count or fraction of Byzantine nodes that this rule expects
-    adds_noise: bool = False  # for differential privacy
-    reads_padding: bool = False
-    reads_updates: bool = False  # one by one, and not only their mean
+__all__ = ["AppStrategy", "Combiner", "PackedMean"]
 
 
 class Combiner(Protocol):
     """The part of a `Server` that makes the next model."""
 
-    @property
-    def traits(self) -> Traits:
-        """The combiner's properties, as they are now."""
+    def describe(self, plan: RoundPlan) -> RoundPlan:
+        """Return the plan with this combiner's properties, as they are now."""
 
-    def prepare(self, screened: Screened, plan: RoundPlan, trim: int, step_size: float) -> bool:
+    def prepare(self, screened: Screened, plan: RoundPlan, trim: int) -> bool:
         """Fit the replies to this combiner, in place, before the defence; return whether the nodes replace some arrays."""
 
     def combine(self, updates: AcceptedUpdates, trim: int) -> Combined:
@@ -53,9 +36,11 @@ class Combiner(Protocol):
 class PackedMean:
     """Subtracts the defence's aggregate from the model, and decodes no single update."""
 
-    traits = Traits()
+    def describe(self, plan: RoundPlan) -> RoundPlan:
+        """Return the plan, whose defaults are those of a plain mean."""
+        return plan
 
-    def prepare(self, screened: Screened, plan: RoundPlan, trim: int, step_size: float) -> bool:
+    def prepare(self, screened: Screened, plan: RoundPlan, trim: int) -> bool:
         """Leave the replies as they are."""
         return False
 
@@ -74,31 +59,31 @@ class AppStrategy:
     host: Host
     transport: Transport
 
-    @property
-    def traits(self) -> Traits:
-        """The properties of the strategy. The app may replace it between rounds."""
+    def describe(self, plan: RoundPlan) -> RoundPlan:
+        """Return the plan with the properties of the strategy. The app may replace it between rounds."""
         host = self.host
         has_optimiser = is_optimiser(host.core)
         applies_updates_itself = host.has_own_code and host.differences
-        return Traits(
+        return replace(
+            plan,
             takes_plain_steps=host.averages and not (has_optimiser or applies_updates_itself),
             has_optimiser=has_optimiser,
             has_adaptive_optimiser="FedOpt" in flower_ancestors(host.core),
             may_lengthen_steps=has_optimiser or (host.has_own_code and not has_rule(host.core)),
             has_rule=has_rule(host.core),
-            trims=_trims_of(host.core),
+            rule_trims=_trims_of(host.core),
             adds_noise=host.private,
-            reads_padding=not host.private,
+            reads_padding=plan.reads_padding and not host.private,
             reads_updates=not host.stays_packed,
         )
 
-    def prepare(self, screened: Screened, plan: RoundPlan, trim: int, step_size: float) -> bool:
+    def prepare(self, screened: Screened, plan: RoundPlan, trim: int) -> bool:
         """Reject the replies that would break the strategy. Zero padding moves the start of the step, past the stages."""
         receiver = self.transport.receiver
         is_first_round = not self.transport.history.reports
-        self.host.screen(screened, receiver.expected, trim, warn=is_first_round and step_size == 1)
+        self.host.screen(screened, receiver.expected, trim, warn=is_first_round and plan.step_size == 1)
         arrays_replaced = False
-        if self.host.may_sum and step_size == 1 and not plan.private:
+        if self.host.may_sum and plan.step_size == 1 and not plan.private:
             arrays_replaced = receiver.rebase(screened, self.transport.outgoing.model_of)
         receiver.pad(screened, trim)
         return arrays_replaced
@@ -112,7 +97,7 @@ class AppStrategy:
             return self.host.attempt(functools.partial(self.host.combine_packed, updates))
         from flwr_robustcomp.strategies.hosting.dense_aggregation import DenseAggregation  # noqa: PLC0415 - not for the default
 
-        return DenseAggregation(self.host, self.transport.history.roster or Roster()).combine(updates, trim)
+        return DenseAggregation(self.host, self.transport.history.nodes.roster or Roster()).combine(updates, trim)
 
 
 def _trims_of(strategy: object) -> tuple[int | float, ...]:

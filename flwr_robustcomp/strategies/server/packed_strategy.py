@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
@@ -82,7 +82,9 @@ def _begun(start: Callable[..., Result]) -> Callable[..., Result]:
     @functools.wraps(start)
     def begin_and_start(self: PackedStrategy, /, *args: Any, **options: Any) -> Result:
         args, options = _begun_arguments(self, functools.partial(start, self), args, options, None)
-        return self.history.conclude(self.history.guarded(lambda: start(self, *args, **options)))
+        with self.history.running(in_flowers_loop=False) as run:
+            run.result = start(self, *args, **options)
+        return self.history.conclude(cast("Result", run.result))
 
     return begin_and_start
 
@@ -96,13 +98,10 @@ def start_inside(outer: Strategy, server: PackedStrategy, inner: Strategy, *args
     start = inner.start if own else functools.partial(type(inner).start, outer)
     whole = own or is_overridden(outer, "aggregate_train", "aggregate_evaluate")
     args, options = _begun_arguments(server, start, args, options, whole)
-    rounds = functools.partial(start, *args, **options)
-    if own:
-        with Hooks(inner, {name: getattr(outer, name) for name in _OF_A_ROUND}):
-            result = server.history.guarded(rounds)
-    else:
-        result = server.history.guarded(lambda: server.history.progress.run(rounds))
-    result = server.history.conclude(result)
+    redirected = Hooks(inner, {name: getattr(outer, name) for name in _OF_A_ROUND}) if own else contextlib.nullcontext()
+    with redirected, server.history.running(in_flowers_loop=not own) as run:
+        run.result = start(*args, **options)
+    result: Result = server.history.conclude(run.result)
     initial = start_arguments(start, args, options).get("initial_arrays")
     unmoved = isinstance(result, Result) and all(report.skipped for report in server.reports)
     return _with_final_model(result, initial) if unmoved and initial else result
@@ -176,6 +175,10 @@ class PackedStrategy(Strategy):
         self._server = Server(transport)
         self.ledger, self.reports = transport.history.ledger, transport.history.reports
 
+    def _serve_app(self, host: Host) -> None:
+        """Let the app's own strategy sample, combine the updates and aggregate the evaluations from now on."""
+        self._server.take_host(host)
+
     def note_first_model(self, arrays: ArrayRecord) -> None:
         """Let `summary` know the model that a run starts from."""
         self._spares_all = None
@@ -221,19 +224,11 @@ class PackedStrategy(Strategy):
         """Run like Flower's `start`, and forward extra options. An exception that ends the run has its ``result`` so far."""
         self.note_first_model(initial_arrays)
         streaming, evaluate_fn = self.begin(grid, timeout, whole=False), self.observed(evaluate_fn)
-        rounds = functools.partial(
-            super().start,
-            streaming,
-            initial_arrays,
-            num_rounds,
-            timeout,
-            train_config,
-            evaluate_config,
-            evaluate_fn,
-            **later_options,
-        )
-        result = _with_final_model(self.history.guarded(lambda: self.history.progress.run(rounds)), initial_arrays)
-        return self.history.conclude(result)
+        with self.history.running() as run:
+            run.result = super().start(
+                streaming, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate_fn, **later_options
+            )
+        return self.history.conclude(_with_final_model(run.result, initial_arrays))
 
     def observed(self, evaluate_fn: EvaluateFn | None) -> EvaluateFn | None:
         """Wrap the server-side ``evaluate_fn`` so that its metrics also reach the alarm, the policy and the `Observer`."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -20,63 +21,20 @@ from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpd
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
 from flwr_robustcomp.strategies.report import NO_GARBAGE, RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
-from flwr_robustcomp.strategies.server.combiners import Traits
 from flwr_robustcomp.strategies.server.transport import Transport
 
-__all__ = ["AggregationPlan", "Defended", "Reception", "RoundResult", "Skip", "admit", "defend", "finish", "select"]
+__all__ = ["Replies", "RoundResult", "Skip", "admit", "finish", "report_defence", "select", "skipping"]
 
 
-@dataclass(frozen=True)
-class AggregationPlan:
-    """The defence, as a strategy passes it to `Server` with a round's replies.
-
-    Attributes
-    ----------
-    name : str
-        The strategy's class name.
-    aggregate : callable or None
-        Runs the defence stages. If None, the app's strategy gets all accepted updates, scaled by ``step_size``.
-    trim, trims
-        The count or fraction of Byzantine nodes that the strategy expects, and the same for each stage that expects any.
-    radius : float or None
-        The radius of the l2 ball that the model is projected onto.
-    believes_sizes : bool
-        Whether reported example counts serve as weights when no Byzantine nodes are expected.
-    rooted : bool
-        Whether a root weights the nodes, in the place of a robust rule of Flower's.
-    learning_rate : float
-        The factor on the mean update that ``aggregate`` has already put into its step.
-    """
-
-    name: str
-    aggregate: Callable[[Round], Outcome] | None = None
-    trim: int | float = 0
-    trims: Sequence[int | float] = ()
-    radius: float | None = None
-    believes_sizes: bool = False
-    step_size: float = 1.0
-    rooted: bool = False
-    learning_rate: float = 1.0
-
-
-class Reception(NamedTuple):
+class Replies(NamedTuple):
     """A round's validated replies, fitted to the combiner and in one subspace."""
 
     plan: RoundPlan
-    traits: Traits  # of the combiner
     request: RoundRequest
     screened: Screened
     trim: int  # how many of the accepted updates may be Byzantine
     bits: Observed
     report: RoundReport  # with the round's traffic
-
-
-class Defended(NamedTuple):
-    """A round after the defence. Without a defence there is no ``outcome``, and the report keeps every update."""
-
-    round_: Round
-    report: RoundReport
-    outcome: Outcome | None = None
 
 
 @dataclass(frozen=True)
@@ -101,33 +59,33 @@ class Skip(Exception):
         self.metrics = metrics
 
 
-def admit(received: Reception, transport: Transport) -> Round:
+def admit(replies: Replies, transport: Transport) -> Round:
     """Return the defence's input, if the replies meet the quorum and may move the model."""
-    screened = received.screened
-    request = received.request
+    screened = replies.screened
+    request = replies.request
     shortfall = transport.policy.shortfall(len(screened.accepted), screened.voters)
     if shortfall is not None:
-        raise Skip(received.report, shortfall, quorum=False)
-    if len(screened.accepted) < received.plan.quorum:
-        why = f"the noise for privacy needs {received.plan.quorum} replies, and {len(screened.accepted)} were accepted"
-        raise Skip(received.report, why, quorum=False)
-    if received.bits.overshoots:  # before the defence and the app's strategy, which would remember the round
-        raise Skip(received.report, "the step overshoots at so few bits")
+        raise Skip(replies.report, shortfall, quorum=False)
+    if len(screened.accepted) < replies.plan.quorum:
+        why = f"the noise for privacy needs {replies.plan.quorum} replies, and {len(screened.accepted)} were accepted"
+        raise Skip(replies.report, why, quorum=False)
+    if replies.bits.overshoots:  # before the defence and the app's strategy, which would remember the round
+        raise Skip(replies.report, "the step overshoots at so few bits")
 
     asked = {*screened.asked, *screened.late}
-    if received.plan.adds_noise:  # every node that was asked counts, if only with a zero update
+    if replies.plan.adds_noise:  # every node that was asked counts, if only with a zero update
         missing = len(asked) - len(screened.accepted)
         absent = 0
     else:
         missing = screened.missing if transport.arrivals.cuts else 0
         malformed = {rejection.node_id for rejection in screened.rejected if rejection.reason not in NO_GARBAGE}
         silent = asked - malformed - {update.node_id for update in screened.accepted}
-        absent = max(0, len(silent) - missing) + transport.history.resting
+        absent = max(0, len(silent) - missing) + transport.history.sampling.resting
     known_norms = {}
     if request.sort_order is not None:
-        known_norms[request.sort_order] = _norms(received, request.sort_order)
+        known_norms[request.sort_order] = _norms(replies, request.sort_order)
     return Round(
-        received.report.round_,
+        replies.report.round_,
         transport.packing if request.subspace.folds > 1 else transport.packing.folded(1),
         request.layout,
         request.spans,
@@ -135,28 +93,28 @@ def admit(received: Reception, transport: Transport) -> Round:
         screened.accepted,
         screened.rejected,
         transport.policy,
-        left_out=transport.history.exclusion.count,
+        left_out=transport.history.nodes.exclusion.count,
         missing=missing,
         absent=absent,
         known_norms=known_norms,
         asked=len(asked) - len(screened.abstentions),
-        private=received.plan.has_wrapper,
+        private=replies.plan.has_wrapper,
         full_norms=screened.full_norms,
         stand_ins=frozenset(screened.staleness),
-        needs_terms=received.traits.reads_updates,
+        needs_terms=replies.plan.reads_updates,
         labels=transport.history.ledger.names,
     )
 
 
-def _norms(received: Reception, order: float) -> dict[int, float]:
+def _norms(replies: Replies, order: float) -> dict[int, float]:
     """Return the norm of every update. Under differential privacy buffers count too, as they reach the mean as they are."""
-    screened = received.screened
-    request = received.request
+    screened = replies.screened
+    request = replies.request
     norms = {}
     for update in screened.accepted:
         node = update.node_id
         norms[node] = screened.norms.get(node) or request.of(node).norm(update, order)
-    if received.plan.adds_noise:
+    if replies.plan.adds_noise:
         for update in screened.accepted:
             buffers = update.buffers | update.exact
             norms[update.node_id] = math.hypot(norms[update.node_id], _distance(buffers, request.model))
@@ -168,25 +126,30 @@ def _distance(arrays: Mapping[str, Tensor], model: Mapping[str, Tensor]) -> floa
     return math.hypot(*(finite_norm((array.double() - model[name].double()).reshape(-1)) for name, array in arrays.items()))
 
 
-def defend(received: Reception, round_: Round, defence: AggregationPlan) -> Defended:
-    """Let the defence drop, clip and weight the updates, and add what it did to the report."""
-    report = received.report
-    if defence.aggregate is None:
-        return Defended(round_, replace(report, kept=tuple(round_.nodes), delta=median_delta(round_.updates)))
+@contextmanager
+def skipping(report: RoundReport) -> Iterator[None]:
+    """Return the context of the defence, in which `SkippedRound` and `ConfigurationError` skip the round."""
     try:
-        outcome = defence.aggregate(round_)
+        yield
     except SkippedRound as skipped:
         report = replace(report, trimmed=skipped.trimmed, filtered=skipped.filtered, norms=skipped.norms)
         raise Skip(report, str(skipped), quorum=False) from skipped
     except ConfigurationError as error:
         raise Skip(report, str(error), quorum=False) from error
-    overflow = check_outcome(outcome, round_, defence.name)
+
+
+def report_defence(replies: Replies, round_: Round, outcome: Outcome | None) -> RoundReport:
+    """Check the defence's ``outcome``, and add it to the report. Without a defence, the report keeps every update."""
+    report = replies.report
+    if outcome is None:
+        return replace(report, kept=tuple(round_.nodes), delta=median_delta(round_.updates))
+    overflow = check_outcome(outcome, round_, replies.plan.strategy)
     if overflow is not None:
         raise Skip(report, overflow)
-    report = _with_outcome(report, round_, outcome, defence.trim)
+    report = _with_outcome(report, round_, outcome, replies.plan.trim)
     if not is_finite_model(outcome.state):
         raise Skip(replace(report, kept=()), "what the step carries overflows")
-    return Defended(round_, report, outcome)
+    return report
 
 
 def _with_outcome(report: RoundReport, round_: Round, outcome: Outcome, trim: int | float) -> RoundReport:
@@ -209,22 +172,21 @@ def _with_outcome(report: RoundReport, round_: Round, outcome: Outcome, trim: in
     )
 
 
-def select(received: Reception, defended: Defended, defence: AggregationPlan) -> AcceptedUpdates:
+def select(replies: Replies, round_: Round, outcome: Outcome | None) -> AcceptedUpdates:
     """Return the combiner's input: the updates that the defence kept, clipped when they are read.
 
     This also chooses the model that the step starts from, its repairs, and any buffers that no stage has set.
     """
-    request = received.request
-    round_ = defended.round_
-    outcome = defended.outcome
+    request = replies.request
+    plan = replies.plan
     start = round_.model
-    repairs_ranges = not (request.personal or received.plan.private)
-    trim = round_.to_trim(defence.trim) if repairs_ranges else None
+    repairs_ranges = not (request.personal or replies.plan.private)
+    trim = round_.to_trim(plan.trim) if repairs_ranges else None
     if outcome is None:
         sizes: dict[int, Any] = {update.node_id: update.metrics[request.weight_key] for update in round_.updates}
-        if received.plan.adds_noise:  # which fits equal weights
+        if replies.plan.adds_noise:  # which fits equal weights
             sizes = sizes_of(round_.updates, {})
-        return AcceptedUpdates(received.screened, request, Finish(round_, start, trim), sizes, defence.step_size)
+        return AcceptedUpdates(replies.screened, request, Finish(round_, start, trim), sizes, plan.step_size)
 
     kept = {node: weight for node, weight in zip(round_.nodes, outcome.weights, strict=True) if weight > 0}
     sizes = sizes_of(round_.updates, outcome.sizes)
@@ -236,22 +198,21 @@ def select(received: Reception, defended: Defended, defence: AggregationPlan) ->
     buffers = outcome.buffers
     if buffers is None:  # weighted means only without any trim; otherwise medians
         weights = None
-        if defence.believes_sizes and kept and not defence.trim and not defence.trims:
+        if plan.believes_sizes and kept and not plan.trim and not plan.stage_trims:
             weights = outcome.weights
         buffers = new_buffers(round_.updates, round_.layout, start, weights)
-    repairs = Finish(round_, start, trim, defence.radius)
-    unanimous = defence.rooted and received.traits.has_rule
-    return KeptUpdates(received.screened, request, repairs, sizes, outcome.step_size, outcome, buffers, unanimous)
+    repairs = Finish(round_, start, trim, plan.radius)
+    unanimous = plan.root_sets_weights and plan.has_rule
+    return KeptUpdates(replies.screened, request, repairs, sizes, outcome.step_size, outcome, buffers, unanimous)
 
 
-def finish(received: Reception, defended: Defended, combined: Combined) -> RoundResult:
+def finish(replies: Replies, report: RoundReport, outcome: Outcome | None, combined: Combined) -> RoundResult:
     """Return the round's result, after any corrections that the stages make to the next model."""
-    screened = received.screened
-    outcome = defended.outcome
+    screened = replies.screened
     counted = set()
     if combined.counted:
         counted = {update.node_id for update in screened.accepted} - screened.spent  # a host may have rejected some more
-    report = replace(defended.report, kept=tuple(node for node in defended.report.kept if node in counted))
+    report = replace(report, kept=tuple(node for node in report.kept if node in counted))
     model = combined.model
     if model is None:
         raise Skip(report, combined.skipped, quorum=combined.quorum, metrics=combined.metrics)

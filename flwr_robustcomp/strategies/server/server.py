@@ -16,12 +16,11 @@ from flwr_robustcomp.strategies.bits.rate import BitRate, Step
 from flwr_robustcomp.strategies.bits.reasons import Signals
 from flwr_robustcomp.strategies.bits.savings import Savings
 from flwr_robustcomp.strategies.core.moves import measure_moves
-from flwr_robustcomp.strategies.core.round import NextModel
+from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
 from flwr_robustcomp.strategies.flower.private import check_buffers, check_model, enclosing_wrapper, wrapper_in
 from flwr_robustcomp.strategies.flower.private_mean import calibrated
 from flwr_robustcomp.strategies.hosting import Combined, Host
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
-from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from flwr_robustcomp.strategies.nodes.sampling import Sampler
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.replies.common import Update
@@ -29,20 +28,10 @@ from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metric_bound import MetricBound
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.combiners import AppStrategy, Combiner, PackedMean
-from flwr_robustcomp.strategies.server.phases import (
-    AggregationPlan,
-    Defended,
-    Reception,
-    RoundResult,
-    Skip,
-    admit,
-    defend,
-    finish,
-    select,
-)
+from flwr_robustcomp.strategies.server.phases import Replies, RoundResult, Skip, admit, finish, report_defence, select, skipping
 from flwr_robustcomp.strategies.server.transport import Transport
 
-__all__ = ["AggregationPlan", "RoundResult", "Server"]
+__all__ = ["RoundResult", "Server"]
 
 
 @dataclass(eq=False)
@@ -57,7 +46,6 @@ class Server:
     _one_model: bool = True  # whether this round's nodes all trained the same weights, and replaced none
     bits: BitController = field(init=False)
     plan: RoundPlan = field(init=False, default=RoundPlan())  # of the latest training round
-    _trims: Sequence[int | float] = field(init=False, default=())  # of Byzantine nodes, in the latest aggregation
     metric_bound = MetricBound()  # of the latest aggregation
 
     def __post_init__(self) -> None:
@@ -78,12 +66,14 @@ class Server:
     @property
     def private(self) -> bool:
         """Whether the app's strategy is wrapped for differential privacy."""
-        return self.combiner.traits.adds_noise
+        return self.host is not None and self.host.private
 
     @property
     def takes_plain_steps(self) -> bool:
         """Whether one model follows the mean of fresh updates, as under FedAvg, without an optimiser or a step of the app's."""
-        return self.combiner.traits.takes_plain_steps and self._one_model and not self.transport.arrivals.asynchronous
+        return (
+            self.combiner.describe(self.plan).takes_plain_steps and self._one_model and not self.transport.arrivals.asynchronous
+        )
 
     # -- asking ------------------------------------------------------------------------------------------------------------
 
@@ -99,15 +89,12 @@ class Server:
             return self.transport.ask_to_train(self.plan, self.bits, arrays, messages, grid, sampler.options.configrecord_key)
 
     def _completed(self, plan: RoundPlan, arrays: ArrayRecord, grid: Grid, messages: Sequence[Message]) -> RoundPlan:
-        traits = self.combiner.traits
         training = training_on(grid)
         training.enter_round(plan.number, arrays)
         return replace(
-            plan,
-            reads_padding=plan.reads_padding and traits.reads_padding,
-            adds_noise=traits.adds_noise,
+            self.combiner.describe(plan),
             nodes_clip=any(wire.offer.offered(message.content, "clipping_norm") for message in messages[:1]),
-            sampled=self.transport.history.leaves_out_nodes(len(messages)) if messages else None,
+            sampled=self.transport.history.sampling.leaves_out_nodes(len(messages)) if messages else None,
             training=training.number,
             resumed=isinstance(grid, Grid) and training.resumed,  # the old API counts from 1
             branch=training.branch,
@@ -130,59 +117,70 @@ class Server:
     def configure_evaluate(self, arrays: ArrayRecord, grid: Grid, sample: Callable[[], Iterable[Message]]) -> list[Message]:
         """Return the evaluation messages, with the model compressed. Raise if all training so far failed with one error."""
         with self.transport.history.guarding(arrays):
-            messages = self.transport.sample_evaluators(arrays, grid, sample, self._trims)
+            messages = self.transport.sample_evaluators(arrays, grid, sample, self.plan.trims)
         return self.transport.pack(self.plan, self.bits, arrays, messages, grid)
 
     # -- aggregating -------------------------------------------------------------------------------------------------------
 
-    def aggregate_train(self, server_round: int, replies: Iterable[Message], defence: AggregationPlan) -> RoundResult:
-        """Compute the next model from a round's replies. No client reply can cause an exception."""
-        received = self._receive(server_round, replies, defence)
+    def aggregate_train(
+        self, later: RoundPlan, messages: Iterable[Message], defence: Callable[[Round], Outcome] | None
+    ) -> RoundResult:
+        """Compute the next model from a round's replies. No client reply can cause an exception.
+
+        ``later`` is the strategy's plan as it is by now. Without a ``defence``, the combiner gets all accepted updates.
+        """
+        monitor = self.transport.history.monitor
+        self.plan = self.combiner.describe(self.plan.aggregating_as(later))
+        replies = self._receive(later.number, messages)
         try:
-            round_ = admit(received, self.transport)
-            defended = defend(received, round_, defence)
-            self._observe_defence(received, defended)
-            updates = select(received, defended, defence)
-            aggregate_norm = self._aggregate_norm(received, updates)  # before the next model takes the aggregate's place
-            combined = self._combine(updates, received.trim)
-            self._observe_step(received, defended, combined.model, defence.learning_rate * updates.step_size)
-            self._observe_stretch(updates, combined.model, aggregate_norm)
-            result = finish(received, defended, combined)
+            round_ = admit(replies, self.transport)
+            with skipping(replies.report):
+                outcome = None if defence is None else defence(round_)
+            report = report_defence(replies, round_, outcome)
+            if outcome is not None:
+                norms = {**outcome.norms, **replies.screened.norms}
+                monitor.evidence.moves = measure_moves(round_, norms, outcome.weights, followed=monitor.changes.directions)
+
+            updates = select(replies, round_, outcome)
+            aggregate_norm = self._aggregate_norm(updates)  # before the next model takes the aggregate's place
+            combined = self._combine(updates, replies.trim)
+            self._choose_bits(replies, self._step(combined.model, outcome, updates.step_size))
+            self._note_gain(updates, combined.model, aggregate_norm)
+            result = finish(replies, report, outcome, combined)
         except Skip as skip:
-            result = RoundResult(skip.report, received.screened, metrics=skip.metrics)
+            result = RoundResult(skip.report, replies.screened, metrics=skip.metrics)
         self.metric_bound.log("aggregate_train")
-        self._observe_result(received, result.arrays)
-        self.transport.settle(received.screened)
+        self._compare_variances(replies, result.arrays)
+        self.transport.settle(replies.screened)
         return result
 
-    def _receive(self, server_round: int, replies: Iterable[Message], defence: AggregationPlan) -> Reception:
+    def _receive(self, server_round: int, messages: Iterable[Message]) -> Replies:
         """Validate the replies as they come, fit them to the combiner, and show them to the controller of the bits."""
         transport = self.transport
-        traits = self.combiner.traits
-        self._trims = (defence.trim, *defence.trims, *traits.trims)
-        screened = transport.receive(replies)
-        trim = min(trim_of(defence.trim, screened.voters), _largest_minority(len(screened.accepted)))
-        arrays_replaced = self.combiner.prepare(screened, self.plan, trim, defence.step_size)
+        plan = self.plan
+        screened = transport.receive(messages)
+        trim = min(trim_of(plan.trim, screened.voters), _largest_minority(len(screened.accepted)))
+        arrays_replaced = self.combiner.prepare(screened, plan, trim)
         request = transport.receiver.expected
         self._one_model = not (arrays_replaced or request.personal)
 
-        most_expected = max(trim_of(each, screened.voters) for each in self._trims)
+        most_expected = max(trim_of(each, screened.voters) for each in plan.trims)
         self._bound_metrics([*screened.accepted, *screened.abstentions], most_expected, len(request.nodes))
         signals = Signals(
-            adaptive_optimiser=traits.has_adaptive_optimiser,
+            adaptive_optimiser=plan.has_adaptive_optimiser,
             arrays_replaced=arrays_replaced,
             attackers=min(most_expected, _largest_minority(screened.voters)),
         )
-        observed = self.bits.observe_replies(self.plan, screened, request, signals)
+        observed = self.bits.observe_replies(plan, screened, request, signals)
         if arrays_replaced:  # an earlier update cannot be rebased, as the model that its node received is gone
             transport.suspend_stand_ins("the nodes replace some of the model's arrays")
-        return Reception(self.plan, traits, request, screened, trim, observed, transport.report_traffic(server_round))
+        return Replies(plan, request, screened, trim, observed, transport.report_traffic(server_round))
 
     def _bound_metrics(self, replies: Sequence[Update | Evaluation], attackers: int, asked: int) -> None:
         """Set the bound on the means of these replies' metrics."""
         sent = {reply.node_id: reply.metrics for reply in replies}
         history = self.transport.history
-        self.metric_bound = MetricBound(sent, attackers, history.roster or Roster(), history.ledger.names, asked)
+        self.metric_bound = MetricBound(sent, attackers, history.nodes.roster or Roster(), history.ledger.names, asked)
         if self.host is not None:
             self.host.metric_bound = self.metric_bound
 
@@ -193,54 +191,46 @@ class Server:
             with calibrated(wrapper_in(self.host.strategy), has_own_code=self.host.has_own_code):
                 return self.combiner.combine(updates, trim)
 
-    def _observe_defence(self, received: Reception, defended: Defended) -> None:
-        """Tell the history how far each node moves the model, so that it can trace a collapse."""
-        outcome = defended.outcome
-        if outcome is None:
-            return
-        history = self.transport.history
-        norms = {**outcome.norms, **received.screened.norms}
-        history.evidence.moves = measure_moves(defended.round_, norms, outcome.weights, followed=history.changes.directions)
+    def _step(self, model: NextModel | None, outcome: Outcome | None, step_size: float) -> Step | None:
+        """Describe the step for the controller of the bits. The app's strategy may return no model, or one of another form."""
+        if model is None or model.step is None:
+            return None
+        has_momentum = outcome is not None and (outcome.has_momentum or bool(outcome.state))
+        has_late_replies = self.transport.arrivals.staleness_limit > 0
+        carries_over = self.plan.has_optimiser or has_momentum or has_late_replies
+        return Step(model.arrays, model.step, self.plan.learning_rate * step_size, carries_over)
 
-    def _observe_step(self, received: Reception, defended: Defended, model: NextModel | None, learning_rate: float) -> None:
-        """Show the step to the controller of the bits. The app's strategy may return no model, or one of another form."""
-        statistics = received.bits.statistics
-        if statistics is None:
-            return
-        step = None
-        if model is not None and model.step is not None:
-            outcome = defended.outcome
-            has_momentum = outcome is not None and (outcome.has_momentum or bool(outcome.state))
-            has_late_replies = self.transport.arrivals.staleness_limit > 0
-            carries_over = received.traits.has_optimiser or has_momentum or has_late_replies
-            step = Step(model.arrays, model.step, learning_rate, carries_over)
-        self.bits.observe_step(statistics, step)
-        self.transport.history.note_savings(Savings.of(statistics))
+    def _choose_bits(self, replies: Replies, step: Step | None) -> None:
+        """Below one bit, choose the next round's folds, and keep what they have saved for the log."""
+        statistics = replies.bits.statistics
+        if statistics is not None:
+            self.bits.observe_step(statistics, step)
+            self.transport.history.savings = Savings.of(statistics)
 
-    def _aggregate_norm(self, received: Reception, updates: AcceptedUpdates) -> float | None:
+    def _aggregate_norm(self, updates: AcceptedUpdates) -> float | None:
         """Return the norm of the defence's aggregate, if an optimiser may lengthen it.
 
         Among several models, the app's step also undoes their differences, and says nothing of the nodes' lag.
         """
         if self.plan.private or not isinstance(updates, KeptUpdates):
             return None
-        if updates.outcome.aggregate_norm is None and received.traits.may_lengthen_steps and self._one_model:
+        if updates.outcome.aggregate_norm is None and self.plan.may_lengthen_steps and self._one_model:
             return updates.step_norm()
         return updates.outcome.aggregate_norm
 
-    def _observe_stretch(self, updates: AcceptedUpdates, model: NextModel | None, aggregate_norm: float | None) -> None:
-        """Tell the downlink how far an optimiser has lengthened the defence's aggregate, unless that lacks privacy's noise."""
+    def _note_gain(self, updates: AcceptedUpdates, model: NextModel | None, aggregate_norm: float | None) -> None:
+        """Keep for the downlink how far an optimiser has lengthened the aggregate, unless that lacks privacy's noise."""
         if model is None or model.step is None or self.plan.private or not isinstance(updates, KeptUpdates):
             return
-        self.transport.history.note_step(model.step, aggregate_norm)
+        self.transport.history.monitor.steps.note_gain(model.step, aggregate_norm)
 
-    def _observe_result(self, received: Reception, arrays: ArrayRecord | None) -> None:
-        """Let the history compare the running variances, unless noise for privacy would hide them."""
-        if not received.screened.accepted or self.plan.private:
+    def _compare_variances(self, replies: Replies, arrays: ArrayRecord | None) -> None:
+        """Let the monitor compare the running variances, unless noise for privacy would hide them."""
+        if not replies.screened.accepted or self.plan.private:
             return
-        if arrays is not None and received.request.layout.app_dtypes:
+        if arrays is not None and replies.request.layout.app_dtypes:
             arrays = wire.to_arrays(wire.float_tensors(arrays))
-        self.transport.history.evidence.compare_variances(received.screened.accepted, received.request.model, arrays)
+        self.transport.history.monitor.evidence.compare_variances(replies.screened.accepted, replies.request.model, arrays)
 
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message], sum_up: Callable[[int, Sequence[Evaluation]], MetricRecord]
@@ -272,8 +262,8 @@ class Server:
     def state(self) -> RecordDict:
         """Return the records that the parts save. The strategy adds those of the defence and of the app's strategy."""
         transport = self.transport
-        state = RecordDict({LEDGER_RECORD: transport.history.state()})
-        for part in (transport.history.progress, transport.outgoing, self.bits.rate):
+        state = RecordDict()
+        for part in (transport.history, transport.outgoing, self.bits.rate):
             state.update(part.state())
         return state
 

@@ -16,7 +16,7 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies.bits.controller import BitController
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
-from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
+from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.nodes.own_suspects import is_lossy
 from flwr_robustcomp.strategies.nodes.sampling import Sampler, mark_rare_sampling
 from flwr_robustcomp.strategies.nodes.trainings import training_on
@@ -97,7 +97,7 @@ class Transport:
         self.close_stream()
         self.outgoing.begin(self.arrivals.limit(timeout))
         link = Link(grid, self.arrivals, self.receiver.largest_reply, lambda messages: self.outgoing.bundle(messages))
-        link.overdue.label = self.history.label
+        link.overdue.label = self.history.nodes.label
         self._collector = Collector(self, link, whole=whole, reader=reader)
         return self._collector.open(link, timeout)
 
@@ -129,7 +129,11 @@ class Transport:
 
     def sample(self, server_round: int, grid: Grid, sampler: Sampler) -> list[Message]:
         """Return the training messages as the strategy builds them. The first round raises if it has too few nodes."""
-        messages = self.history.ask(server_round, grid, sampler)
+        messages = []
+        if self.history.begin_round(server_round):
+            messages = self.history.sampling.sample(
+                server_round, grid, sampler, is_first=server_round == 1 and self.history.is_new
+            )
         if self.packing.may_be_unbiased:
             mark_rare_sampling(messages, len(list(grid.get_node_ids())), sampler.options.configrecord_key)
         return messages
@@ -138,12 +142,11 @@ class Transport:
         self, plan: RoundPlan, bits: BitController, arrays: ArrayRecord, messages: list[Message], grid: Grid, config_key: str
     ) -> list[Message]:
         """Record the model and the sampled nodes; return their messages with the server's offer, and the model compressed."""
-        self.history.note_partitions(grid)
-        self.history.exclusion.resolve(grid)
+        self.history.nodes.look_up(grid)
         if not plan.private:  # the noise counts on all sampled nodes, so those that are left out abstain instead
-            messages = self.history.exclusion.admitted(messages)
+            messages = self.history.nodes.exclusion.admitted(messages)
         messages = self.receiver.ask(plan.number, arrays, messages, plan, functools.partial(bits.offer, plan))
-        self.history.enter_round(plan, lossy=is_lossy(self.receiver.expected, self.outgoing.downlink))
+        self.history.monitor.enter_round(plan, lossy=is_lossy(self.receiver.expected, self.outgoing.downlink))
         self._expect("train")
         if isinstance(grid, Grid) and not any(map(is_simulated, grids_in(grid))):  # the old API has no Grid
             self.history.releases.ask(messages, config_key, first=not self.history.reports)
@@ -161,17 +164,16 @@ class Transport:
         self, arrays: ArrayRecord, grid: Grid, sample: Callable[[], Iterable[Message]], trims: Sequence[int | float]
     ) -> list[Message]:
         """Return the evaluation messages, and record their nodes. ``trims`` are the Byzantine nodes that training expects."""
-        self.history.check()
+        self.history.patience.check_common_fault()
         training_on(grid).model = arrays
         self.history.progress.note_model(arrays)
         sampled = []
         if not self.history.progress.stopped:
             sampled = list(sample())
-        self.history.exclusion.resolve(grid)
-        sampled = self.history.exclusion.admitted(sampled)
-        left_out = self.history.exclusion.count
+        self.history.nodes.look_up(grid)
+        sampled = self.history.nodes.exclusion.admitted(sampled)
+        left_out = self.history.nodes.exclusion.count
         budget = Budget(len(sampled), missing=0, absent=0, rejected=(), policy=self.policy, rounds_down=True, left_out=left_out)
-        self.history.note_partitions(grid)
         self.evaluation.names = self.history.ledger.names
         asked = self.evaluation.ask(sampled, attackers=max(map(budget.expected, trims), default=0))
         self._expect("evaluate")
@@ -201,22 +203,18 @@ class Transport:
         if self._stand_ins is not None:
             self._stand_ins.fill(screened, collected.busy)
         self._leave_out(screened)
-        screened.abstentions += [update for update in screened.accepted if self._abstains(update.node_id)]
-        screened.accepted = [update for update in screened.accepted if not self._abstains(update.node_id)]
+        screened.abstentions += [update for update in screened.accepted if self.history.nodes.abstains(update.node_id)]
+        screened.accepted = [update for update in screened.accepted if not self.history.nodes.abstains(update.node_id)]
         return screened
 
     def _leave_out(self, screened: Screened) -> None:
         """Let the left-out nodes that had to be asked abstain, in place, whether their replies are valid, faulty or missing."""
-        if not self.history.exclusion:
+        if not self.history.nodes.exclusion:
             return
-        left_out = screened.left_out = {node for node in screened.asked if node in self.history.exclusion}
+        left_out = screened.left_out = {node for node in screened.asked if node in self.history.nodes.exclusion}
         screened.accepted = [update for update in screened.accepted if update.node_id not in left_out]
         screened.abstentions = [update for update in screened.abstentions if update.node_id not in left_out]
         screened.rejected = [rejection for rejection in screened.rejected if rejection.node_id not in left_out]
-
-    def _abstains(self, node: int) -> bool:
-        roster = self.history.roster
-        return roster is not None and roster[node].examples == 0
 
     @property
     def _stand_ins(self) -> StandIns | None:
@@ -259,6 +257,6 @@ class Transport:
 
     def restore(self, state: RecordDict) -> None:
         """Restore the history and the downlink from a checkpoint."""
-        progress = self.history.progress.restored(state)
+        self.history.check_state(state)  # first, because a damaged checkpoint must change nothing
         self.outgoing.restore(state)
-        self.history.restore(state.get(LEDGER_RECORD), progress)
+        self.history.restore(state)

@@ -196,7 +196,7 @@ def test_hindsight_does_not_judge_by_the_biases_alone_when_the_folds_change():
 def test_longer_folded_updates_are_not_taken_for_a_change_of_the_nodes():
     federation = Federation(drift(0.001, own=0.3), nodes=3, bits="auto")
     federation.run({"w": WEIGHTS, "bias": WEIGHTS[0]}, 5)
-    assert not federation.strategy.history.changes.changes
+    assert not federation.strategy.history.monitor.changes.changes
 
 
 def test_the_apps_strategy_never_sees_a_skipped_round():

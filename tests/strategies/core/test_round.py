@@ -25,7 +25,7 @@ from flwr_robustcomp.strategies import (
     SignMajorityVote,
     SkippedRound,
 )
-from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
+from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
 from tests.support.optional import needs_byzfl
 from tests.support.rounds import MODEL, SAMPLING, answer, answers, ask, moved, updates
 

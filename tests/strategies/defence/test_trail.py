@@ -92,7 +92,7 @@ def lines(caplog):
 def run(fit=fit, model=MODEL, rounds=3, *, host=FedAvg, options=None, strategy=None, **table):
     federation = Federation(fit, strategy={"seed": 0, **(strategy or {})}, **table)
     federation.run(model, rounds, strategy=configured_strategy(host(**SAMPLING), federation.config, **(options or {})))
-    return federation.strategy.history.deviation
+    return federation.strategy.history.monitor.deviation
 
 
 def largest(parts):
@@ -201,7 +201,7 @@ def test_the_cap_on_sizes_is_a_stage_too(dense):
 
 
 def test_momentum_is_named(dense, every_round):
-    tally = Sites(sizes=(60, 60, 60, 300, 300), table={"strategy": {"seed": 0}}, rounds=5).run()[0].history.deviation
+    tally = Sites(sizes=(60, 60, 60, 300, 300), table={"strategy": {"seed": 0}}, rounds=5).run()[0].history.monitor.deviation
     assert largest(tally.total.by_stage) == "catch-up" and tally.share() == pytest.approx(dense(), rel=1e-4)
 
 
@@ -238,15 +238,15 @@ def test_a_huge_update_is_measured_like_any_other(compressor, dtype, huge, hones
     updates = honest * torch.from_numpy(noise(0, shape=(5, 20_000))).to(dtype)
     updates[0] = huge
     history = one_round(updates, [size, 1, 1, 1, 1], compressor)
-    assert history.deviation.share() == pytest.approx(1, abs=1e-3)
-    assert largest(history.deviation.total.by_stage) in ("length-screen", "sizes")
+    assert history.monitor.deviation.share() == pytest.approx(1, abs=1e-3)
+    assert largest(history.monitor.deviation.total.by_stage) in ("length-screen", "sizes")
 
 
 @pytest.mark.parametrize("rows", [[0.0, 0, 0, 0], [1.0, 1, -1, -1], [1.0, 1, 1, -3]])
 def test_updates_that_cancel_give_a_finite_line(rows, lines):
     history = one_round(torch.outer(torch.tensor(rows), torch.ones(4)), [1] * 4, trim=1)
     history.log_deviation()
-    assert math.isfinite(history.deviation.share()) and len(lines()) == 1
+    assert math.isfinite(history.monitor.deviation.share()) and len(lines()) == 1
 
 
 def test_one_huge_update_does_not_outweigh_the_run():
@@ -270,7 +270,7 @@ def test_the_share_is_that_of_the_aggregate_before_any_optimiser(case):
 )
 def test_sampled_and_late_nodes_count_as_they_are_accepted(case, dense, every_round):
     strategy, _ = Sites(sizes=(100, 100, 150, 150, 200, 300), rounds=5, **case).run()
-    assert strategy.history.deviation.share() == pytest.approx(dense(), rel=1e-4)
+    assert strategy.history.monitor.deviation.share() == pytest.approx(dense(), rel=1e-4)
 
 
 def test_measuring_changes_no_model(monkeypatch):
@@ -314,4 +314,4 @@ def test_a_private_run_measures_nothing(lines):
     private = DifferentialPrivacyServerSideFixedClipping(FedAvg(**SAMPLING), 0.1, 10.0, 5)
     strategy = configured_strategy(private, {})
     strategy.start(federation.grid, record(MODEL), 2)
-    assert strategy.reports[-1].kept and not strategy.history.deviation.rounds and not lines()
+    assert strategy.reports[-1].kept and not strategy.history.monitor.deviation.rounds and not lines()

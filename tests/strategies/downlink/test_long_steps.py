@@ -5,7 +5,7 @@ import pytest
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg, FedAvgM, Krum
 
 from flwr_robustcomp import Checkpointed, ConfigurationError, configured_strategy
-from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
+from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
 from tests.support.federation import SHAPE, Federation, noise, record, values
 
 norm = np.linalg.norm
@@ -80,7 +80,7 @@ def test_the_bits_do_not_depend_on_a_mean_without_its_noise():
             return record({name: w + 3 * (mean[name].numpy() - w) for name, w in values(self.current_arrays).items()}), metrics
 
     federation = run(Lengthening(FedAvg(fraction_evaluate=0.0), 1.0, 1.0, 5))
-    assert bits_down(federation) == 2 and federation.strategy.history.stretch == 1
+    assert bits_down(federation) == 2 and federation.strategy.history.monitor.steps.gain == 1
 
 
 def test_a_resumed_run_sends_the_same_bits(tmp_path):

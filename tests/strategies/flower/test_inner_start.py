@@ -18,7 +18,7 @@ from flwr_robustcomp.compressors import Identity, L1Sign
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.flower.stateful import stateful
-from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
+from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
 from tests.support.apps import app, gaussian_model
 
 MODEL = gaussian_model(0)

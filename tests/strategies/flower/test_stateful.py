@@ -11,7 +11,7 @@ from flwr_robustcomp import Decompressed, OldStrategy, to_arrays
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
-from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
+from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
 from tests.support.rounds import MODEL, SAMPLING, answers, updates
 
 

@@ -147,7 +147,7 @@ def test_identifiers_of_every_kind_and_zeros_do_not_tell_failures_apart() -> Non
 def test_nodes_that_are_not_available_are_no_fault_of_the_configuration(code: int, stops: bool) -> None:
     strategy = _strategy()
     strategy.aggregate_train(1, [Message(Error(code, "gone"), reply_to=request) for request in ask(strategy, 4)])
-    assert (strategy.history._fault is not None) == stops
+    assert (strategy.history.patience._fault is not None) == stops
 
 
 def _all(details: Sequence[str], reason: Reason = Reason.RECORDS) -> list[Rejection]:

@@ -13,7 +13,8 @@ from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, 
 
 from flwr_robustcomp import ConfigurationError, Identity, configured_mod, configured_strategy
 from flwr_robustcomp.checkpoints import Checkpointed
-from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
+from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
+from flwr_robustcomp.strategies.nodes.monitor import Monitor
 from flwr_robustcomp.strategies.nodes.symptom_tracker import KINDS
 from tests.docs.blocks import ROOT
 from tests.support import old_apps
@@ -81,7 +82,7 @@ def test_a_site_whose_training_diverges_is_named_although_its_replies_are_reject
 def test_findings_change_no_weight(seed, monkeypatch):
     sites = Sites(dict(enumerate(BUGS.values())), sizes=(80,) * 15, sampled=7, rounds=effort(3, 8), seed=seed)
     watched, _ = sites.run()
-    monkeypatch.setattr(RunHistory, "_add_findings", lambda history, report, screened: report)
+    monkeypatch.setattr(Monitor, "judge", lambda monitor, report, screened: report)
     blind, _ = sites.run()
     assert changes(watched) and not changes(blind)
     assert [(r.step, r.survived) for r in watched.reports] == [(r.step, r.survived) for r in blind.reports]
@@ -173,7 +174,7 @@ def test_a_resumed_or_pickled_run_goes_on_with_its_findings(tmp_path):
         strategy, _ = replace(sites, rounds=rounds).run(wrap=lambda strategy: Checkpointed(strategy, tmp_path))
         parts += [(finding.node, finding.status) for finding in changes(strategy)]
     assert parts == [(finding.node, finding.status) for finding in changes(sites.run()[0])] and len(parts) == 3
-    assert pickle.loads(pickle.dumps(strategy)).history.node_watch == strategy.history.node_watch
+    assert pickle.loads(pickle.dumps(strategy)).history.monitor.node_watch == strategy.history.monitor.node_watch
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ import torch
 from flwr_robustcomp import Checkpointed, ConfigurationError, Identity
 from flwr_robustcomp.strategies.nodes.changes import RECENT, Change, ChangeWatch
 from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch
-from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from flwr_robustcomp.strategies.nodes.incident import Incident
+from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence, Move
 from tests.support.effort import effort
 from tests.support.rounds import MODEL, answer, ask
@@ -73,7 +73,7 @@ def aggregated(factors):
     ids=["turned", "longer", "all longer", "a little longer", "shorter"],
 )
 def test_an_update_is_compared_with_its_nodes_own_past_also_after_a_resume(last, changed):
-    watch = aggregated([*[(2, 1, 1)] * 3, last]).history.changes
+    watch = aggregated([*[(2, 1, 1)] * 3, last]).history.monitor.changes
     assert [change.nodes for change in watch.changes] == changed
 
 

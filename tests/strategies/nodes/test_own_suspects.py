@@ -68,7 +68,7 @@ def test_the_setting_for_momentum_ends_it():
     advised = settings_in(alarm_of(sites.strategy(), sites.grid(), START))
     assert advised == {"robustcomp.strategy.stages.catch-up": False}, "a small model travels exactly"
     strategy = configured_strategy(FedAvg(**SAMPLING), sites.config | advised)
-    assert not settings_in(alarm_of(strategy, sites.grid(), START)) and strategy.history.own_suspects.momentum is None
+    assert not settings_in(alarm_of(strategy, sites.grid(), START)) and strategy.history.monitor.own_suspects.momentum is None
 
 
 def test_a_strategy_without_a_run_config_is_told_arguments():

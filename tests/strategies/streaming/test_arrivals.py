@@ -263,7 +263,7 @@ def test_a_node_that_replies_has_no_stand_in(clock: Clock) -> None:
 def test_liars_who_are_late_do_not_meet_in_a_round_without_them(clock: Clock) -> None:
     """A stand-in is for a node that the round has asked."""
     strategy = _mean(Arrivals(deadline=60.0, late="next"), fraction_train=0.5, min_train_nodes=1)
-    strategy.history.sampling_seed = 1
+    strategy.history.sampling.seed = 1
     _run(strategy, clock, lambda _, i: 61.0 if i < 3 else 1.0, 8, rounds=12)
     for report in strategy.reports:
         assert set(report.stand_ins) <= set(report.late)

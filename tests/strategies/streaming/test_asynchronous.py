@@ -306,7 +306,7 @@ def test_no_timing_gets_past_the_guarantee(honest, byzantine, scale):
 
 def test_a_late_reply_stands_in_only_where_its_node_is_asked():
     strategy = mean(fraction_train=0.5)
-    strategy.history.sampling_seed = 0
+    strategy.history.sampling.seed = 0
     reports = Run(strategy, [5, 5, 1, 1, 1, 1, 1, 1], 20, mods=DENSE).reports
     assert all(len(counted(report)) == 4 for report in reports) and any(report.stand_ins for report in reports)
 

@@ -39,7 +39,7 @@ def test_the_loop_gives_the_rounds_that_send_and_receive_gives(seed):
         rng = np.random.default_rng(seed)
         sites = [Site(train=rng.choice([5.0, 70.0, NEVER])), *(Site(train=rng.uniform(1, 2)) for _ in range(4))]
         run = TimedFederation(functools.partial(configured_strategy, FedAvg()), options, sites, loop)
-        run.strategy.history.sampling_seed = 0
+        run.strategy.history.sampling.seed = 0
         run.round()
         run.lose_state(1)
         return [(p.step, p.seconds, p.evaluated, p.counted, p.report.late, p.report.rejected) for p in run.rounds(2)]

@@ -27,7 +27,7 @@ from tests.support.reading_strategy import APP, MODEL
 def federation(options, loop, slow=3):
     sites = [Site(train=slow), *(Site() for _ in range(4))]
     run = TimedFederation(functools.partial(configured_strategy, FedAvg()), options, sites, loop)
-    run.strategy.history.sampling_seed = 0
+    run.strategy.history.sampling.seed = 0
     return run
 
 

@@ -1,0 +1,173 @@
+"""`Monitor`, which turns what the rounds show into findings and alarms. It changes no weight."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, cast
+
+from flwr.app import ConfigRecord
+
+from flwr_robustcomp.errors import require
+from flwr_robustcomp.strategies.nodes.changes import ChangeWatch
+from flwr_robustcomp.strategies.nodes.deviation import DeviationTally
+from flwr_robustcomp.strategies.nodes.directory import NodeDirectory
+from flwr_robustcomp.strategies.nodes.incident import Incident
+from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
+from flwr_robustcomp.strategies.nodes.own_suspects import OwnSuspects
+from flwr_robustcomp.strategies.nodes.steps import StepWatch, good_by_steps, growing
+from flwr_robustcomp.strategies.nodes.symptoms import Evidence
+from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.round_plan import RoundPlan
+from flwr_robustcomp.wire.flower import LOG
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch, WayBack
+
+__all__ = ["Monitor"]
+
+
+class Monitor:
+    """Follows the nodes and the model's steps over a run.
+
+    Attributes
+    ----------
+    evidence : Evidence
+        What the current round has shown so far.
+    steps : StepWatch
+        The norms of the model's last steps.
+    changes : ChangeWatch
+        The recent changes in the nodes' updates.
+    deviation : DeviationTally
+        The distance of the steps from the plain weighted mean, since the run began or resumed.
+    own_suspects : OwnSuspects
+        The plugin's momentum and rounding, for an alarm that names no node.
+    way_back : callable or None
+        Returns the command that goes back to a good round. `Checkpointed` sets it for the time of a run.
+    """
+
+    way_back: WayBack | None = None
+
+    def __init__(self, nodes: NodeDirectory) -> None:
+        self._nodes = nodes
+        self._plan = RoundPlan()  # of the round whose report comes next
+        self.evidence = Evidence()
+        self.steps = StepWatch()
+        self.changes = ChangeWatch()
+        self.deviation = DeviationTally()
+        self.own_suspects = OwnSuspects()
+
+    def __getstate__(self) -> dict[str, object]:
+        """Return the state for pickling, without what is tied to the run's Grid."""
+        return {name: value for name, value in vars(self).items() if name != "way_back"}
+
+    @functools.cached_property
+    def node_watch(self) -> NodeWatch:
+        """The findings and warnings so far. It is made when a round first gives it something to follow."""
+        from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch  # noqa: PLC0415 - not for a quiet run
+
+        return NodeWatch()
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether no round has given the `node_watch` anything to follow."""
+        return "node_watch" not in vars(self)
+
+    def forget_effects(self) -> None:
+        """Forget what the plugin has done to an earlier run."""
+        self.deviation = DeviationTally()
+        self.own_suspects.momentum = None
+
+    def enter_round(self, plan: RoundPlan, *, lossy: bool) -> None:
+        """Note the settings on which the advice in the round's report depends, and whether anything is rounded on its way."""
+        self._plan = plan
+        self.own_suspects.removable = plan.removable_stages
+        self.own_suspects.lossy = lossy
+
+    def judge(self, report: RoundReport, screened: Screened) -> RoundReport:
+        """Return the report with its findings, warnings and alarm, and begin the next round's evidence."""
+        if report.step is not None:
+            report = replace(report, alarm=self.steps.judge(report.step))
+        evidence = self.evidence
+        evidence.examine(report, screened, uses_root=self._plan.root_sets_weights)
+        self.evidence = Evidence(evidence.peak)
+        self.changes.update(report.round_, evidence)
+        sizes = report.examples.values()
+        sizes_differ = max(sizes, default=0) > 1.1 * min(sizes, default=0)
+        notable = evidence.symptoms or evidence.collapse or report.alarm or report.trimmed or sizes_differ
+        if not notable and self.is_quiet:
+            return report
+        return self.node_watch.judge(
+            report,
+            self._nodes.roster,
+            evidence,
+            steps=self.steps.norms,
+            way_back=self.way_back,
+            changes=self.changes,
+            own_suspects=self.own_suspects,
+            plan=self._plan,
+        )
+
+    def with_alarm(self, report: RoundReport, seen: str, good_round: int) -> RoundReport:
+        """Trace a collapse of the evaluation to the nodes that changed first; log the alarm, and add it to the report."""
+        incident = Incident.traced(report.round_, min(good_round, good_by_steps(report, self.steps.norms)), self.changes)
+        alarm = self.node_watch.alarm(seen, incident, self._nodes.known, self.way_back, self.own_suspects)
+        LOG.warning("\t> ALARM in round %d: %s", report.round_, alarm)
+        return replace(report, alarm=alarm)
+
+    def good_rounds(self, by_curves: Sequence[int], last_round: int | None, for_findings: int) -> list[int]:
+        """Return the rounds that an alarm would name, and then up to ``for_findings`` that findings do."""
+        rounds = [change.round_ - 1 for change in self.changes.changes[:1]]
+        rounds += by_curves
+        if last_round is not None:
+            rounds.append(last_round - growing(self.steps.norms))
+        if self.is_quiet:
+            return rounds
+        return rounds + self.node_watch.rounds_before_findings()[:for_findings]
+
+    def log_findings(self) -> None:
+        """Log the table of findings."""
+        for line in self.node_watch.summary(self._nodes.known):
+            LOG.info("%s", line)
+
+    def log_deviation(self, reports: Sequence[RoundReport]) -> None:
+        """Log how far the defence has moved the steps, unless that line is logged already."""
+        tally = self.deviation
+        if tally.logged == tally.rounds:
+            return
+        tally.logged = tally.rounds
+        has_broken_node = any(finding.level == "broken" for report in reports for finding in report.findings)
+        LOG.info("%s", tally.line(self.own_suspects, has_broken_node=has_broken_node))
+
+    def state(self) -> ConfigRecord:
+        """Return the findings, and the recent steps and changes, as fields of the checkpoint's `LEDGER_RECORD`."""
+        state = ConfigRecord({"steps": list(self.steps.norms), "stretch": self.steps.gain, "peak": self.evidence.peak})
+        state["changes"] = self.changes.model_dump_json()
+        if not self.is_quiet:
+            state["held-back"] = self.node_watch.model_dump_json()
+        return state
+
+    def restored(self, state: ConfigRecord) -> Monitor:
+        """Return a monitor with the result of `state`, or raise `ConfigurationError`."""
+        norms = state.get("steps")
+        are_norms = isinstance(norms, list) and all(isinstance(norm, float) and norm >= 0 for norm in norms)
+        require(are_norms, f"{LEDGER_RECORD}.steps", type(norms).__name__, "a list of lengths")
+        other = Monitor(self._nodes)
+        if "held-back" in state:
+            from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch  # noqa: PLC0415 - not for a quiet run
+
+            other.node_watch = NodeWatch.restored(state["held-back"])
+        other.changes = ChangeWatch.restored(state.get("changes"))
+        other.evidence = Evidence(_level(state, "peak"))
+        other.steps = StepWatch(cast("list[float]", norms), _level(state, "stretch"))
+        other.own_suspects = replace(self.own_suspects, momentum=None)
+        other.way_back = self.way_back
+        return other
+
+
+def _level(state: ConfigRecord, name: str) -> float:
+    value = state.get(name)
+    require(isinstance(value, float) and value >= 0, f"{LEDGER_RECORD}.{name}", value, "a number from 0")
+    return cast("float", value)
