@@ -34,7 +34,7 @@ from flwr_robustcomp.randomness import Sampler, detach_sampler, restored_sampler
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.flower.builtin import check_nodes, is_user_code, layers_of
 from flwr_robustcomp.strategies.flower.private import PRIVATE
-from flwr_robustcomp.strategies.flower.stateful import stateful
+from flwr_robustcomp.strategies.flower.stateful import has_foreign_moments, stateful
 from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.nodes.sampling import Need, ask_remaining
@@ -260,6 +260,8 @@ class Checkpointed(Strategy):
                 f"folder, or {longer}, or pass accept={list(changes)!r} to Checkpointed to get that run's model"
             )
         LOG.info("Going on after round %d of %s; Flower counts the rounds that are left from 1", snapshot.round_, self.path)
+        if self._compares_settings and not snapshot.experiment:
+            LOG.warning("The checkpoint does not record the app's strategy and settings: the current ones count from now on")
         if changes or changed:
             shown = dict(zip(changed, changed, strict=True)) | changes
             LOG.warning("The run resumes with other settings than its checkpoint's: %s", ", ".join(shown.values()))
@@ -268,8 +270,10 @@ class Checkpointed(Strategy):
     def _changes_from(self, snapshot: Snapshot) -> list[str]:
         """Return the names of the settings in which this start differs from a checkpoint's run."""
         stored = snapshot.experiment
-        if not stored or not self._compares_settings:
+        if not self._compares_settings:
             return []
+        if not stored:
+            return ["strategy"] if has_foreign_moments(self.strategy, snapshot.records["strategy"]) else []
         if self._run_config is None:  # as in a strategy that was pickled
             self._experiment |= {name: value for name, value in stored.items() if name.startswith("run_config.")}
         # What the run itself has added to a config or changed in these objects is state, and no setting.

@@ -123,7 +123,7 @@ def differing(stored: Experiment, current: Experiment) -> list[str]:
 
 def refusal(names: Collection[str], stored: Experiment, current: Experiment, folder: Path) -> ConfigurationError:
     """Return the error for a start that differs from the checkpoint's run in these settings."""
-    changes = listed([_change(name, stored.get(name), current.get(name)) for name in names])
+    changes = listed([_change(name, stored.get(name) if stored else _DIGEST, current.get(name)) for name in names])
     return ConfigurationError(
         f"{str(folder)!r} holds another run, where {changes}: give a new run its own folder, "
         f"or pass accept={list(names)!r} to Checkpointed to go on from that run's model"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal
 
-__all__ = ["Release", "scenario_settings", "with_former_defaults", "with_former_filters"]
+__all__ = ["Release", "as_they_acted", "scenario_settings", "with_former_defaults"]
 
 Release = Literal["0.1.0", "0.2.0"]
 
@@ -30,10 +30,19 @@ _ROOTED_FILTERS = "fl-trust"  # up to 0.4.0
 def scenario_settings(stored: Mapping[str, Any] | Release, scenario: Mapping[str, Any]) -> dict[str, Any]:
     """Return the resolved settings of a scenario's checkpoint, from its ``stored`` settings or the release that wrote it."""
     tables = with_former_defaults(scenario, stored) if isinstance(stored, str) else stored.get("app")
-    return with_former_filters(tables, scenario) if isinstance(tables, dict) else {}
+    return as_they_acted(tables, scenario) if isinstance(tables, dict) else {}
 
 
-def with_former_filters(settings: Mapping[str, Any], scenario: Mapping[str, Any]) -> dict[str, Any]:
+def as_they_acted(settings: Mapping[str, Any], scenario: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's stored settings with those that its release left out, or stored wrongly."""
+    upgraded = _with_former_filters(settings, scenario)
+    attack = upgraded.get("attack")
+    if isinstance(attack, dict) and attack.get("name") == "sign-flip" and "factor" in attack:
+        upgraded["attack"] = attack | {"factor": -1.0}  # 0.5.0 stored the default of the attack "scaling"
+    return upgraded
+
+
+def _with_former_filters(settings: Mapping[str, Any], scenario: Mapping[str, Any]) -> dict[str, Any]:
     """Return a run's settings with its default filters, which were not stored with a root or a compressor for each array."""
     strategy, compressor = settings.get("strategy"), settings.get("compressor")
     if not isinstance(strategy, dict) or strategy.get("name") not in _SCREENED or strategy.get("filters") is not None:

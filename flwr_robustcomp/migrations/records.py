@@ -23,7 +23,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from flwr_robustcomp.migrations.defaults import with_former_defaults, with_former_filters
+from flwr_robustcomp.migrations.defaults import as_they_acted, with_former_defaults
 
 __all__ = ["files_of_pattern", "inferred_problem", "upgraded_cell", "upgraded_notes", "upgraded_start"]
 
@@ -57,7 +57,7 @@ def upgraded_cell(line: Mapping[str, Any]) -> dict[str, Any]:
     scenario = line["scenario"]
     stored = line.get("settings") or with_former_defaults(scenario, "0.2.0" if "downlink" in scenario else "0.1.0")
     if stored:
-        upgraded["settings"] = with_former_filters(stored, scenario)
+        upgraded["settings"] = as_they_acted(stored, scenario)
     unknown = sorted(name for name, digest in (line.get("inputs") or {}).items() if digest == _NO_FILES)
     if unknown:
         warning = f"its record does not say which version of {', '.join(unknown)} it ran; use another --out"

@@ -174,3 +174,12 @@ def test_a_strict_run_stays_so(frozen, strict):
     strategy = entries.build("fed-avg", entries.SMALL)
     strategy.restore(records["strategy"])
     assert strategy.strict == strict
+
+
+def test_another_optimiser_is_refused_although_the_checkpoint_does_not_name_the_apps(tmp_path):
+    unpack(RELEASES[-1], "entries", tmp_path)
+    with pytest.raises(ConfigurationError, match=r"strategy was different.*accept=\['strategy'\]"):
+        resume(tmp_path / "fed-yogi", "fed-avg-m", entries.ROUNDS)
+    accepting = Checkpointed(entries.build("fed-avg-m", entries.SMALL), tmp_path / "fed-yogi", accept=["strategy"])
+    entries.run("fed-avg-m", accepting, entries.SMALL)
+    assert read_snapshot(tmp_path / "fed-yogi" / CHECKPOINT_FILE).round_ == entries.ROUNDS

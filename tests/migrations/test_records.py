@@ -223,3 +223,14 @@ def test_the_notes_of_a_trial_lose_only_the_values_in_their_diffs(stated):
     redacted = diff.replace('key = "s3cret"', "<hidden>")
     assert upgraded_notes(notes | stated) == notes | {"format": 2, "diffs": {"default": redacted}}
     assert upgraded_notes(notes | {"format": 2}) == notes | {"format": 2}
+
+
+def test_a_sign_flip_of_0_5_goes_on_although_its_stored_factor_is_wrong(tmp_path):
+    scenario = Scenario.parse(stored.BASE | {"attack": "sign-flip", "rounds": 1})
+    run_cells([scenario], tmp_path)
+    index = tmp_path / "cells.jsonl"
+    text = index.read_text()
+    assert '"factor": -1.0' in text
+    index.write_text(text.replace('"factor": -1.0', '"factor": 10.0').replace('"format": 8', '"format": 4'))
+    (added,) = run_cells([scenario.varied(seed=1)], tmp_path).values()
+    assert stored.curve(added) == stored.curve(run_scenario(scenario.varied(seed=1)))

@@ -144,13 +144,12 @@ class RunIndex:
                 self._amend(key, [*line.warnings, UNCHECKED])
 
     def mark_lost(self, starting: Collection[str]) -> None:
-        """Warn of the runs with lost defaults, if others are ``starting`` beside them or their first round goes unchecked."""
+        """Log any lost defaults. Mark their runs if others are ``starting`` beside them, or they go unchecked."""
         unchecked = {key for key, files in self._files.items() if files.is_users}
-        lost = {line.cell: lost_by_run(line) for line in self.started() if starting or line.cell in unchecked}
-        if starting:
-            log_lost(self._out, lost.values())
+        lost = {line.cell: lost_by_run(line) for line in self.started()}
+        log_lost(self._out, lost.values())
         for key, defaults in lost.items():
-            if key not in starting:
+            if key not in starting and (starting or key in unchecked):
                 self.note_lost(key, defaults)
 
     def note_lost(self, key: str, defaults: Collection[str]) -> None:

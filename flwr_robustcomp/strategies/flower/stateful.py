@@ -15,10 +15,19 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError, WireError, printable, require
 from flwr_robustcomp.packing.conversion import COMPLEX
-from flwr_robustcomp.strategies.flower.builtin import carried_by, flower_ancestors
+from flwr_robustcomp.strategies.flower.builtin import carried_by, flower_ancestors, layers_of
 from flwr_robustcomp.strategies.flower.private import PRIVATE
 
-__all__ = ["CLIP_RECORD", "SPENT_RECORD", "Stateful", "arrays_in", "check_state", "stateful", "tensors_in"]
+__all__ = [
+    "CLIP_RECORD",
+    "SPENT_RECORD",
+    "Stateful",
+    "arrays_in",
+    "check_state",
+    "has_foreign_moments",
+    "stateful",
+    "tensors_in",
+]
 
 CLIP_RECORD = "robustcomp.clipping-norm"
 """Name of the checkpoint's ConfigRecord with the current norm of adaptive clipping."""
@@ -55,6 +64,12 @@ def check_state(strategy: Strategy, state: RecordDict, model: ArrayRecord) -> No
     asked = strategy if hasattr(strategy, "check_state") else stateful(strategy)
     if (check := getattr(asked, "check_state", None)) is not None:
         check(state, model)
+
+
+def has_foreign_moments(strategy: Strategy, state: RecordDict) -> bool:
+    """Whether a saved state holds the moments of an optimiser of Flower's that this strategy does not have."""
+    carried = {name for layer in layers_of(strategy) for name in carried_by(layer)}
+    return any(state.get(name) and name not in carried for name in ("m_t", "momentum_vector"))
 
 
 def arrays_in(state: RecordDict, name: str) -> ArrayRecord:
