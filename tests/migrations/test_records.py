@@ -122,11 +122,11 @@ def test_a_nested_compressor_that_was_stored_by_its_name_is_no_loss():
     assert not lost_by_run(cell_line({"cell": scenario.key, "scenario": scenario.model_dump()}))
 
 
-def test_a_finished_folder_with_former_stages_stays_as_it_is(tmp_path, caplog):
+def test_a_finished_folder_with_former_stages_stays_as_it_is_and_the_log_names_them(tmp_path, caplog):
     record_with_old_chain(DEFENDED, tmp_path)
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
     run_cells([DEFENDED], tmp_path)
-    assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before and not caplog.text
+    assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before and "length-clipping" in caplog.text
 
 
 @pytest.mark.parametrize("asks_for_the_old_run", [True, False])
