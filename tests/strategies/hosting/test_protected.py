@@ -367,8 +367,9 @@ def test_what_cannot_work_gets_one_line(make, table, options, words):
         run(make(), table, **options)
 
 
-def test_a_stock_mean_passes_for_the_default_strategy_and_options_take_precedence():
-    assert isinstance(configured_strategy(new.FedProx(proximal_mu=0.1), {}), RobustCompressed)
+def test_the_result_is_a_fed_avg_with_the_default_defence_and_options_take_precedence():
+    protected = configured_strategy(new.FedProx(proximal_mu=0.1), {})
+    assert isinstance(protected, new.FedAvg) and isinstance(protected.defence, RobustCompressed)
     stock = new.FedMedian()
     assert (configured_strategy(stock, {}, fraction_train=0.5).fraction_train, stock.fraction_train) == (0.5, 1.0)
 
