@@ -82,8 +82,8 @@ test-slow: $(READY) ## Run the slow tests, or only those in TESTS
 	@$(BIN)/python -m pytest $(SPREAD) -m "slow and not deployment" $(TESTS)
 
 test-ulps: $(READY) ## Run a few numerical tests with the last bits of another processor; `make test-machines` runs all
-	@ULPS_SEED=5 $(BIN)/python -m pytest tests/machines/test_ulps.py tests/compressors/test_golden.py tests/filters/rules/test_rule_reach.py \
-		$(addprefix tests/filters/test_,reach.py definitions.py directions.py fl_trust.py scatter_filters.py spectral.py)
+	@ULPS_SEED=5 $(BIN)/python -m pytest tests/machines/test_ulps.py tests/compressors/test_golden.py tests/filters/rules/test_rule_norm_bounds.py \
+		$(addprefix tests/filters/test_,norm_bounds.py definitions.py directions.py fl_trust.py scatter_filters.py spectral.py)
 
 test-loop: $(READY) ## Run the tests of arrivals, wrappers, checkpoints and engines under an imitation of the loop of Flower 1.43 and later
 	@FLOWER_LOOP=1 $(BIN)/python -m pytest -m "not processes" $(LOOP_TESTS)

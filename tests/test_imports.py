@@ -18,7 +18,7 @@ import flwr_robustcomp
 from flwr_robustcomp import WireError, checkpoints, clients, compressors, filters, strategies, theory, wire
 from flwr_robustcomp._internal.lazy import Registry, is_instance
 from flwr_robustcomp.compressors import Compressor, Drive, Eden
-from flwr_robustcomp.compressors.coding.nested import Unspoken
+from flwr_robustcomp.compressors.coding.nested import UnknownInner
 from flwr_robustcomp.filters import Filter, rules
 from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.strategies.registry import OURS
@@ -233,4 +233,4 @@ def test_is_instance_knows_subclasses_and_ignores_namesakes():
 
 def test_a_placeholder_is_no_codec_even_once_it_is_imported():
     with pytest.raises(WireError, match="not a packed array"):
-        wire.compressor_of(Array("float32", (4,), f"robustcomp/{Unspoken.name}/1", bytes(64)))
+        wire.compressor_of(Array("float32", (4,), f"robustcomp/{UnknownInner.name}/1", bytes(64)))

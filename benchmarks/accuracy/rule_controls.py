@@ -20,7 +20,7 @@ import numpy as np
 from benchmarks.accuracy import federations
 from benchmarks.accuracy.tradeoffs import real_accuracy, site_accuracy
 from benchmarks.pretrained.apps import RESULTS, run_once
-from flwr_robustcomp.filters.cosines import Cosines
+from flwr_robustcomp.filters.similarity import Cosines
 from flwr_robustcomp.simulations.scenario import Scenario, setup
 from flwr_robustcomp.stages import Leniency, Reputation, Response
 from flwr_robustcomp.strategies.defence import comparison

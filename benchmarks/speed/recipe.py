@@ -241,7 +241,7 @@ def server_step(
         mod = CompressionMod(_COSTLY[kind] if node < odd else Arraywise())
         reply = mod(request, _context(), lambda message, _: _reply(message, local))
         if node < odd and kind == "exact arrays":
-            q = server_.receiver.expected.spans[0].compressor.sparing(range(len(layout.compressed)))
+            q = server_.receiver.expected.spans[0].compressor.with_exact(range(len(layout.compressed)))
             reply.content["arrays"][wire.MODEL_ARRAY] = wire.pack(q.compress(layout.flatten(start) - layout.flatten(local)), q)
         return reply
 

@@ -18,7 +18,7 @@ from flwr_robustcomp._internal.weight_files import SUFFIXES, read_weights
 from flwr_robustcomp.clients.node_config import INITIAL_ARRAYS, node_paths
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.compressors.coding.values import Values, rounded
-from flwr_robustcomp.compressors.packing.conversion import app_dtype_of, to_floats
+from flwr_robustcomp.compressors.packing.layout import app_dtype_of, to_floats
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.randomness import isolated_globals

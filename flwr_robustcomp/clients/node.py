@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 
-from flwr_robustcomp.compressors.packing.spans import DELTA_METRIC
+from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.wire.flower import SERVER_NODE_ID
 

@@ -15,11 +15,16 @@ from flwr_robustcomp.clients.exchange import Exchange
 from flwr_robustcomp.clients.update import Reply, before_and_after, replied_array, replied_values, tied_arrays, write_update
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.values import Values, narrowed, rounded
-from flwr_robustcomp.compressors.packing.buffers import same_values
+from flwr_robustcomp.compressors.packing.exact import (
+    is_fragile,
+    is_non_negative,
+    replaced_arrays,
+    same_values,
+    unquantised_arrays,
+)
 from flwr_robustcomp.compressors.packing.layout import Slot
+from flwr_robustcomp.compressors.packing.packing import Span
 from flwr_robustcomp.compressors.packing.padding import Padding, is_weight_matrix, padded_entries, padding_of
-from flwr_robustcomp.compressors.packing.spans import Span
-from flwr_robustcomp.compressors.packing.spared import is_fragile, is_non_negative, replaced_arrays, spared_arrays
 from flwr_robustcomp.wire import npy
 
 __all__ = ["Trained"]
@@ -101,7 +106,7 @@ class Trained:
         slots = self.exchange.layout.compressed
         moved = self.moved
         shapes = {slot.name: slot.sides for slot in slots}
-        spared = spared_arrays(shapes, moved, lambda name: is_fragile(*self._values(moved[name]), bits))
+        spared = unquantised_arrays(shapes, moved, lambda name: is_fragile(*self._values(moved[name]), bits))
         return spared | replaced_arrays((name, *self._values(slot)) for name, slot in moved.items())
 
     def prepare(self, spans: Sequence[Span], *, feedback: bool) -> Sequence[Span]:
@@ -118,7 +123,7 @@ class Trained:
             names = [slot.name for slot in self.exchange.layout.compressed] if span.name is None else [span.name]
             spared = spared_by_bits[span.compressor.planes]
             compressor = span.compressor.for_feedback() if feedback else span.compressor
-            return replace(span, compressor=compressor.sparing(i for i, name in enumerate(names) if name in spared))
+            return replace(span, compressor=compressor.with_exact(i for i, name in enumerate(names) if name in spared))
 
         return [prepared(span) for span in spans]
 

@@ -12,10 +12,9 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._internal.lazy import is_instance, torch
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.compressors.coding.values import Values, as_view, narrowed, rounded
-from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
-from flwr_robustcomp.compressors.packing.buffers import same_values, statistics_of
-from flwr_robustcomp.compressors.packing.conversion import COMPLEX, INTEGERS, app_shape, to_floats
-from flwr_robustcomp.compressors.packing.layout import Layout, Slot
+from flwr_robustcomp.compressors.packing.exact import same_values, statistics_of
+from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS, Layout, Slot, app_shape, to_floats
+from flwr_robustcomp.compressors.packing.packing import keeping_zeros
 from flwr_robustcomp.compressors.packing.precision import as_loaded
 from flwr_robustcomp.compressors.payload import working_dtype
 from flwr_robustcomp.errors import ConfigurationError, WireError, require

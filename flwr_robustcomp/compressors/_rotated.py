@@ -13,10 +13,9 @@ import numpy.typing as npt
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite, values_from_bytes
-from flwr_robustcomp.compressors.ops.columns import Columns, Reader, aligned
+from flwr_robustcomp.compressors.ops.columns import Columns, Reader, aligned, as_doubles, dense_dots, dense_products
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes, largest_block, rotate, runs_of_blocks, unrotate
 from flwr_robustcomp.compressors.ops.norms import array_norm
-from flwr_robustcomp.compressors.ops.products import dense_dots, dense_products, widened
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import WireError, require
 
@@ -107,7 +106,7 @@ class Rotated(Compressor):
 
     def _widely_rotated(self, x: Tensor) -> npt.NDArray[np.float64]:
         """Return x after the round's Hadamard rotation, shape (d,), in float64."""
-        return self._rotate(widened(x)).astype(np.float64, copy=False)
+        return self._rotate(as_doubles(x)).astype(np.float64, copy=False)
 
     def _rotated_rows(self, payloads: Sequence[Payload]) -> Tensor:
         """Decode k payloads without inverting the rotation, and return them as rows, shape (k, d)."""

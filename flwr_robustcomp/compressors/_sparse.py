@@ -13,8 +13,7 @@ import numpy.typing as npt
 from flwr_robustcomp import kernels
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor
-from flwr_robustcomp.compressors.ops.columns import Reader, entries_reader
-from flwr_robustcomp.compressors.ops.products import entry_dots, widened
+from flwr_robustcomp.compressors.ops.columns import Reader, as_doubles, entries_reader, entry_dots
 from flwr_robustcomp.compressors.ops.sparse import Entries, accumulate_entries, sparse_products
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import MissingParameterError, require
@@ -150,7 +149,7 @@ class Sparsified(Compressor):
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
         """Return each payload's inner product with x, using only the kept entries."""
-        return entry_dots(map(self.entries, payloads), widened(x))
+        return entry_dots(map(self.entries, payloads), as_doubles(x))
 
     def reader(self, payload: Payload) -> Reader:
         """Return a function that decodes a coordinate range from the k kept entries."""

@@ -14,9 +14,8 @@ import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite
-from flwr_robustcomp.compressors.ops.columns import Columns, Reader
+from flwr_robustcomp.compressors.ops.columns import Columns, Reader, as_doubles, dense_dots, dense_products
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.compressors.ops.products import dense_dots, dense_products, widened
 from flwr_robustcomp.compressors.ops.signs import SignCounts, dense_counts
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, Payload, dtype_name, working_dtype
 from flwr_robustcomp.construction import copied
@@ -278,7 +277,7 @@ class Compressor(ABC):
         ``chosen`` requests an estimate (a sketch). It holds indices into the ceil(d / 64) runs of 64 coordinates. Only these
         runs are used, and the result is divided by their fraction. Uniform sampling without replacement makes it unbiased.
 
-        The default decodes each payload once; see `products.dense_products`.
+        The default decodes each payload once; see `columns.dense_products`.
         """
         return dense_products(self.decompress_rows, payloads, chosen)
 
@@ -300,7 +299,7 @@ class Compressor(ABC):
         The result is within 1e-6 ||Q_i|| ||x|| of ``decompress(payload) @ x`` in float64. In half precision the tolerance is
         4 eps ||Q_i|| ||x||, because an override may skip the rounding of Q(x). The default decodes one payload at a time.
         """
-        return dense_dots((as_numpy(self.decode(payload)) for payload in payloads), widened(x))
+        return dense_dots((as_numpy(self.decode(payload)) for payload in payloads), as_doubles(x))
 
     # -- wire identity and composition: most compressors need none of this -------------------------------------------------
 

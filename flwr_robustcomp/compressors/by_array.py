@@ -1,5 +1,7 @@
 """Per-array norms, weighted sums and coordinate-clipped sums of compressed updates, for any compressor.
 
+A sum is a list of `ArraySum`s, one for each array of the model.
+
 For norms and sums, only payloads not in the `Arraywise` format are decoded, one by one. Clipping decodes all, slice by slice.
 """
 
@@ -7,7 +9,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import accumulate, compress
@@ -19,23 +21,31 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.array_sum import ArraySum
 from flwr_robustcomp.compressors.arraywise import Arraywise, queries
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
-from flwr_robustcomp.compressors.arraywise.folding import Folding, Subspace
-from flwr_robustcomp.compressors.arraywise.planes import Doubles
-from flwr_robustcomp.compressors.arraywise.stack import Stack
+from flwr_robustcomp.compressors.arraywise.folding import Folding, Shapes, Subspace
+from flwr_robustcomp.compressors.arraywise.queries import Stack
 from flwr_robustcomp.compressors.arraywise.windows import DecodedWindows, Windows
 from flwr_robustcomp.compressors.base import Compressor
-from flwr_robustcomp.compressors.coding.masks import Floats, Mask
-from flwr_robustcomp.compressors.coding.values import as_numpy, as_tensor
+from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers, Mask
+from flwr_robustcomp.compressors.coding.values import BAND, Values, as_numpy, as_tensor, narrowed, widened
 from flwr_robustcomp.compressors.identity import Identity
 from flwr_robustcomp.compressors.ops.clipping import ClippedSum
 from flwr_robustcomp.compressors.ops.columns import Reader, decoded_rows, fits_a_block
 from flwr_robustcomp.compressors.ops.norms import array_norm
-from flwr_robustcomp.compressors.payload import Payload, dtype_name
+from flwr_robustcomp.compressors.payload import Payload, dtype_name, working_name
 
-__all__ = ["DOUBLINGS", "Clipping", "PackedArrays", "Shapes", "array_norms", "has_ranges", "split_sum", "unmasked_norms"]
+__all__ = [
+    "DOUBLINGS",
+    "ArraySum",
+    "Clipping",
+    "PackedArrays",
+    "Shapes",
+    "array_norms",
+    "has_ranges",
+    "split_sum",
+    "unmasked_norms",
+]
 
 DOUBLINGS = 3
 
@@ -50,9 +60,6 @@ _SAMPLED_FROM = 2.0
 
 That saves time. Smaller margins, as for IID data, skip it, since they seldom have to grow.
 """
-
-Shapes = tuple[tuple[int, ...], ...]
-"""Shapes of the arrays that are concatenated in a payload."""
 
 
 def array_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> Doubles:
@@ -174,14 +181,14 @@ class PackedArrays:
         self,
         factors: Doubles,
         weights: Doubles,
-        spared: Mask,
+        unclipped: Mask,
         clipping: Clipping,
         dtype: np.dtype[np.floating],
         bounds: Floats | None = None,
     ) -> tuple[list[ArraySum], Doubles]:
         """Scale each update's arrays by ``factors`` (m, arrays), clip each coordinate, and return the weighted sum by array.
 
-        ``spared`` marks updates that are not clipped. ``bounds``, zeros of shape (2, d), receives each coordinate's range. The
+        ``unclipped`` marks exempt updates. ``bounds``, zeros of shape (2, d), receives each coordinate's range. The
         second result has shape (2, m, arrays): the fraction of the l1 norm that is left, then the relative l2 error.
         """
         folding = self.folding
@@ -193,7 +200,7 @@ class PackedArrays:
 
         def sum_of(array: int, ranges: Floats | None = None) -> tuple[Floats, Doubles]:
             total = np.zeros(edges[array + 1] - edges[array], dtype)
-            return total, _write_array(total, edges[array], ranges, windows, weights.astype(dtype), spared, clipping, array)
+            return total, _write_array(total, edges[array], ranges, windows, weights.astype(dtype), unclipped, clipping, array)
 
         def again(array: int) -> Floats:
             return sum_of(array)[0]
@@ -265,14 +272,14 @@ def _write_array(
     bounds: Floats | None,
     windows: Windows | DecodedWindows,
     weights: Floats,
-    spared: Mask,
+    unclipped: Mask,
     clipping: Clipping,
     array: int,
 ) -> Doubles:
     """Write the coordinate-clipped weighted sum of m updates into ``total``, for the model array at index ``array``.
 
     That array begins at the coordinate ``start``. The clipping range is widened while it cuts off too much. ``windows``
-    decodes the updates, ``spared`` marks those exempt from clipping, and ``bounds``, if given, gets each coordinate's range.
+    decodes the updates, ``unclipped`` marks the exempt ones, and ``bounds``, if given, gets each coordinate's range.
 
     Returns shape (2, m): the fraction of each update's l1 norm that is left, then its relative l2 clipping error.
     """
@@ -284,7 +291,7 @@ def _write_array(
     with np.errstate(all="ignore"):  # a strategy refuses a step that is not finite
         for margin in [*margins, widest := margins[-1]]:
             for read in (sample, windows.of) if clipping.margin >= _SAMPLED_FROM and margin < widest else (windows.of,):
-                summed = ClippedSum(weights, spared, clipping.trim, margin, floor)
+                summed = ClippedSum(weights, unclipped, clipping.trim, margin, floor)
                 for window in read(array):
                     out = total[window.coordinates.start - start : window.coordinates.stop - start]
                     ranges = summed.write(out, window.values, window.rare)
@@ -337,3 +344,90 @@ def _rounded(read: Reader, dtype: torch.dtype, start: int, stop: int) -> Floats:
 
 def _arrays(flat: Floats, shapes: Shapes) -> list[Floats]:
     return np.split(flat, list(accumulate(map(math.prod, shapes)))[:-1])
+
+
+# -- one array of a sum --------------------------------------------------------------------------------------------------------
+
+
+class ArraySum:
+    """The sum in the array at an index, held in the coordinates of a folding.
+
+    A large one is rounded to the model's ``dtype``, as each of its updates was. ``compute`` returns the coordinates as a new
+    vector, whenever they are needed and not held. A sum without it never lets go of those that it has been given to `hold`.
+    """
+
+    def __init__(self, folding: Folding, array: int, dtype: str, compute: Callable[[], Floats] | None = None) -> None:
+        self._folding = folding
+        self._array = array
+        self._dtype = dtype
+        self._compute = compute
+        self._held: Values | None = None
+
+    def hold(self, folded: Floats) -> ArraySum:
+        """Keep these coordinates, which nobody may write to from now on, and return the sum."""
+        self._held = narrowed(folded, self._dtype) if folded.size > BAND else folded
+        return self
+
+    @property
+    def _values(self) -> Values:
+        if self._held is None and self._compute is not None:
+            self.hold(self._compute())
+        return cast("Values", self._held)
+
+    @property
+    def size(self) -> int:
+        """The number of entries."""
+        return math.prod(self._folding.shapes[self._array])
+
+    @property
+    def folded(self) -> Floats:
+        """The coordinates, which must not be written to. Their norm is that of the entries."""
+        return widened(self._values)
+
+    @property
+    def entries(self) -> Floats:
+        """The flat entries, which must not be written to."""
+        folded = self.folded
+        if self._array not in self._folding.arrays:
+            return folded
+        entries = np.zeros(self.size, folded.dtype)
+        self._folding.add_unfolded_array(entries, folded, self._array)
+        return entries
+
+    def within(self, folding: Folding, array: int) -> Floats:
+        """Return the coordinates that the entries have as the array at an index of any folding. Do not write to them."""
+        if array in folding.arrays and folding == self._folding:
+            return self.folded
+        return folding.fold_array(self.entries, array)
+
+    def at(self, places: Integers) -> Floats:
+        """Return the entries at some ascending places."""
+        sources, factors = self._folding.sources(self._array, places)
+        return widened(self._values[sources]) * factors
+
+    def take(self) -> Floats:
+        """Return the entries as a new vector. If they are not folded and can be computed again, they are no longer held."""
+        if self._array in self._folding.arrays:
+            return self.entries
+        if self._compute is None:
+            return self._values.astype(working_name(self._dtype))
+        entries = self.entries
+        self._let_go()
+        return entries
+
+    @np.errstate(over="ignore", invalid="ignore")  # a strategy refuses a step that is not finite
+    def plus(self, other: ArraySum) -> ArraySum:
+        """Return the total of two sums in the coordinates of this one. It takes the place of what the ``other`` holds."""
+        total = self.folded + other.within(self._folding, self._array)
+        other._let_go()
+        return ArraySum(self._folding, self._array, self._dtype).hold(total)
+
+    def lasting(self) -> ArraySum:
+        """Keep the coordinates for good, without the updates that they came from, and return the sum."""
+        self._held = self._values
+        self._compute = None
+        return self
+
+    def _let_go(self) -> None:
+        if self._compute is not None:
+            self._held = None

@@ -1,6 +1,10 @@
 """Inner products of m compressed vectors with one dense vector, or with a weighted sum of themselves, in O(m d).
 
 They are for decisions, not for the model: the dense side is rounded to 12 bits (`rounded_dots`).
+
+For a report, the Gram matrix of a few large `Arraywise` vectors is estimated from a random sample of their quantised
+coordinates. The rotation spreads a block's energy evenly, so a few words of a block stand for all of it. Each block gives words
+in proportion to its mean share of the updates' energy, so a model with a few busy blocks is sampled as well as any.
 """
 
 from __future__ import annotations
@@ -12,17 +16,16 @@ from typing import cast
 import numpy as np
 import torch
 
-from flwr_robustcomp.compressors.arraywise import Arraywise, sample
-from flwr_robustcomp.compressors.arraywise.blocks import Piece
-from flwr_robustcomp.compressors.arraywise.planes import Doubles
-from flwr_robustcomp.compressors.arraywise.stack import Quantised, Stack
+from flwr_robustcomp.compressors.arraywise import Arraywise
+from flwr_robustcomp.compressors.arraywise.blocks import WORD, Piece
+from flwr_robustcomp.compressors.arraywise.queries import Quantised, Stack, gram_of_pieces, quantised_gram
 from flwr_robustcomp.compressors.base import Compressor
-from flwr_robustcomp.compressors.coding.masks import Floats, Integers
+from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.ops.hadamard import unrotate
 from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots
 from flwr_robustcomp.compressors.payload import Payload
-from flwr_robustcomp.kernels.library import address, addresses, kernel
+from flwr_robustcomp.kernels.library import Pinned, address, addresses, kernel
 
 __all__ = ["ImplicitGram", "rough_dots", "rounded_dots"]
 
@@ -71,12 +74,12 @@ class ImplicitGram:
         if self._rng is None or not _can_sample(q, payloads):
             return q.inner_products(payloads, None)
         codec = cast("Arraywise", q)
-        return sample.estimated_gram(Stack(codec.form(payloads[0]), [*map(codec.coded, payloads)]), self._rng)
+        return _estimated_gram(Stack(codec.form(payloads[0]), [*map(codec.coded, payloads)]), self._rng)
 
 
 def _can_sample(q: Compressor, payloads: Sequence[Payload]) -> bool:
     """Whether these payloads are all of `Arraywise`, and so large that a sample saves time."""
-    return type(q) is Arraywise and sample.is_worth_sampling(payloads[0].size) and all(map(q.is_own, payloads))
+    return type(q) is Arraywise and payloads[0].size >= _SAMPLED_FROM and all(map(q.is_own, payloads))
 
 
 def rough_dots(q: Compressor, payloads: Sequence[Payload], x: torch.Tensor) -> Doubles:
@@ -209,3 +212,51 @@ def rounded_dots(bitmaps: Sequence[bytes], x: Floats, sizes: Integers) -> Double
     dots = np.empty((len(bitmaps), sizes.size), np.int32)
     dot(address(dots), addresses(bitmaps), len(bitmaps), address(rounded), address(sizes), sizes.size)
     return np.asarray(dots * units.astype(float))
+
+
+# -- the Gram matrix of a sample -----------------------------------------------------------------------------------------------
+
+_WORDS = 1024
+"""The size of a sample in 64-bit words, apart from rounding up in each block. It gives a cosine to about 0.004."""
+
+_SAMPLED_FROM = 4 * _WORDS * WORD
+"""A sample saves time in a vector of at least so many coordinates."""
+
+_WORD_BYTES = np.dtype("V8")
+"""A word that needs no alignment. NumPy would copy a payload's unaligned integers before it takes any."""
+
+
+def _estimated_gram(stack: Stack, rng: np.random.Generator) -> Doubles:
+    """Return the Gram matrix, with a sample in the place of the arrays that no vector sends exactly."""
+    blocks = stack.form.blocks
+    exact_pieces = [piece for piece in blocks.pieces if stack.exact(piece)]
+    products = gram_of_pieces(stack, exact_pieces)
+    numbers = np.flatnonzero(~np.isin(blocks.arrays, [piece.array for piece in exact_pieces]))
+    if not numbers.size:
+        return products
+    estimates = quantised_gram(_sample(stack, numbers, rng))
+    return products + (estimates + estimates.T) / 2
+
+
+def _sample(stack: Stack, numbers: Integers, rng: np.random.Generator) -> Quantised:
+    """Draw words of each of the blocks with these numbers, and scale them so that inner products are unbiased."""
+    blocks = stack.form.blocks
+    scales = stack.scales[:, numbers]  # (m, blocks)
+    words = blocks.words[numbers]
+    energies = np.square(scales) * words
+    totals = energies.sum(axis=1, keepdims=True)
+    shares = (energies / np.where(totals > 0, totals, 1)).mean(axis=0)
+    counts = np.ceil(_WORDS * shares).astype(np.int64).clip(1, words)
+
+    # Consecutive words share a cache line. They begin at a random one, and go on around the block's end.
+    owners = np.repeat(numbers, counts)
+    steps = np.arange(owners.size) - np.repeat(np.cumsum(counts) - counts, counts)
+    within = (np.repeat(rng.integers(words), counts) + steps) % blocks.words[owners]
+    planes = np.zeros((len(stack), stack.form.bits, owners.size), _WORD_BYTES)
+    for sampled, vector in zip(planes, stack.vectors, strict=True):
+        if vector.planes.size:  # a block that it lacks gets any words, since its scale is zero
+            places = blocks.word_offsets(vector.sent)[owners] + within
+            vector.planes.view(_WORD_BYTES).take(places, axis=1, out=sampled, mode="clip")
+    bitmaps = Pinned.of_rows(planes.reshape(-1, owners.size))
+    sizes = tuple((WORD * counts).tolist())
+    return Quantised(np.arange(len(stack)), bitmaps, scales * np.sqrt(words / counts), sizes)

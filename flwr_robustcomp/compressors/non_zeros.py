@@ -17,11 +17,18 @@ from flwr_robustcomp.compressors._sparse import Sparsified
 from flwr_robustcomp.compressors.base import Composed, Compressor, Scalars, ShapeAware
 from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, unpack_bits, view_bytes
 from flwr_robustcomp.compressors.coding.masks import Floats
-from flwr_robustcomp.compressors.coding.nested import Unspoken, check_length, no_scalars
+from flwr_robustcomp.compressors.coding.nested import UnknownInner, check_length, no_scalars
 from flwr_robustcomp.compressors.coding.support import Shape, largest_support, read_support, write_support
 from flwr_robustcomp.compressors.coding.values import as_numpy
-from flwr_robustcomp.compressors.ops.columns import Columns, Reader, Signs, aligned, entries_reader
-from flwr_robustcomp.compressors.ops.products import decoded_products, dense_products
+from flwr_robustcomp.compressors.ops.columns import (
+    Columns,
+    Reader,
+    Signs,
+    aligned,
+    decoded_products,
+    dense_products,
+    entries_reader,
+)
 from flwr_robustcomp.compressors.ops.signs import SignCounts, among_zeros, sign_products
 from flwr_robustcomp.compressors.ops.sparse import Entries, sparse_products
 from flwr_robustcomp.compressors.payload import Payload
@@ -247,7 +254,7 @@ class NonZeros(AsValues):
         if not inner:
             raise WireError(f"{cls.name!r} is always composed with another compressor")
         if not any(scalars[1:]) and len(body) == scalars[0]:
-            return cls(Unspoken(inner))
+            return cls(UnknownInner(inner))
         return cls(inner[0].from_payload(scalars[1:], body[int(scalars[0]) :], inner[1:]))
 
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:

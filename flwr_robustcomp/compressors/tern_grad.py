@@ -215,8 +215,7 @@ class TernGrad(Compressor):
     def _signs(self, payloads: Sequence[Payload]) -> Signs:
         plus, minus = zip(*(self._planes(p) for p in payloads), strict=True)
         sizes = bucket_sizes(payloads[0].size, self.bucket).tolist()
-        scales = [np.broadcast_to(self._scales(p), len(sizes)) for p in payloads]  # version 1 has one scale
-        return Signs(np.stack(scales), sizes, plus, minus)
+        return Signs(np.stack([self._scales(p) for p in payloads]), sizes, plus, minus)
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
         """Round each bucket to -1, 0 and 1 times its scale, at random."""

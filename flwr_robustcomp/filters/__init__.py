@@ -10,11 +10,10 @@ from typing import TYPE_CHECKING
 from flwr_robustcomp._internal.lazy import Registry, lazy_exports
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.filters.base import Filter, kept_rows
+    from flwr_robustcomp.filters.base import Bounds, Filter, chain, kept_rows
     from flwr_robustcomp.filters.bucketing import Bucketing
     from flwr_robustcomp.filters.caf import CAF
     from flwr_robustcomp.filters.centred_clipping import CentredClipping
-    from flwr_robustcomp.filters.chains import Bounds, chain
     from flwr_robustcomp.filters.clipping import AdaptiveClipping, LooseClipping, NormClipping
     from flwr_robustcomp.filters.dnc import DnC
     from flwr_robustcomp.filters.fl_trust import FLTrust
@@ -29,8 +28,8 @@ if TYPE_CHECKING:
     from flwr_robustcomp.filters.over_time import OverTime
     from flwr_robustcomp.filters.profile import Profile
     from flwr_robustcomp.filters.sign_guard import SignGuard
+    from flwr_robustcomp.filters.similarity import VectorSpread
     from flwr_robustcomp.filters.spectral import Directions, Groups, Spectral
-    from flwr_robustcomp.filters.spread import VectorSpread
     from flwr_robustcomp.filters.vectors import Beside, Matrix, Root, Vectors
     from flwr_robustcomp.filters.zeno import Zeno
 else:

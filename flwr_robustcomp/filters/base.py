@@ -1,20 +1,45 @@
-"""The `Filter` interface, which maps the inner products of m vectors to linear combinations of them."""
+"""The `Filter` interface, which maps the inner products of m vectors to linear combinations of them, and chains of filters.
+
+A chain applies filters in sequence. Its norm bound follows from theirs.
+"""
 
 from __future__ import annotations
 
+import itertools
 import math
+import operator
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 import numpy as np
 import numpy.typing as npt
 
-from flwr_robustcomp.errors import require
-from flwr_robustcomp.filters.selection import selection
-from flwr_robustcomp.filters.vectors import Matrix, Vectors
+from flwr_robustcomp.construction import replaced
+from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.filters.vectors import Matrix, Vectors, scaled_vectors, selection
+from flwr_robustcomp.filters.weights import counted_shares
 
-__all__ = ["Filter", "all_but", "check_trim", "kept_rows", "least_suspect", "shortening", "trim_of"]
+__all__ = [
+    "Bounds",
+    "Filter",
+    "Walk",
+    "all_but",
+    "bounds_of",
+    "chain",
+    "chain_as_left",
+    "chain_rows",
+    "check_trim",
+    "fitted",
+    "kept_rows",
+    "least_suspect",
+    "norm_bound_of",
+    "own_budgets",
+    "shortening",
+    "trim_of",
+    "walk",
+]
 
 
 @dataclass(frozen=True)
@@ -102,8 +127,8 @@ class Filter(ABC):
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
         """Filter m >= ``least(trim)`` vectors, expecting ``trim`` Byzantine ones; return output coefficients, shape (k, m).
 
-        Coefficients are non-negative float64, and each row sums to at most 1 unless `lengthens` is set. `reach_of` relies on
-        that.
+        Coefficients are non-negative float64, and each row sums to at most 1 unless `lengthens` is set. `norm_bound_of` relies
+        on that.
         """
 
     def _lean_combine(self, vectors: Vectors, trim: int) -> Matrix:
@@ -160,3 +185,234 @@ def least_suspect(vectors: Vectors, suspicion: Matrix | None, trim: int) -> npt.
 def shortening(lengths: Matrix, radius: float | Matrix) -> Matrix:
     """Return the clipping factor min(1, radius / length) for each length, without dividing by zero or overflowing."""
     return np.divide(radius, lengths, out=np.ones_like(lengths), where=lengths > radius)
+
+
+# -- chains --------------------------------------------------------------------------------------------------------------------
+
+
+def chain(filters: Sequence[Filter], vectors: Vectors) -> Matrix:
+    """Apply filters in sequence and average the outputs; return each input's coefficient, shape (m,), zero if dropped."""
+    return np.asarray(chain_rows(filters, vectors).mean(axis=0))
+
+
+def chain_rows(filters: Sequence[Filter], vectors: Vectors) -> Matrix:
+    """Apply filters in sequence to m vectors, and return the coefficients of the k final outputs, shape (k, m).
+
+    A fractional ``trim`` (the share that may be Byzantine) always refers to the original m. Raises `ConfigurationError` if a
+    filter receives too few vectors.
+    """
+    return walk(filters, vectors, [False] * len(filters)).rows
+
+
+def chain_as_left(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) -> tuple[Matrix, list[Filter]]:
+    """Apply filters in sequence. A filter given too few vectors may lower its ``trim``, the number assumed Byzantine.
+
+    Parameters
+    ----------
+    yielding : sequence of bool
+        For each filter, whether it may lower its trim. If even trim 0 needs more vectors, it passes its input through.
+
+    Returns
+    -------
+    (numpy.ndarray, shape (k, m), float64, list of Filter)
+        The output coefficients, and the filters with each lowered trim replaced by the count that was used.
+
+    Raises
+    ------
+    ConfigurationError
+        If a filter that may not lower its trim receives too few vectors.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp.filters import Length, Spectral, Vectors
+    >>> from flwr_robustcomp.filters.base import chain_as_left
+    >>> vectors = Vectors.of_gram(np.diag([1.0] * 4 + [1e6] * 3))
+    >>> [step.trim for step in chain_as_left([Length(2), Spectral(2)], vectors, [True, True])[1]]
+    [2, 1]
+    """
+    result = walk(filters, vectors, yielding)
+    return result.rows, result.filters
+
+
+@dataclass(frozen=True)
+class Walk:
+    """The result of a chain of filters on m vectors.
+
+    Attributes
+    ----------
+    rows, filters
+        The output coefficients, shape (k, m), and the filters with the trims that they used.
+    reduced_by : dict of int to str
+        Maps a vector's index to the name of the last filter that dropped or down-weighted it.
+    needs : dict of int to str
+        Maps the index of each filter that received too few vectors to a message that says how many it needs.
+    """
+
+    rows: Matrix
+    filters: list[Filter]
+    reduced_by: dict[int, str]
+    needs: dict[int, str] = field(default_factory=dict)
+
+
+def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool], *, lean: bool = False) -> Walk:
+    """Apply filters in sequence; return the output coefficients, and which filter dropped or down-weighted each vector.
+
+    A filter given too few vectors raises, unless its flag in ``yielding`` is set: then it assumes fewer Byzantine ones. With
+    ``lean``, the coefficients may be a `Selection`.
+    """
+    m = len(vectors)
+    total: Matrix | None = None
+    relief: Matrix | None = None
+    spent, counted = 0, np.ones(m)
+    applied: list[Filter] = []
+    reduced_by: dict[int, str] = {}
+    needs: dict[int, str] = {}
+    for stage, yields in zip(filters, yielding, strict=True):
+        taken = spent if stage.shares else 0
+        trim, left = max(0, trim_of(stage.trim, m) - taken), len(vectors)
+        if left < stage.least(trim):
+            needs[len(applied)] = f"{stage.name!r} with trim {trim} needs at least {stage.least(trim)} updates, got {left}"
+            if not yields:
+                raise ConfigurationError(needs[len(applied)])
+            trim = next((t for t in range(trim, 0, -1) if stage.least(t) <= left), 0)
+            stage = replaced(stage, trim=trim and trim + taken)
+        applied.append(stage)
+        step = (stage._lean_combine if lean else stage.combine)(vectors, trim) if stage.least(trim) <= left else np.eye(left)
+        if np.ndim(step) != 2 or np.shape(step)[1] != left:
+            raise ConfigurationError(
+                f"filter {stage.name!r} must return coefficients of shape (k, {left}), got {np.shape(step)}"
+            )
+        spent += left - len(step) if stage.spends else 0
+        scaled = scaled_vectors(step)
+        if total is None:
+            total = step
+        else:
+            total = step @ total if scaled is None else total[scaled[0]] * scaled[1][:, None]
+        before, counted = counted, counted_shares(total)
+        reduced_by |= dict.fromkeys(np.flatnonzero(counted < before * (1 - 1e-9)).tolist(), stage.name)
+        # A pure selection leaves the vectors unchanged, so it needs no new Gram matrix.
+        picked = scaled[0] if scaled is not None and bool((scaled[1] == 1.0).all()) else None
+        relief = stage.relief(vectors, trim) if relief is None or picked is None else relief[picked]
+        if len(applied) < len(filters):
+            vectors = vectors.combined(step) if picked is None else vectors.subset(picked)
+    if total is None:
+        return Walk(selection(np.arange(m), m) if lean else np.eye(m), applied, reduced_by)
+    return Walk(total if relief is None else total * relief[:, None], applied, reduced_by, needs)
+
+
+def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = None) -> list[Filter]:
+    """Return the filters with each ``trim`` (expected Byzantine vectors) as a count, lowered if m inputs are too few for it.
+
+    Parameters
+    ----------
+    shares : sequence of bool, optional
+        Which trims may be lowered. By default only fractions may, because an integer is an explicit number of attackers.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.filters import NormClipping, Spectral
+    >>> from flwr_robustcomp.filters.base import fitted
+    >>> [[step.trim for step in fitted([NormClipping(0.2), Spectral(0.2)], m)] for m in (4, 5, 6, 7, 10)]
+    [[1, 1], [1, 1], [2, 1], [2, 2], [2, 2]]
+    """
+    result, left, spent = [], m, 0
+    for i, stage in enumerate(filters):
+        trim, room = (
+            trim_of(stage.trim, m),
+            left + spent if stage.shares else left,
+        )  # earlier drops reduce the trim and the inputs equally
+        if isinstance(stage.trim, float) if shares is None else shares[i]:
+            trim = next((t for t in range(trim, 0, -1) if stage.least(t) <= room), 0)
+        result.append(replaced(stage, trim=trim))
+        kept = stage.left(left, max(0, trim - spent) if stage.shares else trim)
+        spent += left - kept if stage.spends else 0
+        left = kept
+    return result
+
+
+def own_budgets(filters: Sequence[Filter]) -> list[Filter]:
+    """Return the chain's filters that keep their full ``trim`` (expected Byzantine vectors), whatever earlier filters drop."""
+    spending = itertools.accumulate((stage.spends for stage in filters), operator.or_, initial=False)
+    return [stage for stage, shared in zip(filters, spending, strict=False) if not (stage.shares and shared)]
+
+
+def norm_bound_of(filters: Sequence[Filter], m: int) -> float:
+    """Return C such that the mean output of these filters, run in sequence, has norm at most C times the largest honest norm.
+
+    The number of Byzantine vectors among the m inputs must not exceed the smallest ``trim`` of the filters. C is infinite for
+    an empty chain, or if the last filter has no bound and no earlier one bounds individual vectors.
+
+    Notes
+    -----
+    A filter never increases the number of Byzantine vectors, and scales the bound on honest norms by at most
+    `Filter.honest_gain`. Its coefficient rows sum to at most 1 unless it sets `Filter.lengthens`. So a bound on each vector's
+    norm still holds after later filters. The last filter's bound on the mean is scaled by the earlier gains. It is void if an
+    earlier filter's drops lower its ``trim``, because those drops may have been honest. If clipping is partly undone at the end
+    (`Filter.relief`), the bounds of later filters grow by that factor.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.filters import Length, NearestNeighborMixing, Norm, Spectral
+    >>> from flwr_robustcomp.filters.base import norm_bound_of
+    >>> norm_bound_of([Norm(4), Spectral(4)], 20), norm_bound_of([NearestNeighborMixing(4)], 20)
+    (1.0, inf)
+    >>> round(norm_bound_of([Spectral(4)], 20), 2), norm_bound_of([Length(4), NearestNeighborMixing(4)], 20)
+    (3.43, 100.0)
+    """
+    bounds = bounds_of(filters, m)
+    return min(bounds.longest, bounds.mean)
+
+
+@dataclass(frozen=True)
+class Bounds:
+    """The guarantees of a filter chain; norms are multiples of the largest honest norm. See `norm_bound_of`.
+
+    Attributes
+    ----------
+    longest : float
+        The bound on the norm of each output.
+    mean : float
+        The last filter's bound on the norm of the mean output.
+    gain : float
+        The largest factor by which the chain can increase the largest honest norm, for example by mixing vectors.
+    count, most : int
+        The minimum and maximum number of outputs.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.filters import NormClipping, Spectral
+    >>> from flwr_robustcomp.filters.base import bounds_of
+    >>> bounds = bounds_of([NormClipping(4), Spectral(4)], 20)
+    >>> bounds.longest, bounds.gain, bounds.count, bounds.most
+    (1.0, 1.0, 16, 20)
+    """
+
+    longest: float
+    mean: float
+    gain: float
+    count: int
+    most: int
+
+
+def bounds_of(filters: Sequence[Filter], m: int, *, yielding: bool = False) -> Bounds:
+    """Return the norm bounds and output counts that a filter chain guarantees for m vectors; see `norm_bound_of`.
+
+    ``yielding`` matters if a filter may receive too few vectors for its ``trim`` (the number assumed Byzantine). If True, that
+    filter is taken to run with a lower trim, and adds no bound. If False, such rounds are ignored, because the chain raises.
+    """
+    bound, gain, outcome, count, spent, relief = math.inf, 1.0, math.inf, m, 0, 1.0
+    for stage in filters:
+        trim = trim_of(stage.trim, m)
+        if yielding and count < stage.least(trim):
+            bound, gain, outcome, count = math.inf if stage.lengthens else bound, math.inf, math.inf, stage.left(count, trim)
+            continue
+        count = max(count, stage.least(trim))  # with fewer left, `chain` refuses
+        bound = min(math.inf if stage.lengthens else bound, relief * gain * stage.longest(count, trim))
+        stage_bound = math.inf if stage.shares and spent else relief * stage.norm_bound(count, trim)
+        # With trim 0, the output is a combination of honest vectors.
+        outcome = gain * (1.0 if trim == 0 and not stage.lengthens else stage_bound)
+        gain, kept = gain * stage.honest_gain, stage.left(count, max(0, trim - spent) if stage.shares else trim)
+        count, spent = kept, spent + (count - kept if stage.spends else 0)
+        relief *= stage.most_relief
+    return Bounds(bound, outcome, gain, count, m)

@@ -10,8 +10,7 @@ import numpy as np
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import Filter, least_suspect
-from flwr_robustcomp.filters.selection import selection
-from flwr_robustcomp.filters.vectors import Matrix, Vectors
+from flwr_robustcomp.filters.vectors import Matrix, Vectors, selection
 
 __all__ = ["Opposition"]
 

@@ -36,7 +36,7 @@ class OverTime(Filter):
 
     *Norm bound.* There is none, because a history does not bound the current vector. Put a norm-bounding filter first, as in
     ``"norm-clipping+over-time:spectral"``. If the wrapped filter mixes vectors, even an honest node's output can contain a
-    Byzantine vector of any norm; then `reach_of` counts only the earlier filters.
+    Byzantine vector of any norm; then `norm_bound_of` counts only the earlier filters.
 
     *The trim* is passed along a chain as for the wrapped filter alone. For example, each vector that ``over-time:directions``
     drops lowers the ``trim`` of a later `Spectral` by one.

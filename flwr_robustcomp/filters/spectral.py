@@ -10,9 +10,8 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.filters.base import Filter, kept_rows
-from flwr_robustcomp.filters.chains import walk
-from flwr_robustcomp.filters.spread import VectorSpread, eigenvalue_ratio, spread_of, spread_seen
+from flwr_robustcomp.filters.base import Filter, kept_rows, walk
+from flwr_robustcomp.filters.similarity import VectorSpread, eigenvalue_ratio, spread_of, spread_seen
 from flwr_robustcomp.filters.vectors import Beside, Matrix, Vectors, centred, is_rounding
 
 __all__ = ["Directions", "Groups", "Spectral", "VectorSpread", "eigenvalue_ratio", "spread_of", "spread_seen"]

@@ -1,4 +1,4 @@
-"""`Vectors`, a filter's view of m updates: norms, a lazy Gram matrix, and side information."""
+"""`Vectors`, a filter's view of m updates: norms, a lazy Gram matrix, side information, and combinations of them."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import functools
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 import numpy.typing as npt
+from numpy.lib.mixins import NDArrayOperatorsMixin
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.filters.selection import Selection
 from flwr_robustcomp.filters.weights import Weights
 
 __all__ = [
@@ -21,11 +21,13 @@ __all__ = [
     "Implicit",
     "Matrix",
     "Root",
+    "Selection",
     "Vectors",
     "agreement_of",
     "centred",
     "is_rounding",
     "scaled_vectors",
+    "selection",
     "signs_of",
     "specimen",
 ]
@@ -423,3 +425,49 @@ def specimen(m: int) -> Vectors:
     signs = np.tile([0.0, 1 - 1 / m, 1 / m], (m, 1))
     beside = Beside(lambda: signs, gram, lambda: root, lambda mixing: -mixing.sum(axis=1))
     return Vectors(np.ones(m), gram, replace(beside, array_norms=lambda: np.ones((m, 1)), agreement=lambda: np.zeros(m)))
+
+
+# -- coefficients that only drop vectors ---------------------------------------------------------------------------------------
+
+
+class Selection(NDArrayOperatorsMixin):
+    """The rows ``kept`` of the m x m identity.
+
+    Its memory is linear in the number of vectors. Column sums come from the indices, and any other use builds the matrix.
+    """
+
+    ndim = 2
+
+    def __init__(self, kept: npt.NDArray[np.intp], m: int) -> None:
+        self.kept, self.shape = kept, (kept.size, m)
+
+    def sum(self, axis: int | None = None, **options: Any) -> Any:
+        """Sum like an array."""
+        if axis != 0 or options:
+            return np.asarray(self).sum(axis, **options)
+        return np.bincount(self.kept, minlength=self.shape[1]).astype(float)
+
+    def mean(self, axis: int | None = None, **options: Any) -> Any:
+        """Average like an array."""
+        return self.sum(0) / len(self) if axis == 0 and not options else np.asarray(self).mean(axis, **options)
+
+    def __array__(self, dtype: npt.DTypeLike | None = None, copy: bool | None = None) -> npt.NDArray[np.float64]:
+        rows = np.zeros(self.shape, dtype)
+        rows[np.arange(self.kept.size), self.kept] = 1
+        return rows
+
+    def __len__(self) -> int:
+        return self.kept.size
+
+    def __getitem__(self, key: Any) -> Any:
+        return np.asarray(self)[key]
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):  # NumPy and pickle look for protocols
+            raise AttributeError(name)
+        return getattr(np.asarray(self), name)
+
+
+def selection(kept: npt.NDArray[np.intp], m: int) -> npt.NDArray[np.float64]:
+    """Return a `Selection`, typed as the matrix that it stands for."""
+    return cast("npt.NDArray[np.float64]", Selection(kept, m))  # type: ignore[abstract]  # ufuncs use __array__

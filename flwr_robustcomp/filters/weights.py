@@ -73,7 +73,7 @@ class Weights:
         return dropped
 
     @property
-    def spared(self) -> npt.NDArray[np.bool_]:
+    def undroppable(self) -> npt.NDArray[np.bool_]:
         """A mask of the vectors that may not be dropped even alone."""
         return self.trusted | (self.shares > self.budget * (1 + _ROUNDING))
 

@@ -1,4 +1,4 @@
-"""Loading and dispatch of the optional C kernels.
+"""Loading and dispatch of the optional C kernels, and the threads that share their work.
 
 Each kernel has a NumPy fallback with the same summation order, and so the same bits. Callers look kernels up by name:
 ``kernel("add_signs_f32")`` returns None if the fallback must be used.
@@ -7,9 +7,10 @@ Each kernel has a NumPy fallback with the same summation order, and so the same 
 from __future__ import annotations
 
 import ctypes
+import math
 import os
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -31,6 +32,7 @@ __all__ = [
     "address",
     "addresses",
     "available",
+    "each_array",
     "in_parts",
     "in_use",
     "kernel",
@@ -249,6 +251,16 @@ def mapped(work: Callable[[int], T], items: range, steps: int) -> list[T]:
         return [*map(work, items)]
     with ThreadPoolExecutor(count) as pool:
         return [*pool.map(work, items)]
+
+
+def each_array(work: Callable[[str], T], arrays: Mapping[str, Any]) -> dict[str, T]:
+    """Return ``work(name)`` for each of some arrays or tensors, in their order. If they are large, threads share them.
+
+    The results should be small. Each thread allocates from a heap of its own, whose freed memory the others cannot reuse.
+    """
+    names = list(arrays)
+    entries = sum(math.prod(array.shape) for array in arrays.values())
+    return dict(zip(names, mapped(lambda i: work(names[i]), range(len(names)), entries), strict=True))
 
 
 def streamed(work: Callable[[int], T], items: range, steps: int, keep: Callable[[T], T] = lambda result: result) -> Iterator[T]:

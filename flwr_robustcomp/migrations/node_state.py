@@ -8,7 +8,7 @@ from dataclasses import replace
 from flwr.app import Array, ConfigRecord
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors.packing.spans import Span
+from flwr_robustcomp.compressors.packing.packing import Span
 from flwr_robustcomp.migrations.payloads import ARRAYWISE_2, is_drawn_by_keys, upgraded_arraywise, upgraded_random_k
 from flwr_robustcomp.wire.packed import IDENTITY
 

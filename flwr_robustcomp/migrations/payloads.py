@@ -49,7 +49,7 @@ def upgraded_arraywise(array: Array, model_shapes: Sequence[Shape] = ()) -> Arra
         x = _decoded(array, compressor, shapes)
     except struct.error as error:
         raise WireError(f"a payload of {ARRAYWISE_2} is cut short") from error
-    exact = compressor.for_shapes(shapes).sparing(range(len(shapes)))
+    exact = compressor.for_shapes(shapes).with_exact(range(len(shapes)))
     encoded = exact.encode_values(rounded(x, array.dtype), array.dtype)
     converted = pack_encoded(encoded, exact, x.size, array.dtype)
     return Array(array.dtype, shape, converted.stype, converted.data)

@@ -16,7 +16,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.compressors.by_array import has_ranges
-from flwr_robustcomp.compressors.ops.products import RUN
+from flwr_robustcomp.compressors.ops.columns import RUN
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.construction import constructed, replaced

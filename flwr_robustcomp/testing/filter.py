@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Filter, Matrix, Vectors, chain
-from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.filters.chains import reach_of
+from flwr_robustcomp.filters.base import norm_bound_of, trim_of
 from flwr_robustcomp.testing.promise import Promise, hold, hold_all, promise, rng
 
 __all__ = ["FILTER_PROMISES", "check_filter"]
@@ -100,7 +99,7 @@ def _least(filter_: Filter, count: int) -> None:
 def _norm_bound(filter_: Filter, more: int, d: int, seed: int, lengths: list[tuple[int, bool]]) -> None:
     rows = _rows(filter_, more, d, seed)
     m, attackers = len(rows), lengths[: trim_of(filter_.trim, len(rows))]
-    promised = reach_of([filter_], m)
+    promised = norm_bound_of([filter_], m)
     if math.isinf(promised) or filter_.trusts_root:
         return
     longest = float(np.linalg.norm(rows[len(attackers) :], axis=1).max())

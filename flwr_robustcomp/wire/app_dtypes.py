@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from flwr.app import Array, ArrayRecord
 
-from flwr_robustcomp.compressors.packing.conversion import COMPLEX, INTEGERS
+from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire.dense import record_of
 

@@ -11,7 +11,7 @@ from flwr.app import Array, ArrayRecord
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor
-from flwr_robustcomp.compressors.packing.conversion import app_shape, from_floats
+from flwr_robustcomp.compressors.packing.layout import app_shape, from_floats
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.wire import npy

@@ -17,7 +17,7 @@ from flwr.app import Array, ArrayRecord
 
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor, narrowed, numpy_dtype, widened
-from flwr_robustcomp.compressors.packing.conversion import COMPLEX, INTEGERS, app_dtype_of, from_floats, to_floats
+from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS, app_dtype_of, from_floats, to_floats
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.wire.packed import IDENTITY, stype_of
@@ -163,7 +163,7 @@ def write(stored: Stored) -> Array:
 class DenseModel(Mapping[str, Values]):
     """A model as a mapping from array names to NumPy values, which must not be modified.
 
-    ``app_dtypes`` has the app's dtype of each array that was converted to floats (`packing.conversion`).
+    ``app_dtypes`` has the app's dtype of each array that was converted to floats (`packing.layout`).
     """
 
     def __init__(self, stored: Mapping[str, Stored], app_dtypes: Mapping[str, str] | None = None) -> None:
@@ -194,7 +194,7 @@ _MODEL: OneSlot[DenseModel] = OneSlot()
 
 
 def shared_model(record: ArrayRecord) -> DenseModel:
-    """Return a model as NumPy arrays, converted to floats where its dtypes need that (`packing.conversion`).
+    """Return a model as NumPy arrays, converted to floats where its dtypes need that (`packing.layout`).
 
     The result is cached by the identity of the bytes, so that a process reads a model only once.
     """

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from flwr.app import ConfigRecord, RecordDict
 
 from flwr_robustcomp.compressors.arraywise.folding import MOST_FOLDS, Subspace
-from flwr_robustcomp.compressors.arraywise.planes import STEPS
+from flwr_robustcomp.compressors.arraywise.form import STEPS
 
 __all__ = [
     "BITS",

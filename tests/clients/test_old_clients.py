@@ -19,7 +19,7 @@ from flwr_robustcomp.clients import ClientMomentum, CompressionMod, Scaling, Sig
 from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.clients.old_api import old_client
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, Identity, L1Sign, RandomK, TopK
-from flwr_robustcomp.compressors.packing.spans import DELTA_METRIC
+from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies import NormThreshold
 from flwr_robustcomp.wire.protocol.old_api_records import FIT_METRICS, FIT_MODEL, FIT_REPLY

@@ -11,9 +11,9 @@ import torch
 from flwr_robustcomp import QSGD, Arraywise, Drive, Identity, L1Sign, NonZeros, TernGrad, kernels
 from flwr_robustcomp.compressors import COMPRESSORS, by_array
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, array_norms
-from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
 from flwr_robustcomp.compressors.ops import columns
 from flwr_robustcomp.compressors.packing import Packing
+from flwr_robustcomp.compressors.packing.packing import keeping_zeros
 from tests.compressors.samples import ALL, rng
 from tests.support.clipped_sums import write_clipped
 from tests.support.effort import in_turn
@@ -160,7 +160,7 @@ def test_an_attacker_is_not_free_where_honest_entries_are_rounded_to_zero():
 def test_exact_vectors_are_clipped_alike_in_both_forms():
     shapes, rows = ((600, 1000), (9,)), torch.from_numpy(rng().standard_t(2, (7, 600_009))).float()
     outs = torch.zeros(2, 600_009)
-    for q, out in zip((Identity(), Arraywise().for_shapes(shapes).sparing([0])), outs, strict=True):
+    for q, out in zip((Identity(), Arraywise().for_shapes(shapes).with_exact([0])), outs, strict=True):
         packed = PackedArrays(q, [q.compress(x) for x in rows], shapes)
         write_clipped(packed, out, np.ones((7, 2)), np.ones(7), np.zeros(7, bool), Clipping(2, 2.0))
     assert torch.equal(*outs)

@@ -9,7 +9,7 @@ import torch
 from flwr.app import Array
 
 from flwr_robustcomp import Drive, kernels, wire
-from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
+from flwr_robustcomp.compressors.packing.packing import keeping_zeros
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.filters.rules import Mean, Median, TrimmedMean
 

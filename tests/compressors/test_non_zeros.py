@@ -26,7 +26,7 @@ from flwr_robustcomp.compressors import (
     SparseTernary,
     TopK,
 )
-from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
+from flwr_robustcomp.compressors.packing.packing import keeping_zeros
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import ALL, DTYPE_LIST, gaussian, rng
 from tests.support.effort import effort, in_turn

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Flame, NearestNeighborMixing, Norm, NormClipping, SignGuard, Vectors, chain
-from flwr_robustcomp.filters.chains import reach_of
+from flwr_robustcomp.filters.base import norm_bound_of
 from flwr_robustcomp.filters.flame import majority_cluster
 from flwr_robustcomp.filters.sign_guard import bandwidth_of, mean_shift
 from tests.filters.samples import of, vectors
@@ -205,5 +205,5 @@ def test_bounds_out_of_range_are_refused(options: dict[str, Any], told: str) -> 
 
 def test_both_promise_what_clipping_does_and_nothing_for_half_of_the_vectors() -> None:
     for rule in (Flame(4), SignGuard(4)):
-        assert reach_of([rule], 9) == 1.0
+        assert norm_bound_of([rule], 9) == 1.0
         assert rule.norm_bound(8, 4) == math.inf

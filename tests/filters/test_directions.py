@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Beside, Directions, Filter, Groups, NormClipping, Spectral, Vectors, chain
-from flwr_robustcomp.filters.chains import fitted, own_budgets, reach_of
+from flwr_robustcomp.filters.base import fitted, norm_bound_of, own_budgets
 from flwr_robustcomp.filters.weights import Weights
 
 Rows = npt.NDArray[np.float64]
@@ -78,9 +78,9 @@ def test_the_recipe_needs_no_more_nodes_than_one_of_its_filters() -> None:
 
 
 def test_it_promises_no_length_alone_and_that_of_clipping_behind_it() -> None:
-    assert reach_of([Directions(4)], 20) == math.inf
-    assert reach_of([Directions(4), Spectral(4)], 20) == math.inf
-    assert reach_of([cls(4) for cls in RECIPE], 20) == 1.0
+    assert norm_bound_of([Directions(4)], 20) == math.inf
+    assert norm_bound_of([Directions(4), Spectral(4)], 20) == math.inf
+    assert norm_bound_of([cls(4) for cls in RECIPE], 20) == 1.0
 
 
 def test_zero_vectors_stay_zero() -> None:

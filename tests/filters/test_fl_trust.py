@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Beside, FLTrust, Length, Norm, NormClipping, Root, Vectors, chain
-from flwr_robustcomp.filters.chains import reach_of
+from flwr_robustcomp.filters.base import norm_bound_of
 from tests.support.colluding_vectors import SHAPES, Colluder, rows_of
 from tests.support.parts.vectors import known
 
@@ -53,7 +53,7 @@ def test_nine_of_ten_liars_choose_no_length_and_no_direction_against_the_root(gr
 @pytest.mark.parametrize("before", [[], [Norm(2)], [Length(2)], [NormClipping(2)]], ids=str)
 def test_the_promise_of_a_chain_counts_the_root_as_honest(before: list[Norm]) -> None:
     """Short honest updates, a long root: no bound of an earlier filter holds for what leaves this one."""
-    assert reach_of([*before, FLTrust(2)], 20) == reach_of([*before, FLTrust(15)], 40) == 1.0
+    assert norm_bound_of([*before, FLTrust(2)], 20) == norm_bound_of([*before, FLTrust(15)], 40) == 1.0
     x = np.random.default_rng(0).standard_normal((20, 5)) * 1e-3 + np.eye(5)[0] * 1e-3
     root = np.eye(5)[0] * 7.0
     outcome = chain([*before, FLTrust(2)], known(x, root)) @ x

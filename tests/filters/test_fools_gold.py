@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Beside, FoolsGold, Vectors
-from flwr_robustcomp.filters.chains import reach_of
+from flwr_robustcomp.filters.base import norm_bound_of
 
 Rows = npt.NDArray[np.float64]
 
@@ -91,7 +91,7 @@ def test_nodes_that_are_all_the_same_have_full_weight() -> None:
 
 
 def test_it_promises_nothing() -> None:
-    assert reach_of([FoolsGold(2)], 20) == math.inf
+    assert norm_bound_of([FoolsGold(2)], 20) == math.inf
 
 
 @pytest.mark.parametrize("confidence", [0.0, -1.0, math.inf, math.nan])

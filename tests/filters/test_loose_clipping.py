@@ -22,8 +22,8 @@ from flwr_robustcomp.filters import (
     Vectors,
     chain,
 )
-from flwr_robustcomp.filters.chains import chain_rows, reach_of
-from flwr_robustcomp.filters.spread import spread_seen
+from flwr_robustcomp.filters.base import chain_rows, norm_bound_of
+from flwr_robustcomp.filters.similarity import spread_seen
 
 M, T = 15, 3
 
@@ -60,8 +60,8 @@ def test_what_later_filters_mix_or_shorten_stays_as_they_made_it(later: Sequence
 
 def test_the_promise_is_the_margin_whatever_keeps_vectors_after_it() -> None:
     for later in ([], [Norm(T)], [Directions(T), Spectral(T)]):
-        assert reach_of([LooseClipping(T), *later], M) == 1.5
-    assert reach_of([LooseClipping(0), Norm(0)], M) == 1.0  # where nobody lies nothing is longer than the longest
+        assert norm_bound_of([LooseClipping(T), *later], M) == 1.5
+    assert norm_bound_of([LooseClipping(0), Norm(0)], M) == 1.0  # where nobody lies nothing is longer than the longest
 
 
 @given(length=st.floats(0, 100), margin=st.floats(1, 10))

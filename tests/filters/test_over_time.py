@@ -26,7 +26,7 @@ from flwr_robustcomp.filters import (
     Vectors,
     chain,
 )
-from flwr_robustcomp.filters.chains import fitted, own_budgets, reach_of
+from flwr_robustcomp.filters.base import fitted, norm_bound_of, own_budgets
 from tests.support.effort import effort
 from tests.support.parts.filters import SAMPLES
 
@@ -119,7 +119,7 @@ def test_whatever_the_histories_are_lengths_stay_within_the_promise(
         "then norm": [OverTime(trim, MultiKrum()), Norm(trim)],
     }[chained]
     longest = float(np.linalg.norm(x[trim:], axis=1).max())
-    promise = reach_of(filters, m)
+    promise = norm_bound_of(filters, m)
     assert promise in (1.0, 100.0)
     assert float(np.linalg.norm(chain(filters, _of(x, sums)) @ x)) <= promise * longest * (1 + 1e-9)
 
@@ -127,14 +127,14 @@ def test_whatever_the_histories_are_lengths_stay_within_the_promise(
 @pytest.mark.parametrize("inner", INNER, ids=repr)
 def test_alone_it_promises_nothing(inner: Filter) -> None:
     over = OverTime(2, type(inner)(**{**vars(inner), "trim": 0}))
-    assert reach_of([over], 30) == math.inf
-    assert reach_of([NormClipping(2), over], 30) == 1.0
+    assert norm_bound_of([over], 30) == math.inf
+    assert norm_bound_of([NormClipping(2), over], 30) == 1.0
 
 
 def test_a_mixture_of_histories_can_hold_a_long_vector_and_no_later_filter_is_trusted_with_it() -> None:
-    assert reach_of([OverTime(3, NearestNeighborMixing()), Norm(3)], 30) == math.inf
-    assert reach_of([NearestNeighborMixing(3), Norm(3)], 30) == 3.0
-    assert reach_of([OverTime(3, MultiKrum()), Norm(3)], 30) == 1.0
+    assert norm_bound_of([OverTime(3, NearestNeighborMixing()), Norm(3)], 30) == math.inf
+    assert norm_bound_of([NearestNeighborMixing(3), Norm(3)], 30) == 3.0
+    assert norm_bound_of([OverTime(3, MultiKrum()), Norm(3)], 30) == 1.0
 
 
 @pytest.mark.parametrize(

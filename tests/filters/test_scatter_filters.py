@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import CAF, DnC, NormClipping, chain
-from flwr_robustcomp.filters.chains import reach_of
+from flwr_robustcomp.filters.base import norm_bound_of
 from tests.filters.samples import of, vectors
 
 crowds = given(
@@ -111,13 +111,19 @@ def test_one_pass_of_dnc_sees_one_of_two_giants_and_as_many_passes_as_giants_see
     x[0], x[1] = 1e30 * axes[0], 5e28 * axes[0] + 1e20 * axes[1]  # at the mean along the first axis
     assert chain([DnC(2)], of(x))[1] > 0
     assert not chain([DnC(2, iterations=2)], of(x))[:2].any()
-    assert reach_of([DnC(2)], 20) == math.inf
-    assert reach_of([NormClipping(2), DnC(2)], 20) == 1.0
+    assert norm_bound_of([DnC(2)], 20) == math.inf
+    assert norm_bound_of([NormClipping(2), DnC(2)], 20) == 1.0
 
 
 def test_dnc_promises_something_where_every_pass_can_find_one() -> None:
-    assert 1 < reach_of([DnC(1)], 20) < reach_of([DnC(2, iterations=2)], 20) < reach_of([DnC(3, iterations=3)], 20) < math.inf
-    assert reach_of([DnC(3, iterations=2)], 20) == math.inf
+    assert (
+        1
+        < norm_bound_of([DnC(1)], 20)
+        < norm_bound_of([DnC(2, iterations=2)], 20)
+        < norm_bound_of([DnC(3, iterations=3)], 20)
+        < math.inf
+    )
+    assert norm_bound_of([DnC(3, iterations=2)], 20) == math.inf
     assert DnC(iterations=3).norm_bound(13, 3) < math.inf
     assert DnC(iterations=3).norm_bound(12, 3) == math.inf  # three are left, and all of them may be Byzantine
 
@@ -128,7 +134,7 @@ def test_dnc_drops_nobody_where_all_are_the_same_or_nobody_is_expected_to_lie() 
 
 
 def test_caf_promises_a_bound_below_half() -> None:
-    assert reach_of([CAF(4)], 20) == pytest.approx(1 + math.sqrt(32 / 12) * (0.5 + math.sqrt(20 / 12)))
+    assert norm_bound_of([CAF(4)], 20) == pytest.approx(1 + math.sqrt(32 / 12) * (0.5 + math.sqrt(20 / 12)))
     assert CAF().norm_bound(8, 4) == math.inf
 
 

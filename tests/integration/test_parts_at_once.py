@@ -15,9 +15,8 @@ from flwr_robustcomp import to_arrays, wire
 from flwr_robustcomp.clients import CompressionMod
 from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, L1Sign, RandomK
-from flwr_robustcomp.compressors.packing import spans
 from flwr_robustcomp.compressors.packing.layout import Slot
-from flwr_robustcomp.compressors.packing.spans import Span, parts_of
+from flwr_robustcomp.compressors.packing.packing import Span, parts_of
 from flwr_robustcomp.strategies import Adam, CompressedStrategy, NormThreshold, RobustCompressed
 from tests.support.apps import Model, app, node, replied, request
 from tests.support.rounds import SAMPLING, answers, updates
@@ -43,7 +42,7 @@ def test_parts_tile_the_vector(sizes: list[int], at_once: int, whole: bool) -> N
     all_spans = [Span(None, (b - a,), torch.float32, a, b, L1Sign()) for a, b in itertools.pairwise(ends)]
     slots = [Slot(str(a), (b - a,), "float32", a, b) for a, b in itertools.pairwise(ends)]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(spans, "_AT_ONCE", at_once)
+        patch.setattr("flwr_robustcomp.compressors.packing.packing._AT_ONCE", at_once)
         parts = parts_of(all_spans, slots, whole=whole)
     assert [s.stop + part.start for part in parts for s in part.spans] == ends[1:]
     assert [slot for part in parts for slot in part.slots] == slots
@@ -86,7 +85,7 @@ def test_a_client_sends_and_keeps_the_same(
 
     wanted = run()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(spans, "_AT_ONCE", at_once)
+        patch.setattr("flwr_robustcomp.compressors.packing.packing._AT_ONCE", at_once)
         assert run() == wanted
 
 
@@ -101,7 +100,7 @@ def test_a_residual_outlives_a_change_of_the_parts(monkeypatch: pytest.MonkeyPat
             [],
         )
         for round_, most in enumerate(at_once, start=1):
-            monkeypatch.setattr(spans, "_AT_ONCE", most)
+            monkeypatch.setattr("flwr_robustcomp.compressors.packing.packing._AT_ONCE", most)
             told.append(client(request(model, round_=round_), context).content)
         return told
 
@@ -116,7 +115,7 @@ def test_a_server_makes_the_same_model(name: str, q: Compressor, dtype: torch.dt
     model = _model([40, 3, 50, 7], dtype)
 
     def run(at_once: int) -> tuple[ArrayRecord | None, Any]:
-        monkeypatch.setattr(spans, "_AT_ONCE", at_once)
+        monkeypatch.setattr("flwr_robustcomp.compressors.packing.packing._AT_ONCE", at_once)
         strategy: CompressedStrategy = STRATEGIES[name](q)
         replies: list[Message] = answers(strategy, updates(7, model), q, granularity="array", model=model)
         arrays, metrics = strategy.aggregate_train(1, replies)
@@ -127,7 +126,7 @@ def test_a_server_makes_the_same_model(name: str, q: Compressor, dtype: torch.dt
 
 
 def test_what_a_client_read_of_its_reply_is_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spans, "_AT_ONCE", 1)
+    monkeypatch.setattr("flwr_robustcomp.compressors.packing.packing._AT_ONCE", 1)
     model, left = _model([4, 5, 6], torch.float32), []
     taken: dict[str, Any] = {}
     pack = wire.pack

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.values import is_finite
+from flwr_robustcomp.compressors.ops.columns import RUN, energies_of_runs
 from flwr_robustcomp.compressors.ops.norms import (
     array_norm,
     magnitudes,
@@ -24,7 +25,6 @@ from flwr_robustcomp.compressors.ops.norms import (
     wide_magnitudes,
     wide_squares,
 )
-from flwr_robustcomp.compressors.ops.products import RUN, energies_of_runs
 from tests.compressors.samples import rng
 
 

@@ -68,7 +68,7 @@ def compressor(case):
 
 
 def _payload(case):
-    sender = compressor(case).sparing(case.get("exact", ()))
+    sender = compressor(case).with_exact(case.get("exact", ()))
     if case.get("feedback"):
         sender = sender.for_feedback()
     update = np.random.RandomState(1).normal(size=sum(map(math.prod, case["shapes"])))

@@ -40,8 +40,8 @@ def test_a_file_leads_to_its_tests(file, tests):
         ("strategies/defence/earlier/leniency.py", "strategies/defence"),
         ("strategies/norm_threshold.py", "strategies/norm_threshold"),
         ("strategies/bits/rate.py", "strategies/bits"),
-        ("compressors/arraywise/budget.py", "compressors"),
-        ("compressors/arraywise/budget.py", "strategies/bits/test_auto_bits.py"),
+        ("compressors/arraywise/folding.py", "compressors"),
+        ("compressors/arraywise/folding.py", "strategies/bits/test_auto_bits.py"),
     ],
 )
 def test_a_source_file_leads_to_its_mirror_and_to_the_tests_that_import_it(source, tests):

@@ -1,6 +1,6 @@
-"""`python -m tests.support.fuzz_filters`: colluding vectors against every filter and chain, held to what `reach_of` promises.
+"""`python -m tests.support.fuzz_filters`: colluding vectors against every filter and chain, held to `norm_bound_of`.
 
-Whatever at most ``trim`` Byzantine vectors are, the outcome may be at most `reach_of` times as long as the longest honest
+Whatever at most ``trim`` Byzantine vectors are, the outcome may be at most `norm_bound_of` times as long as the longest honest
 vector. Each fault is printed with the command that repeats it, and the exit status is then 1. At the end comes the longest
 outcome of each chain, beside its promise.
 """
@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from flwr_robustcomp.filters import Filter, chain
-from flwr_robustcomp.filters.chains import reach_of
+from flwr_robustcomp.filters.base import norm_bound_of
 from tests.support.colluding_vectors import Matrix, draw, rows_of
 from tests.support.parts.filters import CHAINS
 from tests.support.parts.vectors import known
@@ -38,7 +38,7 @@ def play(name: str, number: int, seed: int) -> tuple[float, float]:
     crowd, colluders = draw(rng, trim)
     scale = 10.0 ** rng.uniform(-80, 80) if rng.random() < 0.3 else 1.0
     rows = rows_of(crowd, m - len(colluders), int(rng.integers(1, 60)), colluders, number, scale)
-    return float(np.linalg.norm(outcome(filters, rows) / scale)), reach_of(filters, m)
+    return float(np.linalg.norm(outcome(filters, rows) / scale)), norm_bound_of(filters, m)
 
 
 def least(filters: Sequence[Filter], trim: int) -> int:
@@ -49,7 +49,7 @@ def least(filters: Sequence[Filter], trim: int) -> int:
         for one in filters:
             enough &= count >= one.least(trim)
             count = one.left(count, trim)
-        if enough and np.isfinite(reach_of(filters, m)):
+        if enough and np.isfinite(norm_bound_of(filters, m)):
             return m
         m += 1
 

@@ -100,7 +100,7 @@ def _on_a_model(compressor: Compressor, dtype: torch.dtype, rng: np.random.Gener
     for share in (0.0, 0.02, 0.1, 0.5, 0.99, 1.0):
         parts = [rng.standard_normal(shape) * (rng.random((shape[0], 1)) < share) for shape in shapes]
         x = torch.from_numpy(np.concatenate([part.ravel() for part in parts])).to(dtype)
-        senders = [reader, reader.sparing([2])] if isinstance(reader, Arraywise) else [reader]
+        senders = [reader, reader.with_exact([2])] if isinstance(reader, Arraywise) else [reader]
         arrays += [wire.pack(sender.compress(x), sender) for sender in senders]
     return Subject(reader, tuple(x.shape), dtype, tuple(a.data for a in arrays if a.stype == wire.stype_of(reader)))
 

@@ -14,7 +14,7 @@ import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors.packing.spans import compress_spans
+from flwr_robustcomp.compressors.packing.packing import compress_spans
 
 __all__ = ["CHANNELS", "Knowledge"]
 

@@ -16,7 +16,7 @@ from flwr.common import Code, FitRes, Parameters, Status, ndarrays_to_parameters
 from flwr.server import SimpleClientManager
 
 from flwr_robustcomp import configured_mod, configured_strategy, wire
-from flwr_robustcomp.compressors.packing.spans import decompress_spans
+from flwr_robustcomp.compressors.packing.packing import decompress_spans
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.old_api.replies import model_of
 from flwr_robustcomp.wire.flower import OldApiStrategy

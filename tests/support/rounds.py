@@ -16,7 +16,7 @@ from flwr_robustcomp import from_arrays, to_arrays, wire
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.compressors.packing import Granularity, Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.spans import compress_spans
+from flwr_robustcomp.compressors.packing.packing import compress_spans
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import TrustedRoot
 from flwr_robustcomp.wire.flower import addressed, envelope

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from flwr_robustcomp import Arraywise, wire
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, L1Sign, Payload, TopK
 from flwr_robustcomp.compressors.coding.values import round_to
-from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
+from flwr_robustcomp.compressors.packing.packing import keeping_zeros
 from flwr_robustcomp.errors import WireError
 
 SHAPE = (23,)

@@ -29,7 +29,7 @@ from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import bands, rounded
 from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS, array_norm, vector_norm
 from flwr_robustcomp.compressors.packing import RARELY_SAMPLED, Granularity, Packing
-from flwr_robustcomp.compressors.packing.spans import Part, Span, compress_rows, measured_deltas, parts_of
+from flwr_robustcomp.compressors.packing.packing import Part, Span, compress_rows, measured_deltas, parts_of
 from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import generator
@@ -367,7 +367,7 @@ def _encode_without_torch(trained: Trained, compressor: Arraywise) -> Array:
     layout = trained.exchange.layout
     spared = trained.spared(compressor.planes)
     numbers = {slot.name: number for number, slot in enumerate(layout.compressed)}
-    compressor = compressor.for_shapes(layout.shapes).sparing(numbers[name] for name in spared)
+    compressor = compressor.for_shapes(layout.shapes).with_exact(numbers[name] for name in spared)
 
     def read(arrays: range) -> Floats:
         slots = layout.compressed[arrays.start : arrays.stop]

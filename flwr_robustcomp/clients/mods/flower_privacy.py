@@ -13,7 +13,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.clients.node import CLIPPING_NORM, array_records
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.compressors.packing.spans import Span, compress_spans
+from flwr_robustcomp.compressors.packing.packing import Span, compress_spans
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.callers import callers, inner_mods

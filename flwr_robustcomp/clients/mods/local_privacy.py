@@ -18,7 +18,7 @@ from flwr_robustcomp.clients.node import array_records, is_training, partition_o
 from flwr_robustcomp.clients.state.folder import OPEN_FOLDER
 from flwr_robustcomp.clients.state.privacy_ledger import ledgers_of, spend
 from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, with_update
-from flwr_robustcomp.compressors.packing.buffers import statistics_of
+from flwr_robustcomp.compressors.packing.exact import statistics_of
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.privacy import noise_for
 from flwr_robustcomp.randomness import generator, secret_gaussians

@@ -12,7 +12,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.clients.state.node_vector import NodeVector
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.spans import Part
+from flwr_robustcomp.compressors.packing.packing import Part
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.migrations.node_state import upgraded_update
 from flwr_robustcomp.wire.downlink.typed_record import TypedRecord

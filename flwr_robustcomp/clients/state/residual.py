@@ -18,7 +18,7 @@ from flwr_robustcomp.compressors import Arraywise, Compressor, Identity, Payload
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.packing.layout import Slot
-from flwr_robustcomp.compressors.packing.spans import Span, compress_rows
+from flwr_robustcomp.compressors.packing.packing import Span, compress_rows
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -24,11 +24,19 @@ from flwr_robustcomp.compressors.arraywise.folding import (
     Subspace,
     most_folds_of,
 )
-from flwr_robustcomp.compressors.arraywise.form import QUIET, Coded, Form, exact_numbers, read_subspace, subspace_size
-from flwr_robustcomp.compressors.arraywise.planes import STEPS, Doubles, worst_error
+from flwr_robustcomp.compressors.arraywise.form import (
+    QUIET,
+    STEPS,
+    Coded,
+    Form,
+    exact_numbers,
+    read_subspace,
+    subspace_size,
+    worst_error,
+)
 from flwr_robustcomp.compressors.base import Compressor, Scalars, ShapeAware
 from flwr_robustcomp.compressors.coding.bits import packed_size
-from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.coding.masks import Doubles, Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy, in_dtype
 from flwr_robustcomp.compressors.ops.columns import Reader
 from flwr_robustcomp.compressors.ops.norms import array_norm
@@ -46,7 +54,7 @@ _FIELDS = 6
 """Number of scalars in an `Arraywise` header. A received payload with fewer is in the `Drive` format instead."""
 
 _FOLDED_MARK = 255
-"""What the header of a folded payload has in the place of its bits, which are `_FOLDED_PLANES`."""
+"""The mark in a folded payload's header, in the place of its bits, which are `_FOLDED_PLANES`."""
 
 _FOLDED_PLANES = 2
 """One plane and half the folds would be about as noisy. But two keep the cosines that the defence is made for."""
@@ -89,7 +97,7 @@ class Arraywise(ShapeAware):
     A server with this compressor also accepts `Drive`, which clients send unless the server announces this format.
 
     Arrays of up to 1,024 entries are always sent exactly. Mods and the downlink add others, such as variances
-    (`packing.spared`), but not if this compressor is the ``values`` of another.
+    (`packing.exact`), but not if this compressor is the ``values`` of another.
 
     With error feedback, the scale minimises the error instead, and ``bits`` should be at least 2. A node whose local training
     converges within a round corrects each error a second time, and at one bit the error can then grow.
@@ -148,7 +156,7 @@ class Arraywise(ShapeAware):
         """Return this compressor for a concatenation of arrays with these shapes."""
         return self._with("shapes", tuple(map(tuple, shapes)))
 
-    def sparing(self, arrays: Iterable[int]) -> Self:
+    def with_exact(self, arrays: Iterable[int]) -> Self:
         """Return a copy that sends the model arrays at these indices unquantised. The receiver needs no matching setting."""
         return self._with("exact", frozenset(arrays))
 
@@ -168,7 +176,7 @@ class Arraywise(ShapeAware):
         """Reconstruct the compressor that wrote a payload, including the set of arrays that it sent unquantised."""
         subspace = _subspace_in(scalars, body)
         exact = exact_numbers(int(scalars[4]), body, subspace_size(subspace)).tolist()
-        return super().from_payload(scalars, body, inner).within(subspace).sparing(exact)
+        return super().from_payload(scalars, body, inner).within(subspace).with_exact(exact)
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Self:

@@ -1,13 +1,19 @@
-"""Folding, by which `Arraywise` goes below one bit: each row of a large array is cut into k strips, and these are added up.
+"""The count sketch by which `Arraywise` goes below one bit, and the budget for its noise. The manual calls it *folding*.
 
-With random signs s_j, the strips x_j of a row fold to B x = (s_1 x_1 + ... + s_k x_k) / sqrt(k). This is a count sketch, and
-the rows of B are orthonormal. So B^T B projects onto a random *subspace* with 1/k of the dimensions, and k B^T B x is unbiased.
+Each row of a large array is cut into k strips, which are added up. So the buckets are fixed, and only the signs are random.
+
+With random signs s_j, the strips x_j of a row fold to B x = (s_1 x_1 + ... + s_k x_k) / sqrt(k). The rows of B are
+orthonormal. So B^T B projects onto a random *subspace* with 1/k of the dimensions, and k B^T B x is unbiased.
 
 The signs are renewed by multiplying them with one Walsh function after the other. If k is a power of two, k successive
 subspaces are then orthogonal, and fill the whole space. So the noise of whatever the nodes repeat cancels, and does not add up.
 
 All nodes of a round share B. Their folded updates are then those of a smaller model, with the same rows, and with the norms and
 inner products of the decoded updates. Signs do not change an order of magnitudes, so coordinates can be clipped there too.
+
+Folding a step x of an array k times adds noise of variance (k - 1) x^2 to each weight, and training removes little of it. So
+the noise of all rounds together must stay small beside the weights themselves. A pretrained layer takes steps that are tiny
+beside its weights, and folds far. A new head is made of its own steps, and hardly folds.
 """
 
 from __future__ import annotations
@@ -35,10 +41,17 @@ __all__ = [
     "MOST_FOLDS",
     "PACE",
     "Folding",
+    "Shapes",
     "Subspace",
+    "affordable_folds",
     "can_fold",
     "most_folds_of",
+    "next_folds",
+    "sampled_places",
+    "spread_of_weights",
 ]
+
+# -- the sketch ----------------------------------------------------------------------------------------------------------------
 
 FOLDED_VERSION = 3
 """The format version of folded payloads."""
@@ -70,6 +83,7 @@ _FIRST_DRAW = 2**32
 """The signs are drawn as those of rounds from this one on, so they are independent of every rotation."""
 
 Shapes = tuple[tuple[int, ...], ...]
+"""Shapes of the arrays that are concatenated in a payload."""
 
 
 class Subspace(NamedTuple):
@@ -98,6 +112,11 @@ class _Rows(NamedTuple):
     def strips(self) -> int:
         """The number of strips of a row."""
         return math.ceil(self.width / self.folded_width)
+
+    @property
+    def draw(self) -> int:
+        """The number of the random signs. It differs by strips, since `carry` needs subspaces of other folds independent."""
+        return _FIRST_DRAW + self.strips
 
     def roots(self, dtype: np.dtype[np.floating]) -> Floats:
         """Return the root of the number of strips that reach each folded column. The last strip may be short."""
@@ -225,9 +244,9 @@ class Folding:
         strip, folded_column = np.divmod(column, rows.folded_width)
         factors = 1 / rows.roots(np.dtype(np.float32))[folded_column]
         for band in np.split(np.arange(len(places)), 1 + np.flatnonzero(np.diff(places) > MAX_BLOCK)):
-            pattern = row[band]
-            signs = self._signs(rows, range(pattern[0], pattern[-1] + 1))
-            factors[band] *= signs[strip[band], pattern - pattern[0], folded_column[band]]
+            band_rows = row[band]
+            signs = self._signs(rows, range(band_rows[0], band_rows[-1] + 1))
+            factors[band] *= signs[strip[band], band_rows - band_rows[0], folded_column[band]]
         return row * rows.folded_width + folded_column, factors
 
     def sketch(self, x: Floats) -> Floats:
@@ -262,14 +281,13 @@ class Folding:
         folded = np.split(y, blocks_of(self.folded_shapes).edges[1:-1])
         return zip(range(len(self.shapes)), whole, folded, strict=True)
 
-    def _draws(self, rows: _Rows) -> list[tuple[int, int]]:
-        """For each turn, the number of its random signs, and a bit for each strip that flips them.
+    def _flips(self) -> list[int]:
+        """For each turn, a bit for each strip whose random signs are flipped.
 
-        A run of 64 folded columns has the turn (row + run) % `LIFETIME`. Each number of strips has random signs of its own,
-        because `carry` needs the subspaces of different folds to be independent.
+        A run of 64 folded columns has the turn (row + run) % `LIFETIME`.
         """
         renewals = [(self.subspace.phase + turn) // LIFETIME for turn in range(LIFETIME)]
-        return [(_FIRST_DRAW + rows.strips, _walsh_function(renewal % MOST_FOLDS)) for renewal in renewals]
+        return [_walsh_function(renewal % MOST_FOLDS) for renewal in renewals]
 
     def _add(self, x: Floats, y: Floats, rows: _Rows, *, unfolds: bool) -> None:
         """Add the signed strips of an array x to y, from the first strip on; or else add y to each strip, with its signs."""
@@ -277,7 +295,8 @@ class Folding:
         folded = y.reshape(rows.number, rows.folded_width)
         kernel = kernels.kernel(f"add_folded_f{8 * x.itemsize}")
         if kernel is not None:
-            draws = np.array([(signs_seed(self.seed, draw), flips) for draw, flips in self._draws(rows)], np.uint64)
+            seed = signs_seed(self.seed, rows.draw)
+            draws = np.array([(seed, flips) for flips in self._flips()], np.uint64)
             sides = (rows.number, rows.width, rows.folded_width)
             kernel(*map(kernels.address, (matrix, folded, draws)), LIFETIME, *sides, rows.number, unfolds)
             return
@@ -285,8 +304,7 @@ class Folding:
         rows_at_once = math.ceil(_SIGNS_AT_ONCE / (rows.width + WORD * rows.strips))
         for first in range(0, rows.number, rows_at_once):
             batch = slice(first, first + rows_at_once)
-            patterns = range(rows.number)[batch]
-            for start, signs in zip(starts, self._signs(rows, patterns), strict=True):
+            for start, signs in zip(starts, self._signs(rows, range(rows.number)[batch]), strict=True):
                 strip = matrix[batch, start : start + rows.folded_width]
                 reached = slice(strip.shape[1])
                 if unfolds:
@@ -294,24 +312,99 @@ class Folding:
                 else:
                     folded[batch, reached] += signs[:, reached] * strip
 
-    def _signs(self, rows: _Rows, patterns: range) -> npt.NDArray[np.int8]:
-        """Return the signs of some consecutive rows, shape (strips, patterns, folded columns padded to whole runs)."""
+    def _signs(self, rows: _Rows, batch: range) -> npt.NDArray[np.int8]:
+        """Return the signs of some consecutive rows, shape (strips, rows, folded columns padded to whole runs)."""
         strips = rows.strips
         runs = math.ceil(rows.folded_width / WORD)
-        shape = (len(patterns), strips, runs, WORD)
-        offset = patterns.start * strips * runs * WORD
-        turns = np.add.outer(np.array(patterns), np.arange(runs)) % LIFETIME
+        shape = (len(batch), strips, runs, WORD)
+        offset = batch.start * strips * runs * WORD
+        turns = np.add.outer(np.array(batch), np.arange(runs)) % LIFETIME
         signs = np.empty(shape, np.int8)
-        draws = self._draws(rows)
-        for draw, flips in set(draws):
-            drawn = random_signs(self.seed, draw, math.prod(shape), first=offset).reshape(shape)
+        drawn = random_signs(self.seed, rows.draw, math.prod(shape), first=offset).reshape(shape)
+        flips_by_turn = self._flips()
+        for flips in set(flips_by_turn):
             factors = np.array([-1 if flips >> strip & 1 else 1 for strip in range(strips)], np.int8)
-            is_in_turn = np.array([each == (draw, flips) for each in draws])[turns]
+            is_in_turn = np.array([each == flips for each in flips_by_turn])[turns]
             np.copyto(signs, drawn * factors[:, None, None], where=is_in_turn[:, None, :, None])
-        return signs.reshape(len(patterns), strips, -1).swapaxes(0, 1)
+        return signs.reshape(len(batch), strips, -1).swapaxes(0, 1)
 
 
 @functools.cache
 def _walsh_function(index: int) -> int:
     """Return a row of the Hadamard matrix of size `MOST_FOLDS`, with a set bit for each -1."""
     return sum(1 << strip for strip in range(MOST_FOLDS) if (index & strip).bit_count() % 2)
+
+
+# -- how far an array may be folded --------------------------------------------------------------------------------------------
+
+_NOISE = 0.4
+"""The budgets of all rounds add up to this share of the weights' spread. A step that grows can exceed its round's."""
+
+_HEAD_START = 4
+"""After round t, the share sqrt((1 + h) / (t + h)) of that variance is left, where h is this number.
+
+So the server need not know how many rounds will come, and a run that is extended has the curve of one that was planned longer.
+"""
+
+_REPEATED_NOISE = 0.05
+"""The same limit for k times the part of a step that repeats the last one.
+
+Its noise builds up to about that size before later signs cancel it. The limit is far lower, because heads and vocabularies
+move steadily, and lose quality at far less noise than hidden layers. Twice this limit costs DistilGPT2 another 2.5 % of its
+fall in loss.
+"""
+
+_SLACK = 1.5
+"""Folds fall only once they are so many times too high, so that chance does not move them back and forth."""
+
+_SAMPLE = np.arange(2048, dtype=np.int64) * 2_654_435_761
+"""The sampled indices, modulo an array's size. The stride is prime, so that they do not align with the rows."""
+
+_DECILE_RANGE = 2.563
+"""The distance from the first to the last decile of a standard normal distribution."""
+
+
+def sampled_places(size: int) -> Integers:
+    """Return the flat indices of the weights that stand for an array."""
+    return _SAMPLE % size
+
+
+def spread_of_weights(weights: Floats) -> float:
+    """Estimate the weights' standard deviation from their deciles. A common offset or a huge row is no room for noise."""
+    low, high = np.quantile(np.nan_to_num(weights, posinf=0, neginf=0), [0.1, 0.9])
+    return float(high - low) / _DECILE_RANGE
+
+
+def affordable_folds(weight_spread: float, step: float, repeated: float, round_: int) -> float:
+    """Return the most folds within the budget of a round from the second on.
+
+    ``step`` is the root mean square by which the weights move, and ``repeated`` that of the part that repeats. Nothing is
+    known of an array that has not moved, so it does not fold.
+    """
+    if not step > 0:
+        return 1.0
+    room = _NOISE * weight_spread / step
+    folds = 1 + room * room * (_share_left(round_ - 1) - _share_left(round_))
+    if repeated > 0:
+        folds = min(folds, _REPEATED_NOISE * weight_spread / repeated)
+    return max(1.0, folds)
+
+
+def _share_left(round_: int) -> float:
+    return math.sqrt((1 + _HEAD_START) / (round_ + _HEAD_START))
+
+
+def next_folds(folds: int, affordable: float, most: int, *, tested: bool) -> int:
+    """Return an array's next folds, given its last ones. They are a power of two, or ``most``.
+
+    Rounds with other folds cannot be compared. So folds rise further only after a second round has ``tested`` them.
+    """
+    if affordable >= most:
+        level = most
+    else:
+        level = 1 << int(math.log2(affordable))
+    if level > folds and (tested or folds == 1):
+        return level
+    if folds > _SLACK * affordable:
+        return level
+    return folds

@@ -11,9 +11,8 @@ import numpy as np
 
 from flwr_robustcomp.compressors.arraywise.blocks import Blocks, Piece
 from flwr_robustcomp.compressors.arraywise.form import Coded, Form
-from flwr_robustcomp.compressors.arraywise.planes import Doubles
-from flwr_robustcomp.compressors.arraywise.stack import Products, Stack, Unpacker, Witnesses
-from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
+from flwr_robustcomp.compressors.arraywise.queries import Products, Stack, Unpacker, Witnesses
+from flwr_robustcomp.compressors.coding.masks import Doubles, Floats, Integers, Mask
 from flwr_robustcomp.compressors.ops.clipping import PackedBlocks
 from flwr_robustcomp.compressors.ops.columns import Reader
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK

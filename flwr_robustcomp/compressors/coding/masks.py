@@ -13,11 +13,12 @@ from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, padd
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.errors import WireError
 
-__all__ = ["Floats", "Integers", "Mask", "Runs", "Segments", "read_mask", "write_mask"]
+__all__ = ["Doubles", "Floats", "Integers", "Mask", "Runs", "Segments", "read_mask", "write_mask"]
 
 _COUNT = struct.Struct("<I")
 
 Floats = npt.NDArray[np.floating]
+Doubles = npt.NDArray[np.float64]
 Integers = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
 

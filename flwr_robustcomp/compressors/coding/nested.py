@@ -16,7 +16,7 @@ from flwr_robustcomp.errors import WireError
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["Unspoken", "check_length", "nest", "nested_compressor", "no_scalars", "unnest"]
+__all__ = ["UnknownInner", "check_length", "nest", "nested_compressor", "no_scalars", "unnest"]
 
 
 def nest(payload: Payload, compressor: Compressor) -> bytes:
@@ -69,7 +69,7 @@ def nested_compressor(body: bytes, inner: Sequence[type[Compressor]]) -> Compres
     return inner[0].from_payload(struct.unpack_from(header, body), body[size:], inner[1:])
 
 
-class Unspoken(Compressor):
+class UnknownInner(Compressor):
     """A placeholder for an inner compressor whose parameters were not sent, because it had no values to encode."""
 
     name: ClassVar[str] = "unspoken"

@@ -75,7 +75,7 @@ class ClippedSum:
     ----------
     weights : numpy.ndarray, shape (m,)
         Each vector's weight, in the vectors' dtype. Vectors are added in order, so every processor gives the same bits.
-    spared : numpy.ndarray of bool, shape (m,)
+    unclipped : numpy.ndarray of bool, shape (m,)
         The vectors that are not clipped.
     trim : int
         Below m / 2.
@@ -94,10 +94,10 @@ class ClippedSum:
     (array([2., 7.]), [1.0, 0.5, 0.4375])
     """
 
-    def __init__(self, weights: Floats, spared: Mask, trim: int, margin: float, floor: float = 0.0) -> None:
+    def __init__(self, weights: Floats, unclipped: Mask, trim: int, margin: float, floor: float = 0.0) -> None:
         m = weights.size
         self._weights = weights
-        self._spared = spared
+        self._unclipped = unclipped
         self._trim = trim
         self._limits = np.array([margin - 1, floor], weights.dtype)
         self._sums = np.zeros((m, _STATISTICS))
@@ -106,7 +106,7 @@ class ClippedSum:
         half = max(_GROUP, padded_count // 2)
         self._keys = np.empty((2 * half + 1, _TILE), weights.dtype)
         self._lanes = np.empty((m, _STATISTICS, _TILE), weights.dtype)
-        pointers = map(kernels.address, (self._sums, self._keys, self._lanes, weights, spared, self._limits))
+        pointers = map(kernels.address, (self._sums, self._keys, self._lanes, weights, unclipped, self._limits))
         self._kernel_arguments = (*pointers, m, half, trim)
 
     def shares(self) -> npt.NDArray[np.float64]:
@@ -149,7 +149,7 @@ class ClippedSum:
 
     def _write_with_numpy(self, out: Floats, values: Floats, exempt: Mask) -> Floats:
         bounds = self._bounds(values, exempt)
-        clipped = np.where(self._spared[:, None], values, np.clip(values, *bounds))
+        clipped = np.where(self._unclipped[:, None], values, np.clip(values, *bounds))
         out.fill(0)
         for weight, row in zip(self._weights, clipped, strict=True):
             out += weight * row

@@ -20,9 +20,8 @@ import numpy.typing as npt
 from flwr_robustcomp import kernels
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.bits import bitmap_rows, count_bits, packed_size, words_at
-from flwr_robustcomp.compressors.ops.columns import Signs
+from flwr_robustcomp.compressors.ops.columns import RUN, Signs, scale_of
 from flwr_robustcomp.compressors.ops.norms import total
-from flwr_robustcomp.compressors.ops.products import RUN, scale_of
 
 if TYPE_CHECKING:
     from torch import Tensor

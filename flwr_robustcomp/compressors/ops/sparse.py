@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.compressors.ops.products import RUN, runs_of, scale_of
+from flwr_robustcomp.compressors.ops.columns import RUN, runs_of, scale_of
 from flwr_robustcomp.compressors.payload import Payload
 
 if TYPE_CHECKING:

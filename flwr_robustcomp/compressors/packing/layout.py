@@ -1,7 +1,12 @@
-"""The layout of a model's arrays in the flat update vector.
+"""The layout of a model's arrays in the flat update vector, and the conversion of their dtypes to its real floats.
 
 Floating arrays are concatenated in the model's order to form the paper's x in R^d. Integer arrays, such as BatchNorm's
 counters, and arrays that the user excludes are sent separately and uncompressed.
+
+A complex array of shape s becomes a real one of shape (*s, 2), as in `torch.view_as_real`. Long doubles become float64. The
+integers of a model without any floats become floats too, because there would be no update otherwise.
+
+A model is converted where it is read (`wire.npy.shared_model`), and converted back wherever it is given to the app.
 """
 
 from __future__ import annotations
@@ -11,17 +16,35 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
+
+import numpy as np
+import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp._internal.one_slot import OneSlot
+from flwr_robustcomp.compressors.coding.values import Values, rounded
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_dtype
 from flwr_robustcomp.errors import ConfigurationError, require
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["DEFAULT_UNCOMPRESSED", "Layout", "Shaped", "Slot", "checked_patterns", "is_floating", "shared_layout"]
+__all__ = [
+    "COMPLEX",
+    "DEFAULT_UNCOMPRESSED",
+    "INTEGERS",
+    "Layout",
+    "Shaped",
+    "Slot",
+    "app_dtype_of",
+    "app_shape",
+    "checked_patterns",
+    "from_floats",
+    "is_floating",
+    "shared_layout",
+    "to_floats",
+]
 
 DEFAULT_UNCOMPRESSED = ("*running_mean", "*running_var")
 """Name patterns of the arrays sent uncompressed by default: batch statistics, whose variances must not turn negative."""
@@ -43,7 +66,7 @@ class Shaped(Protocol):
 class Slot:
     """A model array's name, shape (``sides``), dtype and range in the flat update. Uncompressed arrays have an empty range.
 
-    If the array was converted to floats (`conversion`), shape and dtype are the floats', and ``app_dtype`` is the app's.
+    If the array was converted to floats (`to_floats`), shape and dtype are the floats', and ``app_dtype`` is the app's.
     """
 
     name: str
@@ -89,7 +112,7 @@ class Layout:
         Raises
         ------
         ConfigurationError
-            If nothing is left to compress, or a dtype is unknown or still needs its `conversion`.
+            If nothing is left to compress, or a dtype is unknown or still needs `to_floats`.
         """
         if not arrays:
             raise ConfigurationError(
@@ -162,33 +185,24 @@ class Layout:
         """Shapes of the arrays that get compressed, in the model's order."""
         return tuple(slot.sides for slot in self.compressed)
 
-    def flatten(
-        self, arrays: Mapping[str, Tensor], out: Tensor | None = None, *, slots: Sequence[Slot] | None = None
-    ) -> Tensor:
-        """Concatenate the arrays that get compressed into a float32 or float64 vector, shape (d,); into ``out`` if given.
-
-        ``slots`` selects consecutive arrays; only their part of the vector is then returned.
-        """
-        slots = self.compressed if slots is None else slots
-        first, stop = slots[0].start, slots[-1].stop
-        flat = torch.empty(stop - first, dtype=self.working_dtype, device="cpu") if out is None else out
-        for slot in slots:
-            flat[slot.start - first : slot.stop - first] = arrays[slot.name].detach().reshape(-1)
+    def flatten(self, arrays: Mapping[str, Tensor], out: Tensor | None = None) -> Tensor:
+        """Concatenate the arrays that get compressed into a float32 or float64 vector, shape (d,); into ``out`` if given."""
+        flat = torch.empty(self.dim, dtype=self.working_dtype, device="cpu") if out is None else out
+        for slot in self.compressed:
+            flat[slot.start : slot.stop] = arrays[slot.name].detach().reshape(-1)
         return flat
 
     def flatten_finite(self, arrays: Mapping[str, Tensor]) -> Tensor:
         """Like `flatten`, with zeros for the entries that are not finite, such as the -inf of an attention mask."""
         return self.flatten(arrays).nan_to_num_(0.0, 0.0, 0.0)
 
-    def split(self, flat: Tensor, slots: Sequence[Slot] | None = None) -> dict[str, Tensor]:
-        """Split a flat vector into named arrays with their shapes and dtypes. ``slots`` lists its arrays (None: all)."""
-        slots = self.compressed if slots is None else slots
-        first = slots[0].start
-        return {s.name: flat[s.start - first : s.stop - first].reshape(s.shape).to(s.dtype) for s in slots}
+    def split(self, flat: Tensor) -> dict[str, Tensor]:
+        """Split a flat vector into named arrays with their shapes and dtypes."""
+        return {slot.name: flat[slot.start : slot.stop].reshape(slot.shape).to(slot.dtype) for slot in self.compressed}
 
-    def join(self, flat: Tensor, aside: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Rebuild the whole model, in its original order, from the flat vector and the uncompressed arrays ``aside``."""
-        parts = {**self.split(flat), **aside}
+    def join(self, flat: Tensor, uncompressed: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Rebuild the whole model, in its original order, from the flat vector and the ``uncompressed`` arrays."""
+        parts = {**self.split(flat), **uncompressed}
         return {name: parts[name] for name in self.order}
 
 
@@ -216,3 +230,56 @@ def checked_patterns(patterns: Sequence[str]) -> tuple[str, ...]:
         "a sequence of shell patterns",
     )
     return tuple(patterns)
+
+
+# -- an app's dtypes -----------------------------------------------------------------------------------------------------------
+
+COMPLEX = ("complex64", "complex128", "clongdouble")
+"""Names of the dtypes that are converted to pairs of floats."""
+
+INTEGERS = ("bool", "int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64")
+"""Names of the dtypes that are converted only in a model without floats."""
+
+_ALWAYS_CONVERTED = {"F": "complex64", "D": "complex128", "G": "clongdouble", "g": "longdouble"}
+"""By NumPy's type code, because its names for long doubles differ between platforms."""
+
+
+def app_dtype_of(values: npt.NDArray[Any]) -> str | None:
+    """Return the name of an array's dtype if it is complex or a long double; else None."""
+    return _ALWAYS_CONVERTED.get(values.dtype.char)
+
+
+def app_shape(shape: tuple[int, ...], app_dtype: str | None) -> tuple[int, ...]:
+    """Return the shape that the app knows of a converted array."""
+    return shape[:-1] if app_dtype in COMPLEX else shape
+
+
+def to_floats(values: npt.NDArray[Any]) -> Values:
+    """Return values as float32 or float64. For complex64 and complex128, the result shares their memory.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> to_floats(np.array([1 + 2j, 3j])).tolist()
+    [[1.0, 2.0], [0.0, 3.0]]
+    """
+    if np.iscomplexobj(values):
+        pairs = np.ascontiguousarray(values).view(values.real.dtype)
+        values = pairs.reshape(*values.shape, 2)
+    dtype = "float32" if np.can_cast(values.dtype, np.float32) else "float64"
+    return rounded(values, dtype).view(dtype)  # NumPy does not cast a long double of 64 bits, as on Windows
+
+
+def from_floats(values: Values, app_dtype: str) -> npt.NDArray[Any]:
+    """Invert `to_floats`. An integer becomes the nearest that its dtype can hold."""
+    if app_dtype in COMPLEX:
+        parts = np.ascontiguousarray(values, np.finfo(app_dtype).dtype)
+        return parts.view(app_dtype).reshape(values.shape[:-1])
+    if app_dtype == "bool":
+        return np.asarray(values > 0.5)
+    if app_dtype in INTEGERS:
+        limits = np.iinfo(app_dtype)
+        with np.errstate(invalid="ignore"):  # the largest 64-bit integers round up to a float that they cannot hold
+            nearest = np.rint(values).clip(limits.min, None).astype(app_dtype)
+        return np.where(values >= float(limits.max), np.array(limits.max, app_dtype), nearest)
+    return values.astype(app_dtype)

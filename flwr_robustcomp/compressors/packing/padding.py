@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.coding.values import Values
-from flwr_robustcomp.compressors.packing.spared import is_non_negative, is_replaced
+from flwr_robustcomp.compressors.packing.exact import is_non_negative, is_replaced
 
 __all__ = ["Padding", "is_weight_matrix", "padded_entries", "padding_of"]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from flwr_robustcomp.compressors.arraywise.budget import sampled_places
+from flwr_robustcomp.compressors.arraywise.folding import sampled_places
 from flwr_robustcomp.compressors.coding.values import Values, narrowed
 
 __all__ = ["as_loaded"]

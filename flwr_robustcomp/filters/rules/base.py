@@ -13,7 +13,7 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.filters import Bounds, Matrix
-from flwr_robustcomp.filters.selection import Selection
+from flwr_robustcomp.filters.vectors import Selection
 
 __all__ = ["Mass", "Mean", "Rule", "surviving_shares"]
 

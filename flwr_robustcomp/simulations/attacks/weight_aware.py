@@ -11,7 +11,7 @@ from torch import Tensor
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Beside, Matrix, Vectors
-from flwr_robustcomp.filters.chains import chain_as_left
+from flwr_robustcomp.filters.base import chain_as_left
 from flwr_robustcomp.filters.weights import Weights, explained_lengths, weight_budget
 from flwr_robustcomp.simulations.attacks.base import Seen
 from flwr_robustcomp.simulations.attacks.search import Unseen, believed_trim, gram_of, row_lengths

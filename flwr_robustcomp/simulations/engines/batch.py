@@ -36,7 +36,7 @@ from flwr_robustcomp.clients.state.training import is_inherited, note_run
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.spans import DELTA_METRIC
+from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice, mark
 from flwr_robustcomp.simulations.problems import Relabel

@@ -43,8 +43,8 @@ from flwr_robustcomp.clients.attacks.labels import Backdoor
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.component import Component, build, flatten, resolve
 from flwr_robustcomp.compressors.packing import Packing, build_compressor
+from flwr_robustcomp.compressors.packing.exact import can_fold_model
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.spared import can_fold_model
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.randomness import generator

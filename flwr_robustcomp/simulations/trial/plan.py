@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp.component import Component
-from flwr_robustcomp.compressors.packing.spared import is_small_model
+from flwr_robustcomp.compressors.packing.exact import is_small_model
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.simulations.apps.folder import read_manifest
 from flwr_robustcomp.simulations.apps.survey import Survey, resolve, survey

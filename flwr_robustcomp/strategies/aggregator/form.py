@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors.packing.conversion import COMPLEX, INTEGERS, app_dtype_of, to_floats
+from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS, app_dtype_of, to_floats
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name
 from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import ConfigurationError, require

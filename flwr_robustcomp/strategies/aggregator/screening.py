@@ -16,7 +16,7 @@ from torch import Tensor
 
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.compressors import Identity
-from flwr_robustcomp.compressors.packing.buffers import statistics_of
+from flwr_robustcomp.compressors.packing.exact import statistics_of
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError, in_words, printable, require
 from flwr_robustcomp.strategies.aggregator.form import Form

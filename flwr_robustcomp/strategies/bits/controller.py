@@ -9,8 +9,8 @@ from typing import NamedTuple, cast
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.folding import Folding, Subspace
 from flwr_robustcomp.compressors.packing import Packing
+from flwr_robustcomp.compressors.packing.exact import can_fold_model
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.spared import can_fold_model
 from flwr_robustcomp.strategies.bits.rate import BitRate, Step
 from flwr_robustcomp.strategies.bits.reasons import Signals, reasons_for_two_bits
 from flwr_robustcomp.strategies.bits.statistics import UpdateStatistics

@@ -13,8 +13,16 @@ from pydantic import ConfigDict, Field, FiniteFloat, TypeAdapter, ValidationErro
 from flwr_robustcomp import wire
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.compressors.arraywise import budget
-from flwr_robustcomp.compressors.arraywise.folding import MOST_FOLDS, PACE, Subspace, most_folds_of
+from flwr_robustcomp.compressors.arraywise.folding import (
+    MOST_FOLDS,
+    PACE,
+    Subspace,
+    affordable_folds,
+    most_folds_of,
+    next_folds,
+    sampled_places,
+    spread_of_weights,
+)
 from flwr_robustcomp.compressors.coding.values import as_tensor
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
@@ -68,7 +76,7 @@ class _Stored(TypedRecord):
 class BitRate:
     """The state of the `BitController`. Its mappings are by array name, except ``norms``.
 
-    An adaptive compressor begins unfolded, and then folds each array as far as the `budget` allows.
+    An adaptive compressor begins unfolded, and then folds each array as far as its budget for noise allows.
     """
 
     most_folds: _Folds = MOST_FOLDS  # 1 if the run needs two bits
@@ -169,10 +177,10 @@ class BitRate:
             repetition = repetitions.get(name, _WORST_REPETITION)
             repeated = repetition * step.learning_rate * array.step
             weights = model[name]
-            sample = weights.take(as_tensor(budget.sampled_places(weights.numel()))).double().numpy()
-            affordable = budget.affordable_folds(budget.spread(sample), amplification * array.step, repeated, next_round)
+            sample = weights.take(as_tensor(sampled_places(weights.numel()))).double().numpy()
+            affordable = affordable_folds(spread_of_weights(sample), amplification * array.step, repeated, next_round)
             most_here = min(most, most_folds_of(weights.shape))
-            folds[name] = budget.next_folds(array.trace.folds, affordable, most_here, tested=is_tested)
+            folds[name] = next_folds(array.trace.folds, affordable, most_here, tested=is_tested)
         return replace(self, folds=folds, repetitions=repetitions)
 
     def downlink(self, packing: Packing) -> dict[str, Arraywise]:

@@ -19,8 +19,8 @@ from flwr_robustcomp.compressors import Arraywise, Payload
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
 from flwr_robustcomp.compressors.arraywise.folding import LIFETIME, MOST_FOLDS, Folding, can_fold
 from flwr_robustcomp.compressors.arraywise.form import Coded
-from flwr_robustcomp.compressors.arraywise.planes import Doubles
 from flwr_robustcomp.compressors.by_array import PackedArrays
+from flwr_robustcomp.compressors.coding.masks import Doubles
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened

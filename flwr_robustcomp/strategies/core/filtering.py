@@ -16,8 +16,7 @@ from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Filter, Matrix, Vectors
-from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.filters.chains import Walk, walk
+from flwr_robustcomp.filters.base import Walk, trim_of, walk
 from flwr_robustcomp.filters.length import overlong
 from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.filters.vectors import specimen

@@ -15,7 +15,7 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.values import as_numpy, as_view, differences, in_dtype
-from flwr_robustcomp.compressors.packing.spared import is_non_negative
+from flwr_robustcomp.compressors.packing.exact import is_non_negative
 from flwr_robustcomp.strategies.core.next_model import agreed_ties, finite_norm, is_finite_model, project
 from flwr_robustcomp.strategies.core.round import NextModel, Round
 from flwr_robustcomp.wire.flower import LOG

@@ -9,7 +9,7 @@ from typing import Literal
 
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.spans import Span
+from flwr_robustcomp.compressors.packing.packing import Span
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.filters import Filter
 from flwr_robustcomp.filters.base import trim_of

@@ -12,7 +12,7 @@ from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp._internal.numbers import is_number
-from flwr_robustcomp.compressors.packing.spans import decompress_spans
+from flwr_robustcomp.compressors.packing.packing import decompress_spans
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix
 from flwr_robustcomp.strategies.core.round import Round

@@ -12,14 +12,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors.array_sum import ArraySum
-from flwr_robustcomp.compressors.by_array import PackedArrays, Shapes, split_sum
+from flwr_robustcomp.compressors.by_array import ArraySum, PackedArrays, Shapes, split_sum
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_view, bands, is_finite, widened
 from flwr_robustcomp.compressors.ops.norms import array_norm, vector_norm
-from flwr_robustcomp.compressors.packing.buffers import keeps_non_finite
+from flwr_robustcomp.compressors.packing.exact import keeps_non_finite
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.spans import Part, Span, parts_of
+from flwr_robustcomp.compressors.packing.packing import Part, Span, parts_of
 from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.strategies.replies.common import Update, common_to_most
 

@@ -18,13 +18,13 @@ import numpy.typing as npt
 from flwr_robustcomp.compressors.arraywise import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
 from flwr_robustcomp.compressors.arraywise.folding import Folding, Subspace
-from flwr_robustcomp.compressors.arraywise.stack import Products, Witnesses
+from flwr_robustcomp.compressors.arraywise.queries import Products, Witnesses
 from flwr_robustcomp.compressors.arraywise.windows import DecodedWindows, Windows
 from flwr_robustcomp.compressors.by_array import PackedArrays, Shapes
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.spans import Span
+from flwr_robustcomp.compressors.packing.packing import Span
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.filters import Matrix
 

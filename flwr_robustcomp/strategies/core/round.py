@@ -18,7 +18,7 @@ from flwr_robustcomp.compressors.by_array import array_norms
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.spans import Span, decompress_spans
+from flwr_robustcomp.compressors.packing.packing import Span, decompress_spans
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix, VectorSpread

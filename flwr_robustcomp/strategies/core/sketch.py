@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.compressors import Compressor, Payload
-from flwr_robustcomp.compressors.ops.products import energies_of_runs, runs_of, scale_of
+from flwr_robustcomp.compressors.ops.columns import energies_of_runs, runs_of, scale_of
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.randomness import generator
 

@@ -13,7 +13,7 @@ from torch import Tensor
 from flwr_robustcomp.compressors.by_array import PackedArrays
 from flwr_robustcomp.compressors.coding.masks import Floats, Mask
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.spans import Span
+from flwr_robustcomp.compressors.packing.packing import Span
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.strategies.core.next_model import SumByArray
 from flwr_robustcomp.strategies.replies.common import Update

@@ -11,13 +11,13 @@ from typing import ClassVar, NamedTuple
 import numpy as np
 from flwr.app import RecordDict
 
-from flwr_robustcomp.compressors.array_sum import ArraySum
 from flwr_robustcomp.compressors.arraywise.folding import Folding
+from flwr_robustcomp.compressors.by_array import ArraySum
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.filters.early_mean import EarlyMean
+from flwr_robustcomp.filters.similarity import EarlyMean
 from flwr_robustcomp.strategies.core.next_model import SumByArray
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.context import RunContext

@@ -16,8 +16,7 @@ from flwr_robustcomp.compressors.by_array import has_ranges
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Bounds, Filter, Matrix
-from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.filters.chains import bounds_of, fitted
+from flwr_robustcomp.filters.base import bounds_of, fitted, trim_of
 from flwr_robustcomp.filters.rules import Mean, Rule
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.filtering import (

@@ -6,8 +6,7 @@ from collections.abc import Collection, Sequence
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Filter
-from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.filters.chains import fitted, own_budgets, walk
+from flwr_robustcomp.filters.base import fitted, own_budgets, trim_of, walk
 from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.filters.vectors import specimen
 from flwr_robustcomp.randomness import secret_seed

@@ -15,11 +15,10 @@ import numpy.typing as npt
 from flwr.app import Array, ArrayRecord, RecordDict
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors.ops.products import RUN
+from flwr_robustcomp.compressors.ops.columns import RUN
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.filters.cosines import AGREEING, Cosines
-from flwr_robustcomp.filters.early_mean import EarlyMean
+from flwr_robustcomp.filters.similarity import AGREEING, Cosines, EarlyMean
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.length_screen import NORM_MARGIN

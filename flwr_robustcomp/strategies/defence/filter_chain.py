@@ -14,8 +14,7 @@ from flwr_robustcomp.compressors.arraywise import Arraywise
 from flwr_robustcomp.compressors.implicit_gram import ImplicitGram
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Beside, Filter, Matrix, Vectors
-from flwr_robustcomp.filters.selection import selection
-from flwr_robustcomp.filters.vectors import Implicit
+from flwr_robustcomp.filters.vectors import Implicit, selection
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.filtering import LONGEST, run_filters
 from flwr_robustcomp.strategies.core.round import Outcome, Round

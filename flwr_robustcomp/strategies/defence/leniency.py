@@ -14,7 +14,7 @@ from flwr.app import RecordDict
 from torch import Tensor
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.filters.cosines import AGREEING
+from flwr_robustcomp.filters.similarity import AGREEING
 from flwr_robustcomp.strategies.core.next_model import new_buffers
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.notes import Directions, RelaxedLimits

@@ -12,7 +12,7 @@ import numpy as np
 from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors.by_array import Clipping
-from flwr_robustcomp.compressors.packing.spared import is_small_model
+from flwr_robustcomp.compressors.packing.exact import is_small_model
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.own_arrays import vouched_own_norms

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from flwr_robustcomp.filters.cosines import Cosines
+from flwr_robustcomp.filters.similarity import Cosines
 
 __all__ = ["Directions", "ExcusedDrops", "LoneArrays", "OutsideScores", "OwnArrays", "RelaxedLimits"]
 

@@ -13,7 +13,7 @@ from torch import Tensor
 from flwr_robustcomp.filters import Filter, Matrix
 from flwr_robustcomp.filters.rules import Mean, Rule
 from flwr_robustcomp.filters.rules.base import surviving_shares
-from flwr_robustcomp.filters.spread import spread_seen
+from flwr_robustcomp.filters.similarity import spread_seen
 from flwr_robustcomp.strategies.core.filtering import distances, longest_left, verdicts
 from flwr_robustcomp.strategies.core.next_model import StepVector, SumByArray, as_dense
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound

@@ -13,7 +13,7 @@ import numpy.typing as npt
 from flwr.app import RecordDict
 
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
-from flwr_robustcomp.filters.cosines import robust_deviation
+from flwr_robustcomp.filters.similarity import robust_deviation
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.coordinate_sample import CoordinateSample

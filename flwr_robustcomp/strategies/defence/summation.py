@@ -12,8 +12,7 @@ from typing import cast
 import numpy as np
 import torch
 
-from flwr_robustcomp.compressors.array_sum import ArraySum
-from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, unmasked_norms
+from flwr_robustcomp.compressors.by_array import ArraySum, Clipping, PackedArrays, unmasked_norms
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.identity import Identity
 from flwr_robustcomp.compressors.ops.columns import decoded_rows

@@ -16,7 +16,7 @@ from flwr_robustcomp.compressors.by_array import Clipping, Shapes
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.rules.base import surviving_shares
-from flwr_robustcomp.filters.selection import Selection, selection
+from flwr_robustcomp.filters.vectors import Selection, selection
 from flwr_robustcomp.filters.weights import capped
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.core.filtering import WeightedUpdates
@@ -309,7 +309,7 @@ class Survivors:
     def spared(self) -> npt.NDArray[np.bool_]:
         """A mask, shape (m,), of the updates exempt from clipping: trusted, or weighing more than all attackers could."""
         weights = self.updates.weights
-        return np.zeros(len(self.round_), np.bool_) if weights is None else weights.spared
+        return np.zeros(len(self.round_), np.bool_) if weights is None else weights.undroppable
 
     @functools.cached_property
     def combinations(self) -> Matrix:

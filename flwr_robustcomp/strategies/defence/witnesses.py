@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.filters.cosines import Cosines
+from flwr_robustcomp.filters.similarity import Cosines
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates, Stratum, cosines_with_witnesses, draw_blocks
 from flwr_robustcomp.strategies.defence.stage import Stage

@@ -26,10 +26,9 @@ from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor, as_view
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.compressors.packing.buffers import same_values
-from flwr_robustcomp.compressors.packing.spared import is_decaying, size_beyond
-from flwr_robustcomp.compressors.packing.threads import each_array
+from flwr_robustcomp.compressors.packing.exact import is_decaying, same_values, size_beyond
 from flwr_robustcomp.compressors.payload import dtype_name
+from flwr_robustcomp.kernels.library import each_array
 from flwr_robustcomp.strategies.downlink.contents import Contents, Shot
 from flwr_robustcomp.strategies.downlink.nodes import Node, Nodes
 from flwr_robustcomp.strategies.downlink.ring import Ring, distance

@@ -19,7 +19,7 @@ from flwr.serverapp import Grid
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.compressors.packing.spared import is_small_model
+from flwr_robustcomp.compressors.packing.exact import is_small_model
 from flwr_robustcomp.errors import NodeError, WorkerError, printable, require
 from flwr_robustcomp.strategies.downlink.contents import Contents
 from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedContents

@@ -14,9 +14,9 @@ from torch import Tensor
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.compressors.coding.values import differences
 from flwr_robustcomp.compressors.ops.norms import array_norm
-from flwr_robustcomp.compressors.packing.threads import each_array
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
+from flwr_robustcomp.kernels.library import each_array
 from flwr_robustcomp.strategies.flower.stateful import arrays_in
 from flwr_robustcomp.wire.dense import record_of
 from flwr_robustcomp.wire.downlink import Downlink

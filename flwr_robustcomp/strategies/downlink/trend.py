@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 from torch import Tensor
 
-from flwr_robustcomp.compressors.arraywise.budget import sampled_places
+from flwr_robustcomp.compressors.arraywise.folding import sampled_places
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor
 
 __all__ = ["continues", "sampled_change", "signs_of"]

@@ -14,7 +14,7 @@ from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors.packing.spans import DELTA_METRIC, decompress_spans
+from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC, decompress_spans
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.replies.common import RESERVED, Update
 from flwr_robustcomp.strategies.replies.screening import RoundRequest

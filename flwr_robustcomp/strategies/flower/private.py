@@ -23,7 +23,7 @@ from flwr.serverapp.strategy import (
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors.packing.buffers import statistics_of
+from flwr_robustcomp.compressors.packing.exact import statistics_of
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, flower_class, is_overridden, layers_of
 from flwr_robustcomp.strategies.flower.private_settings import check_settings, package_class

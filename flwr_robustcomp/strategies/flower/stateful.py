@@ -13,7 +13,7 @@ from flwr.serverapp.strategy import FedAvg, FedXgbBagging, FedXgbCyclic, Strateg
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors.packing.conversion import COMPLEX
+from flwr_robustcomp.compressors.packing.layout import COMPLEX
 from flwr_robustcomp.errors import ConfigurationError, WireError, printable, require
 from flwr_robustcomp.strategies.flower.builtin import carried_by, flower_ancestors
 from flwr_robustcomp.strategies.flower.private import PRIVATE

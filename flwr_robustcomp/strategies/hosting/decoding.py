@@ -13,7 +13,7 @@ from flwr.app import ArrayRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors.packing.conversion import COMPLEX
+from flwr_robustcomp.compressors.packing.layout import COMPLEX
 from flwr_robustcomp.strategies.core.finish import Finish, NextModel
 from flwr_robustcomp.strategies.core.next_model import PackedSum, SumByArray, agreed_ties, as_dense, finite_norm, stepped
 from flwr_robustcomp.strategies.core.order import by_content

@@ -13,7 +13,7 @@ from flwr.app import Array, ArrayRecord, Error, Message, MetricRecord, RecordDic
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors.packing.conversion import COMPLEX, INTEGERS
+from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS
 from flwr_robustcomp.strategies.flower.consensus import Consensus
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent, model_key, reply_content, with_content
 from flwr_robustcomp.strategies.flower.optimisers import Pin

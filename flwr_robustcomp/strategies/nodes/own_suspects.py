@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from flwr_robustcomp.compressors import Arraywise, Identity
-from flwr_robustcomp.compressors.packing.spared import is_small_model
+from flwr_robustcomp.compressors.packing.exact import is_small_model
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.nodes.changes import RECENT
 from flwr_robustcomp.strategies.replies.screening import RoundRequest

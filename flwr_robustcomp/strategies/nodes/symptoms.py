@@ -18,7 +18,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.filters.cosines import AGREEING
+from flwr_robustcomp.filters.similarity import AGREEING
 from flwr_robustcomp.strategies.finding import ROOT
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import Screened

@@ -37,7 +37,7 @@ class DecompressedFit(StandsFor, HostedFit):
     strategy : flwr.server.strategy.Strategy
         FedAvg, FedProx, FedMedian, FedAdam, a wrapper for differential privacy, or a class of your own.
     compressor, granularity, uncompressed, step_size, on_round, policy, reply
-        As for `Decompressed`. The old API names arrays ``"0"``, ``"1"``, ...; batch statistics are recognised (`buffers`).
+        As for `Decompressed`. The old API names arrays ``"0"``, ``"1"``, ...; batch statistics are recognised.
 
     Attributes
     ----------

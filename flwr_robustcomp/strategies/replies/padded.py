@@ -84,7 +84,9 @@ def _as_update(update: Update, request: RoundRequest, names: Collection[str]) ->
         if slot.name in names:
             mask = _mask(update.padding[slot.name], array := request.model[slot.name])
             x[slot.start : slot.stop][mask.reshape(-1)] = array[mask].nan_to_num(0.0, 0.0, 0.0).to(x.dtype)
-    payload = compressor.within(compressor.subspace_of(update.payloads[0])).sparing(range(len(slots))).compress(x.nan_to_num_())
+    payload = (
+        compressor.within(compressor.subspace_of(update.payloads[0])).with_exact(range(len(slots))).compress(x.nan_to_num_())
+    )
     return replace(update, payloads=(payload,), padding={name: p for name, p in update.padding.items() if name not in names})
 
 

@@ -15,9 +15,8 @@ from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.packing import Packing
-from flwr_robustcomp.compressors.packing.buffers import statistics_of
+from flwr_robustcomp.compressors.packing.exact import is_replaced, statistics_of
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.spared import is_replaced
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.replies.common import MODELS
 from flwr_robustcomp.strategies.replies.padded import PaddedModel, apply_padding
@@ -269,7 +268,7 @@ class UpdateReceiver:
             model = PaddedModel(expected.model if received is None else wire.shared_tensors(received), update.padding)
             for slot in slots:
                 x[slot.start : slot.stop] -= model[slot.name].reshape(-1)
-            updates[index] = replace(update, payloads=(q.sparing(range(len(sizes))).compress(x.nan_to_num_()),))
+            updates[index] = replace(update, payloads=(q.with_exact(range(len(sizes))).compress(x.nan_to_num_()),))
         self.model, screened.norms = self.model | {slot.name: torch.zeros_like(self.model[slot.name]) for slot in slots}, {}
         self._expected = replace(expected, model=self.model)
         return True

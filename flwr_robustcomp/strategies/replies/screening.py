@@ -18,9 +18,9 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import is_finite
-from flwr_robustcomp.compressors.packing.buffers import keeps_non_finite, possible_statistics
+from flwr_robustcomp.compressors.packing.exact import keeps_non_finite, possible_statistics
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.spans import DELTA_METRIC, Span
+from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC, Span
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.strategies.replies.common import (
     MODELS,

@@ -15,7 +15,7 @@ from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.ops.count_sketch import CountSketch
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.compressors.packing.spans import Span, compress_spans, decompress_spans
+from flwr_robustcomp.compressors.packing.packing import Span, compress_spans, decompress_spans
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.randomness import generator
@@ -194,7 +194,7 @@ def _repacking(compressor: Compressor, payload: Payload) -> Compressor:
     """Return ``compressor``, set to leave uncompressed the same arrays that ``payload`` holds uncompressed."""
     if not isinstance(compressor, Arraywise) or not compressor.is_own(payload):
         return compressor
-    return compressor.sparing(compressor.coded(payload).exact)
+    return compressor.with_exact(compressor.coded(payload).exact)
 
 
 def _unfolds(before: Subspace, now: Subspace) -> bool:

@@ -14,7 +14,7 @@ from torch import Tensor
 from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.spans import Span
+from flwr_robustcomp.compressors.packing.packing import Span
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.core.next_model import as_dense
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound

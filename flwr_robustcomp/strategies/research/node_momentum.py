@@ -6,7 +6,7 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
-from flwr_robustcomp.compressors.packing.spans import decompress_spans
+from flwr_robustcomp.compressors.packing.packing import decompress_spans
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.core.filtering import check_served
 from flwr_robustcomp.strategies.core.round import Round

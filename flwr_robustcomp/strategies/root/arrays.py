@@ -14,8 +14,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.compressors.packing.buffers import statistics_of
-from flwr_robustcomp.compressors.packing.spared import is_small_model
+from flwr_robustcomp.compressors.packing.exact import is_small_model, statistics_of
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.own_arrays import vouched_own_norms

@@ -11,7 +11,7 @@ import numpy as np
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.filters.cosines import robust_deviation
+from flwr_robustcomp.filters.similarity import robust_deviation
 from flwr_robustcomp.strategies.defence.parameters import check_tuned, tuned
 from flwr_robustcomp.strategies.root.majority import MajoritySigns
 from flwr_robustcomp.strategies.root.testimony import BARRED, FAVOURED, MIDWAY, Records, Testimony, Trust, upper_tercile

@@ -12,8 +12,7 @@ import numpy as np
 
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.filters.cosines import robust_deviation
-from flwr_robustcomp.filters.early_mean import EarlyMean
+from flwr_robustcomp.filters.similarity import EarlyMean, robust_deviation
 
 __all__ = ["BARRED", "FAVOURED", "MIDWAY", "Records", "Testimony", "Trust", "middle_third", "upper_tercile"]
 

@@ -15,8 +15,8 @@ from flwr.app import ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors.packing.buffers import statistics_of
-from flwr_robustcomp.compressors.packing.conversion import to_floats
+from flwr_robustcomp.compressors.packing.exact import statistics_of
+from flwr_robustcomp.compressors.packing.layout import to_floats
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.randomness import isolated_globals
 from flwr_robustcomp.strategies.core.next_model import is_finite_model

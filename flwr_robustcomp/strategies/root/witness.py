@@ -19,7 +19,7 @@ from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.base import shortening
-from flwr_robustcomp.filters.early_mean import EarlyMean
+from flwr_robustcomp.filters.similarity import EarlyMean
 from flwr_robustcomp.filters.weights import Weights
 from flwr_robustcomp.strategies.core.filtering import LONGEST
 from flwr_robustcomp.strategies.core.finish import Finish, NextModel

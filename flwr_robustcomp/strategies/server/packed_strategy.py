@@ -180,7 +180,7 @@ class PackedStrategy(Strategy):
         """Let `summary` know the model that a run starts from."""
         self._spares_all = None
         with contextlib.suppress(ConfigurationError):  # the first round refuses such a model
-            self._spares_all = self.packing.spares_all(wire.shared_tensors(arrays))
+            self._spares_all = self.packing.sends_all_exactly(wire.shared_tensors(arrays))
 
     @property
     def _compression(self) -> str:

@@ -97,7 +97,7 @@ class Downlink:
         Maximum number of resends per round to a node that could not decode the model.
     uncompressed : sequence of str
         Shell patterns of floating-point arrays to send uncompressed. Unless it is empty, running statistics and masks
-        (`buffers`) and the strategy's ``uncompressed`` arrays are added.
+        (`packing.exact`) and the strategy's ``uncompressed`` arrays are added.
     exact : bool
         With `Arraywise`, whether a node without a replica gets the dense model instead of the rounded one.
     initial_arrays : bool

@@ -16,9 +16,9 @@ from pydantic import Field
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.compressors.packing.threads import each_array
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_name
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.kernels.library import each_array
 from flwr_robustcomp.wire import npy
 from flwr_robustcomp.wire.dense import record_of
 from flwr_robustcomp.wire.downlink.config import Form

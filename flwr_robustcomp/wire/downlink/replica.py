@@ -33,11 +33,10 @@ from flwr_robustcomp.compressors.coding.values import (
     widened,
 )
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.compressors.packing.buffers import is_mask, same_values, statistics_of
-from flwr_robustcomp.compressors.packing.spared import is_fragile, spared_arrays
-from flwr_robustcomp.compressors.packing.threads import each_array
+from flwr_robustcomp.compressors.packing.exact import is_fragile, is_mask, same_values, statistics_of, unquantised_arrays
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_name
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.kernels.library import each_array
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -299,7 +298,7 @@ def lossy_arrays(
         before, after = replica.values[name], _kept(model[name])
         return name in decaying or (is_fragile(before, after, bits) and bool(before.any() or after.any()))
 
-    exact = spared_arrays(shapes, shapes.keys() - resting, fragile).union(resting, _exact_arrays(model, uncompressed))
+    exact = unquantised_arrays(shapes, shapes.keys() - resting, fragile).union(resting, _exact_arrays(model, uncompressed))
     return [name for name in shapes if name not in exact]
 
 

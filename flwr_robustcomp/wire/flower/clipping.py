@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from flwr_robustcomp.compressors.packing.conversion import COMPLEX, INTEGERS
-from flwr_robustcomp.compressors.packing.layout import Shaped
+from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS, Shaped
 from flwr_robustcomp.errors import ConfigurationError
 
 __all__ = ["check_arrays"]

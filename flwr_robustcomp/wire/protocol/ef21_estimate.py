@@ -23,7 +23,7 @@ from pydantic import Field
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.compressors.coding.values import values_in_bytes
-from flwr_robustcomp.compressors.packing.spans import Span, decompress_spans
+from flwr_robustcomp.compressors.packing.packing import Span, decompress_spans
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
 

@@ -18,7 +18,7 @@ from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.compressors import QSGD, Compressor, Identity, L1Sign, RandomK, Sign, TopK
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing import Granularity
-from flwr_robustcomp.compressors.packing.spans import DELTA_METRIC
+from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC
 from flwr_robustcomp.errors import ConfigurationError
 from tests.support.apps import Model, app, flat, gaussian_model, minus, node, replied, request
 

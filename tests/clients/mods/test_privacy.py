@@ -27,7 +27,7 @@ from flwr_robustcomp.compressors import (
     TopK,
 )
 from flwr_robustcomp.compressors.packing.layout import Layout, Slot
-from flwr_robustcomp.compressors.packing.spans import Span, compress_spans, decompress_spans
+from flwr_robustcomp.compressors.packing.packing import Span, compress_spans, decompress_spans
 from flwr_robustcomp.errors import ConfigurationError
 from tests.support.apps import app, gaussian_model, node, request
 from tests.support.effort import effort

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, L1Sign, NonZeros, Payload, RotatedQuantizer
-from flwr_robustcomp.compressors.ops import products as dots
+from flwr_robustcomp.compressors.ops import columns
 from flwr_robustcomp.kernels import library
 from tests.compressors.samples import ALL, DTYPE_LIST, SOME, gaussian, rng
 from tests.support.effort import in_turn
@@ -55,7 +55,7 @@ def test_blocks_change_nothing(compressor: Compressor, monkeypatch: pytest.Monke
     payloads, _ = _payloads(compressor, 600)
     x = gaussian(600, torch.float64, seed=3)
     whole = compressor.dot(payloads, x)
-    monkeypatch.setattr(dots, "_DOT_COLUMNS", 3)
+    monkeypatch.setattr(columns, "_DOT_COLUMNS", 3)
     assert np.allclose(compressor.dot(payloads, x), whole, rtol=1e-12, atol=1e-9)
 
 

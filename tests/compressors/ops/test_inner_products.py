@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from flwr_robustcomp.compressors import Compressor, Drive, L1Sign, Payload, TopK
-from flwr_robustcomp.compressors.ops import products
 from flwr_robustcomp.compressors.ops import sparse as sparse_products
+from flwr_robustcomp.compressors.ops.columns import runs_of
 from tests.compressors.samples import ALL, DTYPE_LIST, SOME, gaussian, rng
 from tests.support.effort import in_turn
 
@@ -60,7 +60,7 @@ def test_blocks_of_rows_change_nothing(compressor: Compressor, monkeypatch: pyte
 def test_a_sketch_is_unbiased(compressor: Compressor, d: int) -> None:
     d += 1024 * (compressor.name == "arraywise")  # shorter vectors are exact, and so are their products
     payloads, _ = _payloads(compressor, d)
-    runs = products.runs_of(d)
+    runs = runs_of(d)
     sketches = [compressor.inner_products(payloads, np.array([run])) for run in range(runs)]
     whole = compressor.inner_products(payloads)
     assert np.allclose(np.mean(sketches, axis=0), whole, rtol=1e-5, atol=1e-5 * d)

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors import QSGD, Compressor, Identity, L1Sign, Payload, RandomK, Sign, SparseTernary, TopK
-from flwr_robustcomp.compressors.packing.spans import Span, compress_rows, decompress_rows, measured_deltas
+from flwr_robustcomp.compressors.packing.packing import Span, compress_rows, decompress_rows, measured_deltas
 from flwr_robustcomp.compressors.payload import working_dtype
 from tests.compressors.samples import gaussian, rng
 

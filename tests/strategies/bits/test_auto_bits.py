@@ -8,7 +8,7 @@ from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 
 from flwr_robustcomp import Checkpointed, ConfigurationError, Settings, configured_mod, configured_strategy, wire
-from flwr_robustcomp.compressors.arraywise import budget
+from flwr_robustcomp.compressors.arraywise.folding import affordable_folds, sampled_places, spread_of_weights
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.wire.downlink.records import HEADER
 from tests.support.effort import effort
@@ -66,7 +66,7 @@ def test_the_noise_of_a_run_stays_small_beside_the_weights(seed):
 
 
 def test_the_budgets_of_all_rounds_add_up_to_that_bound():
-    variance = sum(budget.affordable_folds(1.0, 1.0, 0.0, round_) - 1 for round_ in range(2, 10_000))
+    variance = sum(affordable_folds(1.0, 1.0, 0.0, round_) - 1 for round_ in range(2, 10_000))
     assert variance**0.5 == pytest.approx(0.4, rel=0.02)
 
 
@@ -84,7 +84,7 @@ def test_an_array_that_repeats_its_steps_folds_less():
 def test_an_offset_or_a_huge_row_is_no_room_for_noise():
     weights = WEIGHTS + 100
     weights[0] *= 1e4
-    assert budget.spread(weights.take(budget.sampled_places(weights.size))) == pytest.approx(1, rel=0.1)
+    assert spread_of_weights(weights.take(sampled_places(weights.size))) == pytest.approx(1, rel=0.1)
 
 
 def test_nor_are_the_rows_that_nobody_trains():

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from flwr_robustcomp import Settings, to_arrays
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, Identity, L1Sign
-from flwr_robustcomp.compressors.packing.spans import compress_spans, decompress_spans
+from flwr_robustcomp.compressors.packing.packing import compress_spans, decompress_spans
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Filter, Matrix, OverTime, Spectral, Vectors
 from flwr_robustcomp.strategies import Momentum, RobustCompressed

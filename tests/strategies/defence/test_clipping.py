@@ -25,7 +25,7 @@ def play(rows, form="arraywise", attackers=0, rounds=1, **options):
     """Return the strategy, its step, and the decoded updates. The first nodes use the form, if their server reads another."""
     ours, granularity = Identity() if form == "identity" else Arraywise(), "array" if form == "per array" else "model"
     strategy = RobustCompressed(compressor=ours, granularity=granularity, **options, **SAMPLING)
-    theirs = {"exact": Arraywise().sparing(range(len(SHAPES))), "drive": Drive()}.get(form, ours)
+    theirs = {"exact": Arraywise().with_exact(range(len(SHAPES))), "drive": Drive()}.get(form, ours)
     replies = [
         answer(message, torch.tensor(x).float(), theirs if i < attackers else ours, model=MODEL, granularity=granularity)
         for i, (message, x) in enumerate(zip(ask(strategy, len(rows), MODEL), rows, strict=True))
@@ -151,7 +151,7 @@ def test_a_large_array_is_decoded_about_once_from_a_wide_margin_on_any_number_of
     rng, shapes, written = np.random.default_rng(0), ((600, 1000), (300, 1000)), []
     q, write = Arraywise().for_shapes(shapes), ClippedSum.write
     rows = rng.standard_normal((10, 900_000)) * rng.lognormal(0, 1.0 * heavy_tails, (10, 900_000))
-    packed = PackedArrays(q, [q.sparing([0, 1]).compress(torch.tensor(x).float()) for x in rows], shapes)
+    packed = PackedArrays(q, [q.with_exact([0, 1]).compress(torch.tensor(x).float()) for x in rows], shapes)
     monkeypatch.setattr(ClippedSum, "write", lambda self, out, *rest: written.append(out.size) or write(self, out, *rest))
     outs = torch.zeros(2, 900_000)
     for threads, out in enumerate(outs, 1):
@@ -162,7 +162,7 @@ def test_a_large_array_is_decoded_about_once_from_a_wide_margin_on_any_number_of
 
 
 def test_an_attacker_cannot_widen_the_range_of_iid_nodes_through_the_sampled_blocks(monkeypatch):
-    q, d = Arraywise().for_shapes([(600, 1000)]).sparing([0]), 600_000
+    q, d = Arraywise().for_shapes([(600, 1000)]).with_exact([0]), 600_000
     rows = np.random.default_rng(0).standard_t(8, (5, d))
     sampled = np.arange(d) % (16 * 4096) < 4096
     rows[0] = np.where(sampled, 1e-9, 1.5)  # where it is looked at, it narrows the range so that honest nodes lose much
@@ -179,7 +179,7 @@ def test_an_attacker_cannot_widen_the_range_of_iid_nodes_through_the_sampled_blo
 def test_every_kernel_gives_the_clipped_sum_of_the_decoded_vectors(bits, dtype):
     rng, shapes = np.random.default_rng(bits), ((70, 4001), (5,), (30, 50))
     q, d = Arraywise(bits).for_shapes(shapes).for_round(3), 70 * 4001 + 1505
-    payloads = [(q.sparing([2]) if i else q).compress(torch.from_numpy(rng.standard_t(5, d)).to(dtype)) for i in range(7)]
+    payloads = [(q.with_exact([2]) if i else q).compress(torch.from_numpy(rng.standard_t(5, d)).to(dtype)) for i in range(7)]
     factors, weights, spared = rng.uniform(0.5, 1, (7, 3)), rng.uniform(0, 1, 7), np.arange(7) == 2
     rows = np.array([q.decode(payload).double() for payload in payloads]) * np.repeat(factors, [70 * 4001, 5, 1500], axis=1)
     low, high = np.sort(rows, axis=0)[[2, -3]]

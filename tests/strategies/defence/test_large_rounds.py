@@ -7,11 +7,10 @@ import pytest
 import torch
 
 from flwr_robustcomp import Identity, RobustCompressed, TrustedRoot, from_arrays
-from flwr_robustcomp.compressors import Arraywise, Drive, L1Sign, TopK
-from flwr_robustcomp.compressors.arraywise import sample
+from flwr_robustcomp.compressors import Arraywise, Drive, L1Sign, TopK, implicit_gram
 from flwr_robustcomp.compressors.implicit_gram import ImplicitGram
 from flwr_robustcomp.filters import vectors
-from flwr_robustcomp.filters.selection import Selection
+from flwr_robustcomp.filters.vectors import Selection
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence import filter_chain
 from tests.support.rounds import answer, ask
@@ -131,7 +130,7 @@ def test_a_sample_of_coordinates_changes_only_the_last_digits_of_the_report(few,
         return arrays["w"].data, strategy.reports[-1].spread, sorted(v.distance for v in verdicts if v.distance)
 
     weights, spread, distances = play()
-    monkeypatch.setattr(sample, "is_worth_sampling", lambda _: False)
+    monkeypatch.setattr(implicit_gram, "_SAMPLED_FROM", np.inf)
     exact_weights, exact_spread, exact_distances = play()
     assert weights == exact_weights
     assert spread != exact_spread

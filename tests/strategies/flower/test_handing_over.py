@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import Decompressed, Policy, wire
 from flwr_robustcomp.compressors import L1Sign
-from flwr_robustcomp.compressors.packing.spans import DELTA_METRIC
+from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC
 from flwr_robustcomp.errors import ConfigurationError, QuorumError
 from flwr_robustcomp.strategies import Reason
 from flwr_robustcomp.strategies.flower.handing_over import odd_ones

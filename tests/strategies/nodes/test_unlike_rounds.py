@@ -14,7 +14,7 @@ from flwr_robustcomp import Identity, NormThreshold, RobustCompressed, RoundRepo
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Spectral, Vectors
-from flwr_robustcomp.filters.spread import spread_of
+from flwr_robustcomp.filters.similarity import spread_of
 from flwr_robustcomp.simulations import run_scenario
 from tests.simulations.kit import small
 from tests.support.rounds import MODEL, SAMPLING, answers, updates

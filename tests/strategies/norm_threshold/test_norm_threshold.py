@@ -16,7 +16,7 @@ from flwr_robustcomp.compressors import Compressor, CrossPolytope, Identity, L1S
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.compressors.packing.spans import compress_spans
+from flwr_robustcomp.compressors.packing.packing import compress_spans
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies import NormThreshold, RoundReport
 from flwr_robustcomp.strategies.norm_threshold import Weighting

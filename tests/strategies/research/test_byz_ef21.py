@@ -16,7 +16,7 @@ from flwr_robustcomp import CompressionMod, ConfigurationError, Downlink, Drive,
 from flwr_robustcomp.clients import ClientMomentum
 from flwr_robustcomp.clients.state.estimate import KeptEstimate
 from flwr_robustcomp.compressors import Compressor, RotatedQuantizer
-from flwr_robustcomp.compressors.packing.spans import parts_of
+from flwr_robustcomp.compressors.packing.packing import parts_of
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.runs.run import run_scenario

@@ -15,8 +15,7 @@ from flwr_robustcomp import CompressionMod, QuorumError, to_arrays
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.filters import Beside, NormClipping, Spectral, Vectors
-from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.filters.chains import fitted
+from flwr_robustcomp.filters.base import fitted, trim_of
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Arrivals, NormThreshold, Policy, Reason, Rejection, RobustCompressed
 from tests.support.apps import app, minus

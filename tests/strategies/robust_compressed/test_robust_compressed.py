@@ -12,8 +12,7 @@ from flwr.app import Error, Message
 from flwr_robustcomp.compressors import ByShape, Compressor, Drive, Identity, L1Sign, SparseTernary, TernGrad, TopK
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import FILTERS, Filter, NormClipping, Spectral, Vectors, chain
-from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.filters.chains import chain_rows
+from flwr_robustcomp.filters.base import chain_rows, trim_of
 from flwr_robustcomp.filters.vectors import agreement_of
 from flwr_robustcomp.strategies import Policy, RobustCompressed
 from flwr_robustcomp.strategies.core import filtering as rule_checks

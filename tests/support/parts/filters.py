@@ -33,7 +33,7 @@ from flwr_robustcomp.filters import (
     Spectral,
     Zeno,
 )
-from flwr_robustcomp.filters.chains import reach_of
+from flwr_robustcomp.filters.base import norm_bound_of
 from tests.support.parts.table import filled
 
 __all__ = ["CHAINS", "SAMPLES", "options_of"]
@@ -114,7 +114,7 @@ _CHAINS: dict[str, Chain] = {
 def _chains_of(name: str, part: type[Filter]) -> dict[str, Chain]:
     """Return a filter as a chain: alone if it promises anything alone, else behind the screen on length."""
     chains: dict[str, Chain] = {name: lambda t: [part(t)], f"length+{name}": lambda t: [Length(t), part(t)]}
-    return dict([(label, make) for label, make in chains.items() if math.isfinite(reach_of(make(1), 100))][:1])
+    return dict([(label, make) for label, make in chains.items() if math.isfinite(norm_bound_of(make(1), 100))][:1])
 
 
 _CHAINED = {rule.name for make in _CHAINS.values() for rule in make(1)}

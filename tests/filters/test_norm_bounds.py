@@ -24,7 +24,7 @@ from flwr_robustcomp.filters import (
     Vectors,
     chain,
 )
-from flwr_robustcomp.filters.chains import reach_of
+from flwr_robustcomp.filters.base import norm_bound_of
 from tests.support.colluding_vectors import CROWDS, SHAPES, Colluder, rows_of
 from tests.support.effort import effort
 from tests.support.fuzz_filters import least, outcome, play
@@ -56,7 +56,7 @@ def test_no_minority_moves_the_outcome_farther_than_promised(name: str) -> None:
         filters, group = CHAINS[name](trim), group[:trim]
         m = max(5 * trim + 3, least(filters, trim)) + more
         rows = rows_of(crowd, m - len(group), d, group, seed, scale)
-        length, promise = float(np.linalg.norm(outcome(filters, rows) / scale)), reach_of(filters, m)
+        length, promise = float(np.linalg.norm(outcome(filters, rows) / scale)), norm_bound_of(filters, m)
         target(length / promise)
         assert math.isfinite(promise)
         assert length <= promise * (1 + 1e-9)
@@ -68,7 +68,7 @@ def test_the_search_can_fail() -> None:
     """A mean promises nothing; were it to, the first rod would show."""
     rows = rows_of("noise", 16, 20, [Colluder("rod", 1e30)] * 4, 0)
     assert float(np.linalg.norm(rows.mean(axis=0))) > 1e29
-    assert not math.isfinite(reach_of([], 20))
+    assert not math.isfinite(norm_bound_of([], 20))
     for number, name in enumerate(CHAINS):
         length, promise = play(name, number, 1)
         assert length <= promise * (1 + ROUNDING), name
@@ -88,7 +88,7 @@ def test_one_huge_colluder_does_not_open_the_gate_for_the_others(name: str, trim
 @pytest.mark.parametrize("length", [1e3, 1e30, 1e60])
 def test_the_geometric_median_withstands_any_minority_of_any_length(colluding: int, length: float) -> None:
     rows = rows_of("noise", 24 - colluding, 50, [Colluder("rod", length)] * colluding, 0)
-    assert float(np.linalg.norm(outcome([GeometricMedian()], rows))) <= reach_of([GeometricMedian(colluding)], 24)
+    assert float(np.linalg.norm(outcome([GeometricMedian()], rows))) <= norm_bound_of([GeometricMedian(colluding)], 24)
 
 
 @pytest.mark.parametrize("rule", [Norm(4), Length(4), MultiKrum(4), Spectral(4), Spectral(4, slack=None)], ids=repr)
@@ -106,20 +106,20 @@ def test_by_how_much_a_vector_dwarfs_the_others_changes_nothing(rule: Filter, ex
 
 
 def test_the_promise_of_a_chain_is_the_tightest_that_its_parts_allow() -> None:
-    assert reach_of([Norm(3), NearestNeighborMixing(3), Bucketing(3)], 30) == 1.0  # no later filter makes a vector longer
-    assert reach_of([NormClipping(3)], 30) == 1.0
-    assert reach_of([Length(3), NearestNeighborMixing(3)], 30) == 100.0
+    assert norm_bound_of([Norm(3), NearestNeighborMixing(3), Bucketing(3)], 30) == 1.0  # no later filter makes a vector longer
+    assert norm_bound_of([NormClipping(3)], 30) == 1.0
+    assert norm_bound_of([Length(3), NearestNeighborMixing(3)], 30) == 100.0
     inner = GeometricMedian(3).norm_bound(30, 3)
-    assert reach_of([NearestNeighborMixing(3), GeometricMedian(3)], 30) == 3 * inner
-    assert reach_of([Bucketing(3), GeometricMedian(3)], 30) == GeometricMedian(3).norm_bound(15, 3)
-    assert reach_of([Spectral(0)], 30) == 1.0  # nobody is Byzantine
+    assert norm_bound_of([NearestNeighborMixing(3), GeometricMedian(3)], 30) == 3 * inner
+    assert norm_bound_of([Bucketing(3), GeometricMedian(3)], 30) == GeometricMedian(3).norm_bound(15, 3)
+    assert norm_bound_of([Spectral(0)], 30) == 1.0  # nobody is Byzantine
 
 
 @pytest.mark.parametrize(
     "rule", [Bucketing(3), NearestNeighborMixing(3), CentredClipping(3, radius=1.0), NormClipping(3, radius=1.0)], ids=repr
 )
 def test_filters_that_promise_nothing_say_so(rule: Filter) -> None:
-    assert reach_of([rule], 30) == math.inf
+    assert norm_bound_of([rule], 30) == math.inf
 
 
 @pytest.mark.parametrize("name", sorted(FILTERS))
@@ -131,5 +131,5 @@ def test_a_promise_grows_with_the_colluders_and_shrinks_with_the_crowd(name: str
 
 
 def test_a_chain_that_may_be_left_with_too_few_promises_what_holds_when_it_is_not() -> None:
-    assert reach_of([Length(4), Spectral(4)], 12) == Spectral(4).norm_bound(11, 4)
-    assert reach_of([Length(16), NearestNeighborMixing(16)], 40) == 100.0
+    assert norm_bound_of([Length(4), Spectral(4)], 12) == Spectral(4).norm_bound(11, 4)
+    assert norm_bound_of([Length(16), NearestNeighborMixing(16)], 40) == 100.0

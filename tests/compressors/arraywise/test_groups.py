@@ -24,7 +24,7 @@ def test_the_bytes_are_equal(seed, small_groups):
     dtype = str(rng.choice(["float32", "bfloat16", "float16"]))
     arrays = [rounded(drawn_array(rng, shape), dtype).astype(np.float32) for shape in shapes]
     compressor = Arraywise([2, 3, 0.25, 0.1][seed % 4]).for_round(seed).for_shapes(shapes)
-    compressor = compressor.sparing(np.flatnonzero(rng.random(len(shapes)) < 0.2).tolist())
+    compressor = compressor.with_exact(np.flatnonzero(rng.random(len(shapes)) < 0.2).tolist())
     groups = []
 
     def read(group):

@@ -123,7 +123,7 @@ def test_the_bytes_and_the_decoded_values_are_the_same_everywhere(target, dtype,
     x = torch.from_numpy(integer_gaussians(0, D)).to(dtype) / 2**16
     x[1001:9009] = 0
     with kernels.using(target):
-        array = wire.pack(Q.for_offer(OFFER).sparing([4]).compress(x), Q)
+        array = wire.pack(Q.for_offer(OFFER).with_exact([4]).compress(x), Q)
         decoded = Q.decompress(wire.read_packed(array, Q, (D,), dtype))
     assert array.stype == "robustcomp/arraywise/3"
     assert hashlib.sha256(array.data + decoded.numpy().tobytes()).hexdigest()[:16] == digest
@@ -140,7 +140,7 @@ def test_the_largest_finite_update_gives_a_valid_payload_and_a_nan_gives_none(dt
         Q.compress(x)
 
 
-@pytest.mark.parametrize("third", [Q, Q.sparing([3]), Q.folded(1)], ids=["alike", "one array exact", "two bits"])
+@pytest.mark.parametrize("third", [Q, Q.with_exact([3]), Q.folded(1)], ids=["alike", "one array exact", "two bits"])
 def test_the_queries_are_those_of_the_decoded_vectors(third):
     payloads = [q.compress(gaussian(seed) + gaussian(9)) for seed, q in enumerate([Q, Q, third])]
     rows, x, total = Q.decompress_rows(payloads).double(), gaussian(9), torch.zeros(D)
@@ -164,7 +164,7 @@ def test_so_are_the_estimates_of_a_large_round():
 def test_clipping_folded_coordinates_clips_those_of_the_model(seed):
     payloads = [Q.compress(gaussian([seed, node]) + 2 * gaussian(seed)) for node in range(5)]
     total, bounds = torch.zeros(D), np.zeros((2, D), np.float32)
-    clipping = Clipping(1, 1.0, tolerance=1, strict=True)
+    clipping = Clipping(1, 1.0, tolerance=1)
     write_clipped(PackedArrays(Q, payloads, SHAPES), total, np.ones((5, 5)), np.ones(5), np.zeros(5, bool), clipping, bounds)
     rows = Q.decompress_rows(payloads).sort(dim=0).values
     low, high = rows[1].clamp(max=0), rows[-2].clamp(min=0)
@@ -210,7 +210,7 @@ def test_each_version_holds_only_its_own_form():
 
 
 def test_changed_bytes_give_a_wire_error_or_a_finite_vector():
-    payload, rng = Q.sparing([4]).compress(gaussian(0)), np.random.default_rng(0)
+    payload, rng = Q.with_exact([4]).compress(gaussian(0)), np.random.default_rng(0)
     for _ in range(effort(60, 5000)):
         body = bytearray(payload.body)
         body[rng.integers(24)] = rng.integers(256)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import FILTERS, Vectors
-from flwr_robustcomp.filters.chains import bounds_of, chain_rows
+from flwr_robustcomp.filters.base import bounds_of, chain_rows
 from flwr_robustcomp.filters.rules import RULES
 from tests.support.fuzz_filters import least
 

@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from flwr_robustcomp import Arraywise, ConfigurationError, Drive, WireError, kernels, wire
-from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
-from flwr_robustcomp.compressors.ops.products import runs_of
+from flwr_robustcomp.compressors.ops.columns import runs_of
+from flwr_robustcomp.compressors.packing.packing import keeping_zeros
 from flwr_robustcomp.compressors.payload import DTYPES
 
 SHAPES = ((70, 100), (7,), (1500,), (), (300, 41), (4, 8, 8, 8))
@@ -57,9 +57,9 @@ def test_delta_holds_for_vectors_that_rotate_badly(bits, spikes):
 
 
 @pytest.mark.parametrize("dtype", DTYPES.values())
-def test_untouched_rows_stay_zero_and_spared_arrays_are_exact(dtype):
+def test_untouched_rows_stay_zero_and_chosen_arrays_are_exact(dtype):
     q, xs = compressor(), [update(seed, sparse=True, dtype=dtype) for seed in range(3)]
-    payloads = [received(q.sparing([5]), x, q) for x in xs]
+    payloads = [received(q.with_exact([5]), x, q) for x in xs]
     for x, payload in zip(xs, payloads, strict=True):
         assert not q.decode(payload)[x == 0].any() and torch.equal(q.decode(payload)[-2048:], x[-2048:])
         assert (q.decode(payload) - x).double().norm() < 0.4 * x.double().norm()
@@ -73,7 +73,7 @@ def test_untouched_rows_stay_zero_and_spared_arrays_are_exact(dtype):
 @pytest.mark.parametrize("bits", [1, 2, 3, 4])
 def test_packed_arithmetic_is_that_of_the_decoded_vectors_in_every_form(bits):
     q, drive = compressor(bits), Drive().for_round(5)
-    senders = [q, q.sparing([0]), keeping_zeros(drive, SHAPES), q.sparing(range(6)), q, drive.with_scale(unbiased=True)]
+    senders = [q, q.with_exact([0]), keeping_zeros(drive, SHAPES), q.with_exact(range(6)), q, drive.with_scale(unbiased=True)]
     payloads = [received(sender, update(seed), q) for seed, sender in enumerate(senders)]
     rows, x = q.decompress_rows(payloads).double().numpy(), update(99)
     np.testing.assert_allclose(q.inner_products(payloads), rows @ rows.T, atol=0.05)
@@ -89,7 +89,7 @@ def test_packed_arithmetic_is_that_of_the_decoded_vectors_in_every_form(bits):
 @pytest.mark.parametrize("seed", range(4))
 def test_no_sum_is_longer_than_the_filters_see_it(seed):
     q = compressor()
-    senders = [q, q, q.sparing([4]), keeping_zeros(Drive().for_round(5), SHAPES)]
+    senders = [q, q, q.with_exact([4]), keeping_zeros(Drive().for_round(5), SHAPES)]
     payloads = [received(sender, update([seed, i], sparse=True), q) for i, sender in enumerate(senders)]
     gram, total = q.inner_products(payloads), torch.zeros(sum(SIZES))
     q.accumulate(total, payloads, [1.0] * 4)
@@ -121,7 +121,7 @@ def test_golden_bytes_and_values_with_every_kernel(target):
     x, digest = torch.arange(sum(SIZES)).square().remainder(1009).sub(500).float(), hashlib.sha256()
     x[:4200] = 0
     with kernels.using(target):
-        for q in (compressor(bits).sparing([2]) for bits in (1, 2, 3, 4)):
+        for q in (compressor(bits).with_exact([2]) for bits in (1, 2, 3, 4)):
             digest.update(wire.pack(q.compress(x), q).data + q.decode(q.compress(x)).add(0).numpy().tobytes())
     assert digest.hexdigest()[:16] == "198af21a5a6e2112"
 
