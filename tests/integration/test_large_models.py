@@ -18,7 +18,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp import RobustCompressed, configured_mod, configured_strategy, from_arrays, kernels, to_arrays
 from flwr_robustcomp._internal import heap
 from flwr_robustcomp.clients.incoming import ARRAYS
-from flwr_robustcomp.compressors import array_sum
+from flwr_robustcomp.compressors import by_array
 from flwr_robustcomp.kernels import library
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.wire.dense import stored_bytes
@@ -109,7 +109,7 @@ def growth(*args, **options):
 
 @pytest.fixture
 def large_arrays(small_groups, monkeypatch):
-    monkeypatch.setattr(array_sum, "BAND", 1 << 12)
+    monkeypatch.setattr(by_array, "BAND", 1 << 12)
 
 
 @DTYPES

@@ -161,7 +161,8 @@ def test_so_are_the_estimates_of_a_large_round():
 
 
 @pytest.mark.parametrize("seed", range(effort(2, 30)))
-def test_clipping_folded_coordinates_clips_those_of_the_model(seed):
+def test_clipping_folded_coordinates_clips_those_of_the_model(seed, monkeypatch):
+    monkeypatch.setattr("flwr_robustcomp.compressors.by_array.FLOOR", 0.0)  # the reference has no minimum range
     payloads = [Q.compress(gaussian([seed, node]) + 2 * gaussian(seed)) for node in range(5)]
     total, bounds = torch.zeros(D), np.zeros((2, D), np.float32)
     clipping = Clipping(1, 1.0, tolerance=1)
