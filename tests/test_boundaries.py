@@ -60,14 +60,11 @@ READS_BYTES = {
 
 TOUCHES_ARRAY_DATA = {
     *(
-        "wire/app_dtypes.py",
         "wire/bundle.py",
         "wire/packed.py",
         "wire/plain.py",
-        "wire/dense.py",
         "wire/npy.py",
         "wire/rounded.py",
-        "wire/reference.py",
         "wire/shared.py",
         "wire/downlink/records.py",
         "strategies/replies/common.py",

@@ -21,7 +21,7 @@ from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed, Sett
 from flwr_robustcomp.cli import app
 from flwr_robustcomp.observers import Recorder
 from flwr_robustcomp.roster import Roster, Site, load_roster, quoted
-from flwr_robustcomp.wire.flower.identities import resolved_on
+from flwr_robustcomp.wire.flower.grids import resolved_on
 from tests.support import old_apps
 from tests.support.weighted_rounds import FIRST, SIZES, replies_of, similar
 

@@ -41,8 +41,7 @@ from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.report import RolledBack, RunId
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 from flwr_robustcomp.wire.flower import LOG, start_options
-from flwr_robustcomp.wire.flower.grids import grids_in
-from flwr_robustcomp.wire.flower.identities import resolved_on
+from flwr_robustcomp.wire.flower.grids import grids_in, resolved_on
 
 __all__ = ["Checkpointed", "KeepsNodeStates"]
 

@@ -22,9 +22,9 @@ from flwr_robustcomp.clients.state.training import in_training, remember_model
 from flwr_robustcomp.clients.update import Reply, check_reply, read_exact
 from flwr_robustcomp.compressors.packing.layout import Layout, checked_patterns, shared_layout
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.wire.dense import for_numpy
 from flwr_robustcomp.wire.downlink.records import has_downlink
 from flwr_robustcomp.wire.flower import allow_time_to_end
+from flwr_robustcomp.wire.npy import for_numpy
 from flwr_robustcomp.wire.protocol.old_api_records import FIT_MODEL
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from flwr_robustcomp.clients import initial_arrays
 from flwr_robustcomp.clients.state.folder import filed_now, is_mapped, release_pages
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.migrations.node_state import upgraded_replica_record
-from flwr_robustcomp.wire.dense import stored_bytes
+from flwr_robustcomp.wire import bundle
 from flwr_robustcomp.wire.downlink.config import Form
 from flwr_robustcomp.wire.downlink.records import (
     HEADER,
@@ -32,6 +32,7 @@ from flwr_robustcomp.wire.downlink.records import (
     array_bytes,
     arrays_after,
     arrays_digest,
+    detach_dtypes,
     has_downlink,
     model_record,
     narrow_dtypes,
@@ -45,7 +46,7 @@ from flwr_robustcomp.wire.downlink.records import (
 )
 from flwr_robustcomp.wire.downlink.replica import Replica, is_fast
 from flwr_robustcomp.wire.flower import LOG, private_copy
-from flwr_robustcomp.wire.protocol import bundling
+from flwr_robustcomp.wire.npy import stored_bytes
 from flwr_robustcomp.wire.protocol.old_api_records import EVALUATE_MODEL, FIT_MODEL
 from flwr_robustcomp.wire.shared import shared_record
 
@@ -88,21 +89,21 @@ def with_arrays(message: Message, handle: Callable[[Message], Message]) -> Messa
     """
     for key in message.content.array_records.keys() & {FIT_MODEL, EVALUATE_MODEL}:  # the old API keeps only bytes and a stype
         record = message.content.array_records[key]
-        if [array.stype for array in record.values()] == [wire.bundle.STYPE]:
-            arrays = wire.bundle.read(wire.bundle.record_of(*stored_bytes(record).values()), _LARGEST_INDEX)
-            arrays, app_dtypes = wire.app_dtypes.detach(arrays)
+        if [array.stype for array in record.values()] == [bundle.STYPE]:
+            arrays = bundle.read(bundle.record_of(*stored_bytes(record).values()), _LARGEST_INDEX)
+            arrays, app_dtypes = detach_dtypes(arrays)
             model = wire.for_app(_unpacked(arrays), app_dtypes)
             message.content = private_copy(RecordDict({**message.content, key: model}))
             return _marking_errors(handle, message)
     offers = message.content.config_records.get(wire.ROUND_RECORD, ConfigRecord())
     if offers.get(wire.offer.BUNDLES) != 1:
         return handle(message)
-    message.content = bundling.unbundled(message.content, _LARGEST_INDEX)
+    message.content = bundle.unbundled(message.content, _LARGEST_INDEX)
     wire.offer.withdraw(message.content, wire.offer.BUNDLES)
     reply = _marking_errors(handle, message)
     if not reply.has_error():
-        reply.content = bundling.bundled(reply.content)
-        reply.content[bundling.READS] = ConfigRecord()
+        reply.content = bundle.bundled(reply.content)
+        reply.content[bundle.READS] = ConfigRecord()
     return reply
 
 
@@ -199,7 +200,7 @@ def receive(content: RecordDict, state: RecordDict) -> Received | None:
         arrays = content.get(header.key)
         if not isinstance(arrays, ArrayRecord):
             raise WireError(f"{header.key[:64]!r} must be an ArrayRecord, got {type(arrays).__name__}")
-        arrays, app_dtypes = wire.app_dtypes.detach(arrays)
+        arrays, app_dtypes = detach_dtypes(arrays)
         received = _READERS[header.form](header, arrays, held, state)
         return replace(received, model=wire.for_app(received.model, app_dtypes))
     except WireError as error:

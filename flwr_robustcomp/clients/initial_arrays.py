@@ -22,9 +22,10 @@ from flwr_robustcomp.compressors.packing.conversion import app_dtype_of, to_floa
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.randomness import isolated_globals
-from flwr_robustcomp.wire import npy, reference, to_array
-from flwr_robustcomp.wire.dense import record_of
+from flwr_robustcomp.wire import npy, to_array
+from flwr_robustcomp.wire.downlink.records import reference_digest, reference_digests
 from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.npy import record_of
 
 __all__ = ["Lacking", "resolved", "warn_if_unused"]
 
@@ -43,7 +44,7 @@ class Lacking(Exception):
 
 def resolved(arrays: ArrayRecord, context: Context) -> ArrayRecord:
     """Return a message's Arrays with the node's own in the place of references; `Lacking` unless it has them all."""
-    digests = reference.named_in(arrays)
+    digests = reference_digests(arrays)
     if not digests:
         return arrays
     search = _Search({digest: arrays[name] for name, digest in digests.items()})
@@ -92,7 +93,7 @@ class _Search:
         dtypes = {array.dtype for array in self.missing.values() if tuple(array.shape) == values.shape}
         for dtype in dtypes & {*DTYPE_NAMES, values.dtype.name}:  # an app may load its weights in another precision
             stored = npy.Stored.of(rounded(values, dtype), dtype)
-            digest = reference.digest_of(stored)
+            digest = reference_digest(stored)
             if self.missing.pop(digest, None) is not None:
                 self.found[digest] = npy.write(stored)
 

@@ -71,7 +71,7 @@ class Trained:
             for slot in layout.uncompressed
         }
         trained = cls(exchange, reply, arrays, buffers, exact, tied)
-        if reply == "weights" and not clipped and wire.offer.reads(exchange.message.content, wire.padding.FORMAT):
+        if reply == "weights" and not clipped and wire.offer.reads(exchange.message.content, wire.exact.PADDING_FORMAT):
             trained._take_padding()
         return trained
 
@@ -82,7 +82,7 @@ class Trained:
         if not any(is_weight_matrix(after) and padding_of(before, after) for before, after in map(self._values, slots)):
             return
         paddings = {slot.name: padding for slot in slots if (padding := padding_of(*self._values(slot)))}
-        if wire.padding.fits(layout, paddings):
+        if wire.exact.padding_fits(layout, paddings):
             self.padding.update(paddings)
         for slot in slots:
             if slot.name in self.padding:

@@ -16,10 +16,10 @@ from flwr.serverapp.strategy import Result
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.files import PRIVATE_FOLDER
 from flwr_robustcomp.errors import ConfigurationError, QuorumError
-from flwr_robustcomp.wire.dense import each_stored
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.callers import local_of
 from flwr_robustcomp.wire.flower.supernode import flower_home
+from flwr_robustcomp.wire.npy import each_stored
 
 __all__ = ["HandOver"]
 

@@ -42,7 +42,7 @@ from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server_step import Adam, Plain, ServerStep
 from flwr_robustcomp.wire.flower import LOG
-from flwr_robustcomp.wire.flower.identities import resolved_on
+from flwr_robustcomp.wire.flower.grids import resolved_on
 
 __all__ = ["DEFENCE", "RECIPE", "RobustCompressed", "default_filters"]
 

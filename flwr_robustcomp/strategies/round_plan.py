@@ -21,7 +21,7 @@ class RoundPlan:
     # From the strategy
     strict: bool = False
     adaptive_step: bool = False  # whether the server's step is Adam's
-    reads_padding: bool = False  # whether the nodes may be offered `wire.padding`; the combiner must agree
+    reads_padding: bool = False  # whether the nodes may be offered zero padding; the combiner must agree
 
     # From the strategy, for the advice in the log
     uncapped_sizes: bool = False  # whether the cap on reported sizes is lifted

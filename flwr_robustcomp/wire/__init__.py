@@ -1,25 +1,26 @@
 """Serialisation of payloads and tensors as Flower Arrays; the only package that parses untrusted bytes.
 
-`packed` handles compressed payloads, `npy` and `dense` uncompressed arrays, and `shared` arrays that the nodes of a process
+`packed` handles compressed payloads, `npy` uncompressed arrays, and `shared` arrays that the nodes of a process
 share. Readers validate every field that a sender controls (stype, dtype, shape, exact length) before they read the content or
 allocate memory for it.
 """
 
 from __future__ import annotations
 
-from flwr_robustcomp.wire import app_dtypes, bundle, exact, npy, offer, padding, plain, reference, release, rounded
-from flwr_robustcomp.wire.dense import (
+from flwr_robustcomp.wire import exact, npy, offer, plain, release, rounded
+from flwr_robustcomp.wire.npy import (
     LazyArray,
     float_tensors,
     for_app,
     from_arrays,
+    last_bytes,
     read_dense,
+    same_bytes,
     shared_tensors,
     to_array,
     to_arrays,
     view_dense,
 )
-from flwr_robustcomp.wire.npy import last_bytes, same_bytes
 from flwr_robustcomp.wire.offer import ROUND_RECORD
 from flwr_robustcomp.wire.packed import (
     MODEL_ARRAY,
@@ -41,8 +42,6 @@ __all__ = [
     "ROUND_RECORD",
     "LazyArray",
     "PackedReader",
-    "app_dtypes",
-    "bundle",
     "compressor_of",
     "exact",
     "float_tensors",
@@ -55,11 +54,9 @@ __all__ = [
     "offer",
     "pack",
     "packed_fields",
-    "padding",
     "plain",
     "read_dense",
     "read_packed",
-    "reference",
     "release",
     "rounded",
     "same_bytes",

@@ -1,9 +1,12 @@
-"""Bundles: all Arrays of a record serialised as one Array, because Flower makes two network requests per Array.
+"""Bundles: all Arrays of a record sent as one Array, because Flower makes two network requests per Array.
 
     4 bytes: the length of the index | the index, as JSON | the bytes of each Array, end to end
 
 The index lists ``[name, dtype, shape, stype, length]`` in the record's order. Safetensors has no fields for that order or for
 the stypes, so it would need the same index.
+
+The server announces bundle support in its message (`wire.offer`). A node then bundles its reply and adds the record `READS`.
+The server bundles compressed models from the first message on, and other models once it has seen that record.
 """
 
 from __future__ import annotations
@@ -11,17 +14,45 @@ from __future__ import annotations
 import json
 import math
 import struct
+from collections import Counter
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Any
 
-from flwr.app import Array, ArrayRecord
+from flwr.app import Array, ArrayRecord, RecordDict
 from pydantic import Field, TypeAdapter, ValidationError
 
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.wire import offer
+from flwr_robustcomp.wire.downlink.records import HEADER
+from flwr_robustcomp.wire.flower.sent_as import SentAs, can_substitute
 
-__all__ = ["STYPE", "Entry", "entries_of", "index_size", "is_bundle", "join", "read", "record_of", "write"]
+__all__ = [
+    "FEWEST",
+    "READS",
+    "STYPE",
+    "Bundled",
+    "Entry",
+    "bundled",
+    "entries_of",
+    "has_bundles",
+    "index_size",
+    "is_bundle",
+    "join",
+    "offering",
+    "read",
+    "record_of",
+    "saves_requests",
+    "unbundled",
+    "write",
+]
 
 STYPE = "robustcomp/bundle/1"
+
+READS = "robustcomp.reads-bundles"
+"""Name of the empty ConfigRecord by which a node tells the server that it can read bundles."""
+
+FEWEST = 3
+"""The smallest number of arrays in a record for which sending them as one Array (a bundle) saves network requests."""
 
 _NAME = "robustcomp.bundle"
 """Name of the single Array that carries all of a record's Arrays when they are sent as one (a bundle)."""
@@ -46,7 +77,7 @@ def join(entries: Sequence[Entry]) -> bytes:
 
 
 def record_of(data: bytes) -> ArrayRecord:
-    """Wrap the bytes of a bundle (many Arrays serialised together) in an ArrayRecord with a single Array."""
+    """Wrap the bytes of a bundle in an ArrayRecord with a single Array."""
     return ArrayRecord({_NAME: Array("uint8", (len(data),), STYPE, data)})
 
 
@@ -56,7 +87,7 @@ def write(entries: Sequence[Entry]) -> ArrayRecord:
 
 
 def is_bundle(record: ArrayRecord) -> bool:
-    """Whether a record has the Array name that marks a bundle (many Arrays sent as one); its content is not validated."""
+    """Whether a record has the Array name that marks a bundle; its content is not validated."""
     return _NAME in record
 
 
@@ -71,7 +102,7 @@ def index_size(record: ArrayRecord) -> int:
 
 
 def read(record: ArrayRecord, largest_index: float = math.inf) -> ArrayRecord:
-    """Split a bundle (many Arrays sent as one) back into its Arrays, which together never exceed it in size.
+    """Split a bundle back into its Arrays, which together never exceed it in size.
 
     Raises `WireError` if it is malformed, or if its JSON index of the Arrays exceeds ``largest_index`` bytes.
     """
@@ -91,3 +122,76 @@ def read(record: ArrayRecord, largest_index: float = math.inf) -> ArrayRecord:
             raise WireError(f"a bundle must hold each array once, and no bundle, got {name[:64]!r}")
         arrays[name], start = Array(dtype, shape, stype, data[start : start + length]), start + length
     return arrays
+
+
+class Bundled(SentAs):
+    """An ArrayRecord that Flower sends as one Array (a bundle), while mods and Grid wrappers still see the separate arrays."""
+
+    def sent(self) -> ArrayRecord:
+        """Return the record to send, with all arrays joined into one. It is cached until an array changes."""
+        entries, kept = entries_of(self), vars(self)
+        if kept.get("_entries") != entries:
+            kept.update(_entries=entries, _bundle=write(entries))
+        record: ArrayRecord = kept["_bundle"]
+        return record
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle only the separate arrays, without the cached copy that joins them for sending."""
+        return type(self), (dict(self),)
+
+
+def saves_requests(content: RecordDict) -> bool:
+    """Whether a message has an ArrayRecord with so many arrays that sending them as one saves network requests."""
+    return any(len(record) >= FEWEST and isinstance(record, ArrayRecord) for record in content.values())
+
+
+def bundled(content: RecordDict, made: dict[int, ArrayRecord] | None = None) -> RecordDict:
+    """Return the content with each ArrayRecord of at least `FEWEST` arrays set to travel as one Array (a bundle).
+
+    ``made`` caches the results by ``id(record)``, so that messages which share a record also share its bundle.
+    """
+    made, other = {} if made is None else made, dict(content)  # a RecordDict warns where a record changes its type
+    for key, record in content.array_records.items():
+        if len(record) >= FEWEST and can_substitute():
+            if id(record) not in made:
+                made[id(record)] = Bundled(dict(record))
+            other[key] = made[id(record)]
+    return RecordDict(other)
+
+
+def offering(contents: Sequence[tuple[RecordDict, bool]]) -> list[RecordDict]:
+    """Return each outgoing content with a note that the server can read bundles.
+
+    The bool beside a content says whether to send its own Arrays as a bundle. Uncompressed models that share most of their
+    bytes, such as per-node models with a common backbone, are never bundled, because Flower uploads equal arrays only once. A
+    content that several messages share remains one object.
+    """
+    dense = {
+        id(r): r for content, wanted in contents if wanted and HEADER not in content for r in content.array_records.values()
+    }
+    pieces = {key: [(entry[0], len(entry[-1]), entry[-1][-64:]) for entry in entries_of(r)] for key, r in dense.items()}
+    count = Counter(piece for listed in pieces.values() for piece in listed)
+    made = {key: dense[key] for key, listed in pieces.items() if sum(p[1] if count[p] > 1 else -p[1] for p in listed) > 0}
+    distinct = {(id(content), wanted): content for content, wanted in contents}
+    ready = {key: offer.with_offer(bundled(c, made) if key[1] else c, {offer.BUNDLES: 1}) for key, c in distinct.items()}
+    return [ready[id(content), wanted] for content, wanted in contents]
+
+
+def has_bundles(content: RecordDict) -> bool:
+    """Whether `unbundled` has anything to split."""
+    return any(isinstance(r, ArrayRecord) and (is_bundle(r) or isinstance(r, Bundled)) for r in content.values())
+
+
+def unbundled(content: RecordDict, largest_index: float = math.inf) -> RecordDict:
+    """Return the content with each bundle split back into an ArrayRecord of separate Arrays.
+
+    Raises `WireError` for a malformed bundle, or if the bundles' tables of contents together exceed ``largest_index`` bytes.
+    """
+    other = dict(content)  # a RecordDict warns where a record changes its type
+    for key, record in content.array_records.items():
+        if isinstance(record, Bundled):
+            other[key] = ArrayRecord(dict(record))
+        elif is_bundle(record):
+            other[key] = read(record, largest_index)
+            largest_index -= index_size(record)
+    return RecordDict(other)

@@ -1,13 +1,16 @@
-"""How a training reply marks its uncompressed ("exact") arrays and tied weights; the update vector keeps its layout.
+"""The record in which a training reply marks what bypasses compression; the update vector keeps its layout.
 
-The ConfigRecord `RECORD` has up to two strings of comma-separated indices into the model's list of compressed arrays:
+The ConfigRecord `RECORD` has up to three comma-separated strings. Their indices refer to the model's compressed arrays.
 
 ``exact``
     Arrays whose new values are sent dense, in extra Arrays named by `array_name`. Their part of the compressed update is zero.
 ``tied``
     Consecutive pairs of indices: a tied array, then the earlier array that it equals both in the model and in the reply.
+``padded``
+    Zero padding (`packing.padding`), in which the update is zero. Each item is ``array.axis.mask``: an index, an axis, and
+    one bit for each position along that axis, in hexadecimal with the first bit highest.
 
-Both fields, and the record itself, are optional.
+All fields, and the record itself, are optional.
 """
 
 from __future__ import annotations
@@ -15,14 +18,25 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 
+import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.padding import Padding
 from flwr_robustcomp.errors import WireError
 
-__all__ = ["RECORD", "array_name", "read", "write"]
+__all__ = ["PADDING_FORMAT", "RECORD", "array_name", "padding_fits", "read", "read_padding", "write", "write_padding"]
 
 RECORD = "robustcomp.buffers"
+
+PADDING_FORMAT = "robustcomp/padding/1"
+"""A server that reads padding lists this among its stypes (`offer.READS`)."""
+
+_PADDED = "padded"
+_PADDING_ITEM = re.compile(r"([0-9]{1,9})\.([0-9]{1,2})\.([0-9a-f]+)")
+
+_LONGEST_PADDING = 2**18
+"""The most characters in ``padded``, which must leave room for a reply's metrics."""
 
 
 def array_name(position: int) -> str:
@@ -71,3 +85,43 @@ def _indices(text: object, key: str, count: int) -> list[int]:
     if not all(re.fullmatch("[0-9]{1,9}", number) and int(number) < count for number in numbers):
         raise WireError(f"{RECORD}.{key} must list array indices below {count}, got {text[:32]!r}")
     return [int(number) for number in numbers]
+
+
+def _padding_text(layout: Layout, paddings: Mapping[str, Padding]) -> str:
+    return ",".join(
+        f"{index}.{axis}.{np.packbits(mask).tobytes().hex()}"
+        for index, slot in enumerate(layout.compressed)
+        for axis, mask in paddings.get(slot.name, {}).items()
+    )
+
+
+def padding_fits(layout: Layout, paddings: Mapping[str, Padding]) -> bool:
+    """Whether a reply has room for these masks."""
+    return len(_padding_text(layout, paddings)) <= _LONGEST_PADDING
+
+
+def write_padding(content: RecordDict, layout: Layout, paddings: Mapping[str, Padding]) -> None:
+    """Add the padding of the named arrays, if any, to a reply's content."""
+    if paddings:
+        content[RECORD] = ConfigRecord({**content.config_records.get(RECORD, {}), _PADDED: _padding_text(layout, paddings)})
+
+
+def read_padding(content: RecordDict, layout: Layout, *, offered: bool) -> dict[str, Padding]:
+    """Parse a reply's padding, by array name; `WireError` if it is malformed, or if the server has not ``offered`` it."""
+    if RECORD not in content or (text := content[RECORD].get(_PADDED)) is None:
+        return {}
+    if not offered:
+        raise WireError(f"{RECORD}.{_PADDED} must be absent, because the server has not offered {PADDING_FORMAT}")
+    if not isinstance(text, str) or len(text) > _LONGEST_PADDING:
+        raise WireError(f"{RECORD}.{_PADDED} must be text of at most {_LONGEST_PADDING} characters")
+    paddings: dict[str, Padding] = {}
+    for item in text.split(","):
+        if (match := _PADDING_ITEM.fullmatch(item)) is None or int(match[1]) >= len(layout.compressed):
+            raise WireError(f"{RECORD}.{_PADDED} must list array.axis.mask for the model's arrays, got {item[:32]!r}")
+        slot, axis = layout.compressed[int(match[1])], int(match[2])
+        padding = paddings.get(slot.name, {})
+        if axis >= len(slot.sides) or axis in padding or len(match[3]) != 2 * -(-slot.sides[axis] // 8):
+            raise WireError(f"{RECORD}.{_PADDED} must have at most one whole mask per axis of {slot.sides}, got {item[:32]!r}")
+        bits = np.unpackbits(np.array([*bytes.fromhex(match[3])], np.uint8), count=slot.sides[axis])
+        paddings[slot.name] = {**padding, axis: bits.astype(np.bool_)}
+    return paddings

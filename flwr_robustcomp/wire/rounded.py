@@ -16,6 +16,7 @@ from flwr.app import Array
 from flwr_robustcomp.compressors.coding.values import Values, narrowed, numpy_dtype
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, working_name
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.wire.npy import MAX_SIDES
 
 __all__ = ["STYPE", "Kind", "nearest", "read", "write"]
 
@@ -85,7 +86,7 @@ def read(array: Array, old: Values | None = None) -> Values:
     """
     shape = tuple(array.shape)
     data = array.data
-    if array.dtype not in DTYPE_NAMES or not 0 < len(shape) <= 32 or not all(type(n) is int and n > 0 for n in shape):
+    if array.dtype not in DTYPE_NAMES or not 0 < len(shape) <= MAX_SIDES or not all(type(n) is int and n > 0 for n in shape):
         raise WireError(f"a rounded array must have entries and a floating dtype, got {shape[:8]} of {array.dtype[:32]!r}")
     size = math.prod(shape)
     if old is not None and (old.shape, working_name(old.dtype.name)) != (shape, working_name(array.dtype)):

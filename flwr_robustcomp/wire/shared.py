@@ -8,7 +8,7 @@ from weakref import WeakValueDictionary
 
 from flwr.app import Array, ArrayRecord
 
-from flwr_robustcomp.wire.dense import record_of
+from flwr_robustcomp.wire.npy import record_of
 
 __all__ = ["SharedArray", "shared_record"]
 

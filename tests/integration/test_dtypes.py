@@ -20,7 +20,7 @@ from flwr_robustcomp.clients import LocalPrivacy
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.strategies.hosting.attachments import clip_further_arrays
 from flwr_robustcomp.strategies.report import Reason
-from flwr_robustcomp.wire.downlink.records import HEADER, array_bytes
+from flwr_robustcomp.wire.downlink.records import DTYPES_ARRAY, DTYPES_STYPE, HEADER, array_bytes
 from tests.support import old_apps
 from tests.support.federation import SHAPE, Federation, noise, record, values
 
@@ -356,9 +356,9 @@ def test_a_reply_is_cast_to_the_complex_dtype_of_the_model(dtype):
 def test_a_node_asks_again_if_the_list_of_dtypes_is_damaged(text):
     def damaging(message, context, call_next):
         arrays = message.content["arrays"]
-        if wire.app_dtypes.NAME in arrays and context.node_config["partition-id"] == 0:
-            damaged = Array("uint8", (len(text),), wire.app_dtypes.STYPE, text)
-            message.content["arrays"] = wire.dense.record_of({**arrays, wire.app_dtypes.NAME: damaged}.items())
+        if DTYPES_ARRAY in arrays and context.node_config["partition-id"] == 0:
+            damaged = Array("uint8", (len(text),), DTYPES_STYPE, text)
+            message.content["arrays"] = wire.npy.record_of({**arrays, DTYPES_ARRAY: damaged}.items())
         return configured_mod(message, context, call_next)
 
     federation = Federation(fit, mod=damaging)

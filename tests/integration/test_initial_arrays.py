@@ -15,9 +15,11 @@ from safetensors.torch import save_file as save_tensors
 
 from flwr_robustcomp import Checkpointed, ConfigurationError, Settings, configured_mod, configured_strategy
 from flwr_robustcomp._internal import heap
+from flwr_robustcomp.clients import initial_arrays
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.trial.diff import _edit_manifest
-from flwr_robustcomp.wire import reference, rounded
+from flwr_robustcomp.wire import rounded
+from flwr_robustcomp.wire.downlink import records
 from flwr_robustcomp.wire.downlink.records import RESEND, Resend, array_bytes, references_in
 from tests.support.federation import Federation, noise, record
 
@@ -156,8 +158,9 @@ def test_a_late_node_gets_the_dense_model_if_it_lacks_a_huge_first_one(file, exa
 
 
 def test_later_messages_hash_nothing(file, monkeypatch):
-    hashed, digest_of = [], reference.digest_of
-    monkeypatch.setattr(reference, "digest_of", lambda stored: hashed.append(stored.shape) or digest_of(stored))
+    hashed, digest_of = [], records.reference_digest
+    for module in (records, initial_arrays):
+        monkeypatch.setattr(module, "reference_digest", lambda stored: hashed.append(stored.shape) or digest_of(stored))
     federation_with([file] * 2).run(START, 2, fraction_evaluate=1.0)
     early = len(hashed)
     federation_with([file] * 2).run(START, 5, fraction_evaluate=1.0)

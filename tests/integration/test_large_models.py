@@ -21,10 +21,10 @@ from flwr_robustcomp.clients.incoming import ARRAYS
 from flwr_robustcomp.compressors import array_sum
 from flwr_robustcomp.kernels import library
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.wire.dense import stored_bytes
 from flwr_robustcomp.wire.downlink import replica
 from flwr_robustcomp.wire.downlink.records import HEADER, HELD, RESEND, array_bytes
 from flwr_robustcomp.wire.flower import private_copy
+from flwr_robustcomp.wire.npy import stored_bytes
 from tests.support.allocations import allocated
 from tests.support.federation import Federation, noise
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire import bundle
-from flwr_robustcomp.wire.protocol.bundling import Bundled, unbundled
+from flwr_robustcomp.wire.bundle import Bundled, unbundled
 from tests.support.effort import effort
 
 RECORD = ArrayRecord([np.arange(6.0).reshape(2, 3), np.zeros(0), np.array(7)])

@@ -34,9 +34,8 @@ from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.wire import offer
-from flwr_robustcomp.wire.dense import LazyTensors
 from flwr_robustcomp.wire.flower.size_mod import count_packed_arrays
-from flwr_robustcomp.wire.npy import VectorBuffer
+from flwr_robustcomp.wire.npy import LazyTensors, VectorBuffer
 from flwr_robustcomp.wire.packed import pack_encoded
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.wire.protocol.old_api_records import SECAGG_CONFIG, SECAGG_REFUSED
@@ -303,7 +302,7 @@ class CompressionMod(TrainingMod):
         arrays.update({**sent, **trained.buffers})
         exchange.write(arrays)
         wire.exact.write(exchange.answer.content, arrays, exchange.layout, trained.exact, trained.tied)
-        wire.padding.write(exchange.answer.content, exchange.layout, trained.padding)
+        wire.exact.write_padding(exchange.answer.content, exchange.layout, trained.padding)
 
     def _report(self, content: RecordDict, measured: _Encoded) -> None:
         if self.report_norm is not None:

@@ -15,8 +15,8 @@ from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.spans import Part
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.migrations.node_state import upgraded_update
-from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE, Estimate, halved, mended, moved
+from flwr_robustcomp.wire.typed_record import TypedRecord
 
 if TYPE_CHECKING:
     from torch import Tensor

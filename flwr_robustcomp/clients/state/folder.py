@@ -29,8 +29,8 @@ from flwr_robustcomp.clients.state.default_folder import SMALLEST, clean_up, cou
 from flwr_robustcomp.clients.state.expiry import expired
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.wire.downlink.records import array_bytes, shares_data
-from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
 from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.typed_record import TypedRecord
 
 __all__ = [
     "OPEN_FOLDER",

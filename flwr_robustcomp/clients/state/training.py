@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 from flwr.app import ArrayRecord, ConfigRecord, Context, RecordDict
 
-from flwr_robustcomp.wire.dense import stored_bytes
+from flwr_robustcomp.wire.npy import stored_bytes
 from flwr_robustcomp.wire.offer import BRANCH, RESUMED, TRAINING, offered
 
 __all__ = ["RUN", "in_training", "is_inherited", "note_run", "remember_model"]

@@ -140,7 +140,7 @@ def _record_in(content: RecordDict, names: Collection[str]) -> ArrayRecord | Non
         return None
     record = content.array_records[key]
     order = list(record) if set(record) == set(names) else names
-    return wire.dense.record_of(zip(order, record.values(), strict=True))
+    return wire.npy.record_of(zip(order, record.values(), strict=True))
 
 
 def _scalars(content: RecordDict) -> dict[str, Any]:

@@ -9,8 +9,8 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from flwr_robustcomp.wire.downlink.records import array_bytes
+from flwr_robustcomp.wire.flower.callers import loops_timeout
 from flwr_robustcomp.wire.flower.grids import PassingGrid
-from flwr_robustcomp.wire.flower.loop import loops_timeout
 
 __all__ = ["ClockedGrid"]
 

@@ -30,7 +30,7 @@ from flwr_robustcomp.simulations.engines.shard import NodeShard
 from flwr_robustcomp.simulations.scenario import RunConfig
 from flwr_robustcomp.wire.flower import LOG as FLOWER_LOG
 from flwr_robustcomp.wire.flower import Metadata, addressed, envelope
-from flwr_robustcomp.wire.flower.loop import loops_timeout
+from flwr_robustcomp.wire.flower.callers import loops_timeout
 
 __all__ = ["RayGrid"]
 

@@ -22,8 +22,8 @@ from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.strategies.bits.reasons import Rise, Signals
 from flwr_robustcomp.strategies.bits.statistics import ArrayStatistics, Trace, Uncompared, UpdateStatistics, split_failed
 from flwr_robustcomp.strategies.report import listed
-from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
 from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.typed_record import TypedRecord
 
 __all__ = ["BitRate", "Step"]
 

@@ -153,7 +153,7 @@ class Contents:
         return None if self.ring is None else self.ring.chain(self.held(version))
 
     def _with_model(self, content: RecordDict, header: Header, arrays: ArrayRecord, node: Node) -> RecordDict:
-        arrays = wire.app_dtypes.attach(arrays, self._app_dtypes)
+        arrays = records.attach_dtypes(arrays, self._app_dtypes)
         return RecordDict({**content, self.key: arrays, HEADER: header.record()})
 
     def _dense(self, content: RecordDict, ring: Ring, node: Node) -> RecordDict:

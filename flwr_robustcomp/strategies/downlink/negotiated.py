@@ -35,13 +35,23 @@ from flwr_robustcomp.strategies.downlink.nodes import Node, Nodes
 from flwr_robustcomp.strategies.downlink.ring import Ring, distance
 from flwr_robustcomp.strategies.downlink.trend import continues, sampled_change, signs_of
 from flwr_robustcomp.strategies.flower.stateful import arrays_in
-from flwr_robustcomp.wire.dense import record_of
 from flwr_robustcomp.wire.downlink import Form, cheapest
-from flwr_robustcomp.wire.downlink.records import NOTHING, Header, Names, Version, array_bytes, change_record
+from flwr_robustcomp.wire.downlink.records import (
+    NOTHING,
+    Header,
+    Names,
+    Version,
+    array_bytes,
+    change_record,
+    read_reference,
+    reference_digests,
+    write_reference,
+)
 from flwr_robustcomp.wire.downlink.replica import Change, Replaced, Replica, change_of, fingerprint, is_fast, lossy_arrays
-from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
 from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.rounded import Kind, nearest
+from flwr_robustcomp.wire.typed_record import TypedRecord
 
 __all__ = ["NegotiatedContents", "NegotiatedRing"]
 
@@ -250,7 +260,7 @@ class NegotiatedRing(Ring):
         return change_record(parts)
 
     def _reference_to(self, name: str) -> Array:
-        return wire.reference.write(wire.npy.Stored.of(self.replica.values[name], self.replica.dtypes[name]))
+        return write_reference(wire.npy.Stored.of(self.replica.values[name], self.replica.dtypes[name]))
 
     def _refer_to_frozen(self) -> None:
         """Add references for the frozen arrays to which the last change gives their initial values back."""
@@ -268,13 +278,13 @@ class NegotiatedRing(Ring):
 
         Return None if such an array is gone, because the first model was huge.
         """
-        usable = {label: a for label, a in self._references.items() if label in chain and wire.reference.read(a) not in lacks}
+        usable = {label: a for label, a in self._references.items() if label in chain and read_reference(a) not in lacks}
         coded = self._code(chain.keys() - usable.keys())
         if coded:
             self._changes[1].update(coded)
         if usable or coded:
             chain = record_of({**chain, **coded, **usable}.items())
-        if lacks and any(digest in lacks for digest in wire.reference.named_in(chain).values()):
+        if lacks and any(digest in lacks for digest in reference_digests(chain).values()):
             return None
         return chain
 

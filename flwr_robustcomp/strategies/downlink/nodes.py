@@ -11,7 +11,7 @@ from pydantic import Field
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.wire.downlink.records import Version, arrays_digest
-from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
+from flwr_robustcomp.wire.typed_record import TypedRecord
 
 __all__ = ["Handler", "Node", "Nodes"]
 

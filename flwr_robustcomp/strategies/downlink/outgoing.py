@@ -29,6 +29,7 @@ from flwr_robustcomp.strategies.replies.common import sender
 from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport, listed
 from flwr_robustcomp.strategies.streaming.grid import kind_of
 from flwr_robustcomp.strategies.streaming.stream import Given, Stream
+from flwr_robustcomp.wire import bundle
 from flwr_robustcomp.wire.downlink import Downlink, Form
 from flwr_robustcomp.wire.downlink.records import (
     HEADER,
@@ -44,7 +45,6 @@ from flwr_robustcomp.wire.downlink.records import (
     shares_data,
 )
 from flwr_robustcomp.wire.flower import LOG, Metadata, addressed, answering, sent_again
-from flwr_robustcomp.wire.protocol import bundling
 
 __all__ = ["Outgoing", "Sent", "Traffic"]
 
@@ -229,10 +229,10 @@ class Outgoing:
             reads = handler.bundles or sent.compressed
             # An app without the mod would see the offer, so it is only added to an existing one.
             known = reads or wire.ROUND_RECORD in message.content or node.handlers["train"].bundles
-            sent.bundled = reads and not handler.blind and bundling.saves_requests(message.content)
-            if sent.again if handler.blind else known and bundling.saves_requests(sent.plain):
+            sent.bundled = reads and not handler.blind and bundle.saves_requests(message.content)
+            if sent.again if handler.blind else known and bundle.saves_requests(sent.plain):
                 offered[index] = message.content, sent.bundled
-        contents = dict(zip(offered, bundling.offering(list(offered.values())), strict=True))
+        contents = dict(zip(offered, bundle.offering(list(offered.values())), strict=True))
         return [addressed(contents[i], message.metadata) if i in contents else message for i, message in enumerate(messages)]
 
     def collect(self, replies: Iterable[Message]) -> Iterable[Message]:
@@ -415,7 +415,7 @@ class Outgoing:
         return None
 
     def _read_content(self, content: RecordDict, sent: Sent) -> str | None:
-        node, reads_bundles = self._nodes.by_id[sent.node], content.pop(bundling.READS, None) is not None
+        node, reads_bundles = self._nodes.by_id[sent.node], content.pop(bundle.READS, None) is not None
         self._handler(sent).answered(packed=sent.packed, bundles=reads_bundles)
         if self.downlink is None:
             return None

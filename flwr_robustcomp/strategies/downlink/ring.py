@@ -18,7 +18,6 @@ from flwr_robustcomp.compressors.packing.threads import each_array
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.strategies.flower.stateful import arrays_in
-from flwr_robustcomp.wire.dense import record_of
 from flwr_robustcomp.wire.downlink import Downlink
 from flwr_robustcomp.wire.downlink.records import (
     NOTHING,
@@ -34,7 +33,8 @@ from flwr_robustcomp.wire.downlink.records import (
     snapshot_record,
 )
 from flwr_robustcomp.wire.downlink.replica import Change, Replica, change_to
-from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
+from flwr_robustcomp.wire.npy import record_of
+from flwr_robustcomp.wire.typed_record import TypedRecord
 
 __all__ = ["Ring", "distance"]
 

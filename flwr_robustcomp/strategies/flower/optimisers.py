@@ -11,8 +11,8 @@ from flwr.app import Array, ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp.compressors.packing.conversion import from_floats, to_floats
-from flwr_robustcomp.wire.dense import each_stored, record_of
 from flwr_robustcomp.wire.flower import Parameters, parameters_to_ndarrays
+from flwr_robustcomp.wire.npy import each_stored, record_of
 
 __all__ = ["Pin", "follow", "hold"]
 

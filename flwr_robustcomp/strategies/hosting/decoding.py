@@ -24,7 +24,7 @@ from flwr_robustcomp.strategies.flower.optimisers import Pin
 from flwr_robustcomp.strategies.flower.private import never_zero
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
-from flwr_robustcomp.wire.dense import record_of
+from flwr_robustcomp.wire.npy import record_of
 
 __all__ = ["AcceptedUpdates", "KeptUpdates", "Model", "sizes_of"]
 

@@ -22,9 +22,9 @@ from flwr_robustcomp.strategies.hosting.attachments import Outlier
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.replies.common import RESERVED, Update
 from flwr_robustcomp.strategies.replies.metrics import medians
-from flwr_robustcomp.wire.dense import each_stored, record_of
 from flwr_robustcomp.wire.flower import UNKNOWN_ERROR, Parameters, error_reply, reply_to
-from flwr_robustcomp.wire.flower.aggregates import pending_aggregates
+from flwr_robustcomp.wire.flower.callers import pending_aggregates
+from flwr_robustcomp.wire.npy import each_stored, record_of
 
 __all__ = ["Handed"]
 

@@ -10,7 +10,7 @@ from flwr.app import Array, ArrayRecord, Message, RecordDict
 from flwr_robustcomp import wire
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.replies.receiver import model_in
-from flwr_robustcomp.wire.dense import record_of
+from flwr_robustcomp.wire.npy import record_of
 
 __all__ = ["narrowed", "widened"]
 

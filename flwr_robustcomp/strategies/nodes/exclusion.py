@@ -12,7 +12,7 @@ from flwr_robustcomp.errors import printable
 from flwr_robustcomp.roster import Roster, load_roster
 from flwr_robustcomp.strategies.report import listed
 from flwr_robustcomp.wire.flower import LOG
-from flwr_robustcomp.wire.flower.identities import aliases_on
+from flwr_robustcomp.wire.flower.grids import aliases_on
 
 __all__ = ["Exclusion", "KnownNodes"]
 

@@ -47,7 +47,7 @@ from flwr_robustcomp.strategies.report import RolledBack, RoundReport, RunId, la
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG
-from flwr_robustcomp.wire.flower.identities import partitions_on
+from flwr_robustcomp.wire.flower.grids import partitions_on
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch, WayBack

@@ -12,7 +12,6 @@ from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.replies.common import RESERVED
 from flwr_robustcomp.strategies.replies.screening import RoundRequest
-from flwr_robustcomp.wire.dense import stored_bytes
 from flwr_robustcomp.wire.downlink.records import UNPACKED
 from flwr_robustcomp.wire.flower import (
     ClientManager,
@@ -24,6 +23,7 @@ from flwr_robustcomp.wire.flower import (
     Scalar,
 )
 from flwr_robustcomp.wire.flower.callers import callers
+from flwr_robustcomp.wire.npy import stored_bytes
 from flwr_robustcomp.wire.protocol.old_api_records import (
     EXACT_METRIC,
     NORM_METRIC,

@@ -115,7 +115,7 @@ class UpdateReceiver:
         if compressor.folds > 1:
             formats.append(wire.stype_of(compressor))
         if self._offers_padding:
-            formats.append(wire.padding.FORMAT)
+            formats.append(wire.exact.PADDING_FORMAT)
         return ",".join(formats)
 
     def _offer(self, plan: RoundPlan) -> dict[str, str | int]:

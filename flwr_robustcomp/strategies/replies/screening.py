@@ -61,7 +61,7 @@ class RoundRequest:
     sort_order: float | None = None  # of the norm that updates will be sorted by: it is computed while others still train
     model: Mapping[str, Tensor] = field(default_factory=dict)  # w_t
     personal: Mapping[int, RoundRequest] = field(default_factory=dict)  # for the nodes that were sent another model
-    reads_padding: bool = False  # whether the nodes were offered `wire.padding`
+    reads_padding: bool = False  # whether the nodes were offered zero padding
     _equal: dict[tuple[str, str], bool] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def of(self, node_id: int) -> RoundRequest:
@@ -210,7 +210,7 @@ def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequ
     try:
         wire.release.check_node(message.content)
         exact_names, tied = wire.exact.read(message.content, expected.layout)
-        padding = wire.padding.read(message.content, expected.layout, offered=expected.reads_padding)
+        padding = wire.exact.read_padding(message.content, expected.layout, offered=expected.reads_padding)
         names = expected.names.union(exact_names.values())
         if arrays.keys() != names:
             got = heapq.nsmallest(8, (name[:64] for name in arrays))

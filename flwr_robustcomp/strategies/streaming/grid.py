@@ -19,11 +19,11 @@ from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.streaming.pace import Pace
 from flwr_robustcomp.strategies.streaming.stream import Stream
+from flwr_robustcomp.wire.bundle import has_bundles, unbundled
 from flwr_robustcomp.wire.flower import LOG, Metadata, envelope
 from flwr_robustcomp.wire.flower.announced import Announced, Most, announced, attributed, make_id_secret, offline_reply
+from flwr_robustcomp.wire.flower.callers import flowers_loop
 from flwr_robustcomp.wire.flower.grids import grids_in, is_local, is_simulated, online_since
-from flwr_robustcomp.wire.flower.loop import flowers_loop
-from flwr_robustcomp.wire.protocol.bundling import has_bundles, unbundled
 
 __all__ = ["TICKET", "Downloads", "GridStream", "Link", "Overdue", "ensure_id", "kind_of"]
 

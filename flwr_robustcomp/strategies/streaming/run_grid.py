@@ -9,8 +9,8 @@ from flwr.app import Error, Message
 
 from flwr_robustcomp.strategies.streaming.grid import TICKET, GridStream, Link, ensure_id
 from flwr_robustcomp.wire.flower import answering, envelope, error_reply, sent_again, wanted_ids
+from flwr_robustcomp.wire.flower.callers import loops_timeout
 from flwr_robustcomp.wire.flower.grids import PassingGrid, is_simulated
-from flwr_robustcomp.wire.flower.loop import loops_timeout
 
 __all__ = ["Rounds", "RunGrid"]
 

@@ -7,27 +7,32 @@ has a `HELD` record with the model version that it now holds, or is just a `RESE
 from __future__ import annotations
 
 import hashlib
+import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Literal, Self
 
+import numpy as np
 from flwr.app import Array, ArrayRecord, RecordDict
 from pydantic import Field
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors.packing.conversion import COMPLEX, INTEGERS
 from flwr_robustcomp.compressors.packing.threads import each_array
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire import npy
-from flwr_robustcomp.wire.dense import record_of
 from flwr_robustcomp.wire.downlink.config import Form
 from flwr_robustcomp.wire.downlink.replica import Added, Change, Part, Replaced, Replica, compact, plus
-from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
 from flwr_robustcomp.wire.flower.sent_as import SentAs
+from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.packed import unpack_values
+from flwr_robustcomp.wire.typed_record import TypedRecord
 
 __all__ = [
+    "DTYPES_ARRAY",
+    "DTYPES_STYPE",
     "HEADER",
     "HELD",
     "NOTHING",
@@ -41,7 +46,9 @@ __all__ = [
     "array_bytes",
     "arrays_after",
     "arrays_digest",
+    "attach_dtypes",
     "change_record",
+    "detach_dtypes",
     "has_downlink",
     "model_record",
     "narrow_dtypes",
@@ -50,10 +57,14 @@ __all__ = [
     "read_change",
     "read_changes",
     "read_model",
+    "read_reference",
     "read_snapshot",
+    "reference_digest",
+    "reference_digests",
     "references_in",
     "shares_data",
     "snapshot_record",
+    "write_reference",
 ]
 
 HEADER = "robustcomp.downlink"
@@ -77,10 +88,6 @@ Digest = Annotated[str, Field(max_length=16)]
 
 Names = Annotated[tuple[str, ...], Field(strict=False)]
 """A tuple of strings that also accepts a list, since Flower's records hold no tuples."""
-
-
-_MOST_SIDES = 32
-"""Maximum number of array dimensions; every NumPy version supports this many."""
 
 
 class Held(TypedRecord):
@@ -212,12 +219,6 @@ def objects_of(content: RecordDict) -> int:
     return sum(1 - size // -(5 << 20) for size in sizes)
 
 
-def references_in(content: RecordDict) -> frozenset[str]:
-    """Return the digests of the arrays that a message only refers to."""
-    records = content.array_records.values()
-    return frozenset(digest for record in records for digest in wire.reference.named_in(record).values())
-
-
 def shares_data(one: ArrayRecord, other: ArrayRecord) -> bool:
     """Whether two records share the same byte objects under the same names; equal copies do not count."""
     if one is other:
@@ -312,7 +313,7 @@ def part_of(array: Array, name: str, replica: Replica) -> Part:
 
 
 def _is_shape(shape: Sequence[object]) -> bool:
-    return len(shape) <= _MOST_SIDES and all(type(side) is int and side > 0 for side in shape)
+    return len(shape) <= npy.MAX_SIDES and all(type(side) is int and side > 0 for side in shape)
 
 
 def read_snapshot(arrays: Mapping[str, Array], version: int, narrow: Sequence[str]) -> Replica:
@@ -336,3 +337,74 @@ def read_model(arrays: ArrayRecord, version: int) -> Replica:
     model = npy.shared_model(arrays)
     dtypes = {name: stored.dtype for name, stored in model.stored.items()}
     return Replica(version, model.views, dtypes)
+
+
+# -- the app's dtypes ----------------------------------------------------------------------------------------------------
+
+DTYPES_ARRAY = "robustcomp.dtypes"
+"""Name of the Array that tells a node which arrays of a packed model were converted to floats, and from which dtypes."""
+
+DTYPES_STYPE = "robustcomp/dtypes/1"
+
+_CONVERTED_DTYPES = (*COMPLEX, *INTEGERS, "longdouble")
+
+
+def attach_dtypes(arrays: ArrayRecord, app_dtypes: Mapping[str, str]) -> ArrayRecord:
+    """Return a packed model with the Array `DTYPES_ARRAY` added; the same record if nothing was converted."""
+    if not app_dtypes:
+        return arrays
+    data = json.dumps(dict(app_dtypes), separators=(",", ":")).encode()
+    return record_of([*arrays.items(), (DTYPES_ARRAY, Array("uint8", (len(data),), DTYPES_STYPE, data))])
+
+
+def detach_dtypes(arrays: ArrayRecord) -> tuple[ArrayRecord, dict[str, str]]:
+    """Invert `attach_dtypes` for an untrusted record; `WireError` if the Array is malformed."""
+    if DTYPES_ARRAY not in arrays:
+        return arrays, {}
+    if arrays[DTYPES_ARRAY].stype != DTYPES_STYPE:
+        raise WireError(f"stype of {DTYPES_ARRAY} must be {DTYPES_STYPE!r}, got {arrays[DTYPES_ARRAY].stype[:64]!r}")
+    try:
+        app_dtypes = json.loads(arrays[DTYPES_ARRAY].data)
+    except (ValueError, RecursionError) as error:
+        raise WireError(f"{DTYPES_ARRAY} must be JSON") from error
+    if not isinstance(app_dtypes, dict) or not all(dtype in _CONVERTED_DTYPES for dtype in app_dtypes.values()):
+        raise WireError(f"{DTYPES_ARRAY} must map the names of arrays to some of {', '.join(_CONVERTED_DTYPES)}")
+    return record_of((name, array) for name, array in arrays.items() if name != DTYPES_ARRAY), app_dtypes
+
+
+# -- references to initial arrays ----------------------------------------------------------------------------------------
+
+_REFERENCE_STYPE = "robustcomp/reference/1"
+
+_DIGEST_BYTES = 32
+
+
+def reference_digest(stored: npy.Stored) -> str:
+    """Return the SHA-256 of an array's dtype, shape and values, in hexadecimal."""
+    digest = hashlib.sha256(f"{stored.dtype}\0{stored.shape}\0".encode())
+    digest.update(stored.entries.ravel().view(np.uint8).data)
+    return digest.hexdigest()
+
+
+def write_reference(stored: npy.Stored) -> Array:
+    """Return a reference: an Array that names its values by their digest, for a node that already has them."""
+    return Array(stored.dtype, stored.shape, _REFERENCE_STYPE, bytes.fromhex(reference_digest(stored)))
+
+
+def read_reference(array: Array) -> str | None:
+    """Return the digest that an untrusted Array names; None if it is no reference."""
+    if array.stype != _REFERENCE_STYPE or len(array.data) != _DIGEST_BYTES:
+        return None
+    return array.data.hex()
+
+
+def reference_digests(arrays: Mapping[str, Array]) -> dict[str, str]:
+    """Return the digests of the references among some Arrays, by their names."""
+    digests = {name: read_reference(array) for name, array in arrays.items()}
+    return {name: digest for name, digest in digests.items() if digest is not None}
+
+
+def references_in(content: RecordDict) -> frozenset[str]:
+    """Return the digests of the arrays that a message only refers to."""
+    records = content.array_records.values()
+    return frozenset(digest for record in records for digest in reference_digests(record).values())

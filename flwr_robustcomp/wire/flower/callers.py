@@ -1,19 +1,35 @@
-"""Stack inspection, to find the Flower wrappers and mods that called us.
+"""Stack inspection, to learn what Flower does not pass on: who has called us, and with which values.
 
-A wrong order of Flower's strategy wrappers or mods causes a confusing error about compressed bytes, or silently voids privacy.
-Flower does not expose that order, so only the call stack shows it.
+For example, a wrong order of Flower's strategy wrappers or mods causes a confusing error about compressed bytes, or silently
+voids privacy. Flower does not expose that order, so only the call stack shows it.
 """
 
 from __future__ import annotations
 
 import inspect
+import itertools
 import traceback
-from collections.abc import Collection, Iterator
-from typing import TypeVar
+from collections.abc import Callable, Collection, Iterator
+from typing import Any, TypeVar
 
-__all__ = ["callers", "inner_mods", "local_of", "old_servers_rounds", "rounds_of_starts"]
+from flwr.app import ArrayRecord
+
+from flwr_robustcomp.wire.flower import Parameters, internal, warn_once
+
+__all__ = [
+    "callers",
+    "flowers_loop",
+    "inner_mods",
+    "local_of",
+    "loops_timeout",
+    "old_servers_rounds",
+    "pending_aggregates",
+    "rounds_of_starts",
+]
 
 T = TypeVar("T")
+
+_PASSING_ON = ("push_messages", "pull_messages")
 
 
 def callers(package: str, functions: Collection[str]) -> Iterator[tuple[str, object]]:
@@ -64,3 +80,51 @@ def local_of(error: BaseException, kind: type[T]) -> T | None:
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     flowers = [frame for frame in frames if str(frame.f_globals.get("__name__")).startswith("flwr.")]
     return next((value for frame in flowers for value in frame.f_locals.values() if isinstance(value, kind)), None)
+
+
+def pending_aggregates() -> list[ArrayRecord | Parameters]:
+    """Return the models in the local variables of the innermost call of Flower's ``aggregate_train`` or ``aggregate_fit``.
+
+    Flower's strategies call their metrics function after they have aggregated the arrays, so call this from there.
+    """
+    frame = inspect.currentframe()
+    while frame is not None:
+        is_flowers = str(frame.f_globals.get("__name__")).startswith("flwr.")
+        if is_flowers and frame.f_code.co_name in ("aggregate_train", "aggregate_fit"):
+            models = [value for value in frame.f_locals.values() if isinstance(value, ArrayRecord | Parameters)]
+            if not models and not hasattr(frame.f_locals.get("self"), "strategy"):  # a wrapper has none yet
+                warn_once(frame.f_code.co_qualname, 'with reply = "update", your override must subtract the aggregate itself')
+            return models
+        frame = frame.f_back
+    return []
+
+
+def flowers_loop() -> Callable[..., Any] | None:
+    """Return the function in which `Strategy.start` sends a round's messages from Flower 1.43 on; None before that.
+
+    That loop pushes all messages. It then pulls until each id that the push returned has a reply, and sleeps a second between
+    pulls. It also answers for offline nodes, which the SuperLink no longer does. It tells the Grid neither who is calling, nor
+    its timeout.
+    """
+    loop: Callable[..., Any] | None = internal("flwr.serverapp.strategy.strategy_utils:send_and_receive")
+    return loop
+
+
+def loops_timeout() -> float | None:
+    """Return the timeout of Flower's loop if the function that asks is serving a push or pull of that loop; otherwise None.
+
+    Wrappers of a Grid may pass the call on. But whatever else this package does within it, on the Grid inside, is its own.
+    """
+    loop = flowers_loop()
+    if loop is None:
+        return None
+    code = inspect.unwrap(loop).__code__
+    askers_callers = itertools.islice(traceback.walk_stack(inspect.currentframe()), 2, None)
+    for frame, _ in askers_callers:
+        if frame.f_code is code:
+            timeout: float | None = frame.f_locals.get("timeout")
+            return timeout
+        is_ours = str(frame.f_globals.get("__name__")).startswith("flwr_robustcomp.")
+        if is_ours and frame.f_code.co_name not in _PASSING_ON:
+            return None
+    return None

@@ -25,7 +25,7 @@ from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.compressors.coding.values import values_in_bytes
 from flwr_robustcomp.compressors.packing.spans import Span, decompress_spans
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
+from flwr_robustcomp.wire.typed_record import TypedRecord
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -15,7 +15,6 @@ from flwr_robustcomp.simulations.scenario.setup import knowledge_of
 from flwr_robustcomp.strategies import Reason
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.wire import bundle
-from flwr_robustcomp.wire.protocol import bundling
 from tests.support.apps import app
 
 GENERATOR = torch.Generator().manual_seed(0)
@@ -135,7 +134,7 @@ def test_a_rounded_model_is_bundled_from_the_first_message_on_even_after_an_erro
 def test_per_node_models_with_one_backbone_upload_it_once():
     def size(*heads):
         contents = [RecordDict({"arrays": ArrayRecord({**backbone, "head": Array(torch.ones(4) * head)})}) for head in heads]
-        sent = bundling.offering([(content, True) for content in contents])
+        sent = bundle.offering([(content, True) for content in contents])
         objects = {key: one for content in sent for key, one in get_all_nested_objects(content).items()}
         return sum(len(one.deflate()) for one in objects.values())
 

@@ -55,12 +55,12 @@ def _use_the_rest() -> None:
     """Call what that run does not."""
     import flwr_robustcomp.strategies.old_api.protected_fit  # noqa: F401
     from flwr_robustcomp.roster import load_roster
-    from flwr_robustcomp.wire.flower import apps, grids, identities, quick_reply, supernode
+    from flwr_robustcomp.wire.flower import apps, grids, quick_reply, supernode
     from tests.support.apps import request
 
     node = SimpleNamespace(node_id=2, public_key=b"", name="a", owner_name="b", owner_aid="c", last_activated_at="")
     grids.online_since(grid := SimpleNamespace(get_nodes=lambda: [node]))
-    identities.resolved_on(load_roster({"@b/a": {"trusted": True}}), grid)
+    grids.resolved_on(load_roster({"@b/a": {"trusted": True}}), grid)
     assert apps.parse_run_config([]) == {}
     reply = quick_reply.quick_reply(request({}), {}, MetricRecord(), {}, 0.0, more={"loss": 1.0})
     assert (reply.metadata.src_node_id, dict(reply.content["metrics"])) == (7, {"loss": 1.0})

@@ -17,7 +17,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.roster import PARTITION, load_roster
 from flwr_robustcomp.wire.flower import warn_once
 from flwr_robustcomp.wire.flower.apps import parse_run_config
-from flwr_robustcomp.wire.flower.identities import resolved_on
+from flwr_robustcomp.wire.flower.grids import resolved_on
 from tests.support.effort import effort
 from tests.wire.flower.renaming import PRIVATE, pattern_of
 

@@ -18,7 +18,7 @@ class TypedRecord(BaseModel):
 
     Examples
     --------
-    >>> from flwr_robustcomp.wire.downlink.typed_record import TypedRecord
+    >>> from flwr_robustcomp.wire.typed_record import TypedRecord
     >>> class Count(TypedRecord):
     ...     count: int
     >>> Count.read(Count(count=3).record())
