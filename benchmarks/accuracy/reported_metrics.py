@@ -10,7 +10,7 @@ import sys
 
 import numpy as np
 
-from flwr_robustcomp.strategies.replies.mean_limits import Floats, Reports, limits_of
+from flwr_robustcomp.strategies.replies.metrics import Floats, Reports, limits_of
 
 NODES = (3, 5, 10, 50)
 TRIM = 0.2

@@ -211,7 +211,7 @@ class Compressor(ABC):
         section 5) is then no stronger than one who only picks the compressor's input (section 4).
 
         With a randomised compressor, a forger also picks the draws, even ones of probability zero. Nor is the client's reported
-        norm validated. The norm that ranks replies for trimming (`strategies.replies.sort_norm.sort_norm`) limits the harm of
+        norm validated. The norm that ranks replies for trimming (`strategies.replies.validation.sort_norm`) limits the harm of
         both.
         """
 

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from flwr_robustcomp.strategies.old_api.decompressed_fit import DecompressedFit
     from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
     from flwr_robustcomp.strategies.policy import Policy
-    from flwr_robustcomp.strategies.replies.further_records import further_arrays
     from flwr_robustcomp.strategies.replies.metrics import median_metrics
+    from flwr_robustcomp.strategies.replies.validation import further_arrays
     from flwr_robustcomp.strategies.report import Reason, Rejection, RoundReport, Verdict
     from flwr_robustcomp.strategies.research.byz_ef21 import ByzEF21
     from flwr_robustcomp.strategies.research.fed_nl import FedNL

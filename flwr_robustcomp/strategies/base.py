@@ -30,11 +30,11 @@ from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import tensors_in
 from flwr_robustcomp.strategies.nodes.sampling import Need, Sampler, gather_nodes
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.replies.common import shown
+from flwr_robustcomp.strategies.replies.checks import shown
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
-from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server import AggregationPlan
@@ -271,7 +271,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     def _defend(self, round_: Round) -> Outcome:
         return self.aggregate(round_, self.handed())
 
-    def _publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
+    def _publish(self, report: RoundReport, screened: ValidatedReplies) -> MetricRecord:
         """Log and store a successful round's report, and call ``on_round``; return the client and report metrics."""
         round_metrics = self.history.publish(report, screened)
         if self.train_metrics_aggr_fn is median_metrics:

@@ -25,7 +25,7 @@ from flwr_robustcomp.strategies.core.order import in_content_order
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.flower.private import enclosing_wrapper
 from flwr_robustcomp.strategies.nodes.sampling import Need
-from flwr_robustcomp.strategies.replies.common import Update
+from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server import AggregationPlan
 from flwr_robustcomp.strategies.server_step import check_step_size

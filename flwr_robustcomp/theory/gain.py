@@ -33,7 +33,7 @@ def gain(longest: float, typical: float, *, rule: SortRule, embeds_norm: bool = 
     rule : {"reported", "larger", "compressed"}
         The norm that replies are sorted by: the reported ||x||, the larger of it and ||Q(x)||, or ||Q(x)||.
     embeds_norm : bool
-        Whether Q(x) carries the magnitude of x. If not, every rule sorts by the reported norm (`strategies.replies.sort_norm`).
+        Whether Q(x) carries the magnitude of x. If not, every rule sorts by the reported norm (`sort_norm`).
 
     Notes
     -----

@@ -9,12 +9,12 @@ from flwr.clientapp import ClientApp
 
 from flwr_robustcomp import Checkpointed, Downlink, Drive, NormThreshold, to_arrays
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
+from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
 
 
 def test_the_timeout_of_the_run_is_that_of_what_is_sent_again(tmp_path: Path) -> None:
     strategy = NormThreshold(compressor=Drive(), trim=1, downlink=Downlink())
-    assert isinstance(strategy.outgoing, Outgoing)
+    assert isinstance(strategy.outgoing, DownlinkEncoder)
     with InProcessGrid(ClientApp(), 3) as grid:
         Checkpointed(strategy, tmp_path).start(grid, to_arrays({"w": torch.ones(3)}), num_rounds=0, timeout=50.0)
     assert strategy.outgoing.timeout == 50.0

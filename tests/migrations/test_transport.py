@@ -15,10 +15,10 @@ from flwr_robustcomp.checkpoints.snapshot import Members, read_snapshot
 from flwr_robustcomp.clients.incoming import ARRAYS, receive
 from flwr_robustcomp.migrations.payloads import ARRAYWISE_2, upgraded_arraywise
 from flwr_robustcomp.migrations.transport import upgrade_transport
-from flwr_robustcomp.strategies.bits.rate import BitRate
-from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedRing
-from flwr_robustcomp.strategies.downlink.nodes import Nodes
-from flwr_robustcomp.strategies.downlink.ring import Ring
+from flwr_robustcomp.strategies.bits.controller import BitRate
+from flwr_robustcomp.strategies.downlink.delta_buffer import DeltaBuffer
+from flwr_robustcomp.strategies.downlink.forms import Nodes
+from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedDeltaBuffer
 from flwr_robustcomp.wire.downlink.config import negotiated_replica
 from flwr_robustcomp.wire.downlink.records import HEADER, HELD, Header, Held
 from flwr_robustcomp.wire.downlink.replica import fingerprint
@@ -61,7 +61,7 @@ def test_every_field_of_the_downlink_is_saved_again(name, tmp_path):
     assert paths
     for path in paths:
         before, state = as_stored(path)["strategy"], read_snapshot(path).records["strategy"]
-        ring = NegotiatedRing(negotiated_replica()) if CHECKSUMS in before else Ring(Downlink())
+        ring = NegotiatedDeltaBuffer(negotiated_replica()) if CHECKSUMS in before else DeltaBuffer(Downlink())
         ring.restore(state)
         after = {**ring.state(), **Nodes.restored(state).state()}
         for key in (key for key in before if key.startswith("robustcomp.downlink.")):
@@ -83,7 +83,7 @@ def test_the_fields_that_no_frozen_checkpoint_fills_arrive():
     state[CHECKSUMS] = ConfigRecord(checksums | {"keeps_up": False, "coded_at": 3, "folded_at": 3})
     upgrade_transport({"strategy": state}, {})
     assert dict(Nodes.restored(state).state()[NODES]) == nodes | {"format": 2, "needs_dense": [7], "rounded_for": [8]}
-    ring = NegotiatedRing(negotiated_replica())
+    ring = NegotiatedDeltaBuffer(negotiated_replica())
     ring.restore(state)
     assert dict(ring.state()[CHECKSUMS]) == checksums | {"format": 2}
 
@@ -125,7 +125,7 @@ def test_a_truncated_folded_payload_is_refused(below_one_bit, size):
 
 def test_a_node_that_is_behind_gets_the_very_replica_from_converted_changes(below_one_bit):
     assert as_stored(below_one_bit)["strategy"][CHANGES]["3:tall"].stype == ARRAYWISE_2
-    ring = NegotiatedRing(negotiated_replica())
+    ring = NegotiatedDeltaBuffer(negotiated_replica())
     ring.restore(read_snapshot(below_one_bit).records["strategy"])
     initial = ArrayRecord({name: Array(np.zeros(shape, np.float32)) for name, shape in folded.SHAPES.items()})
     node = RecordDict({ARRAYS: initial, HELD: ConfigRecord({**ring.at(1).record(), "format": 1})})

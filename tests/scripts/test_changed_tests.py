@@ -39,7 +39,7 @@ def test_a_file_leads_to_its_tests(file, tests):
         ("strategies/defence/response.py", "strategies/defence"),
         ("strategies/defence/earlier/leniency.py", "strategies/defence"),
         ("strategies/norm_threshold.py", "strategies/norm_threshold"),
-        ("strategies/bits/rate.py", "strategies/bits"),
+        ("strategies/bits/controller.py", "strategies/bits"),
         ("compressors/arraywise/budget.py", "compressors"),
         ("compressors/arraywise/budget.py", "strategies/bits/test_auto_bits.py"),
     ],

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.compressors import QSGD, Compressor, CrossPolytope, RandomK
 from flwr_robustcomp.filters.norm import shortest
-from flwr_robustcomp.strategies.replies.sort_norm import sort_norm
+from flwr_robustcomp.strategies.replies.validation import sort_norm
 from flwr_robustcomp.theory import Theorem
 from flwr_robustcomp.theory.conditions import contraction
 from tests.support.effort import in_turn

@@ -20,14 +20,14 @@ from flwr_robustcomp.construction import ANY_CLASS, constructing
 from flwr_robustcomp.errors import ConfigurationError, in_words
 from flwr_robustcomp.simulations.attacks.isolation import unnoticed
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
-from flwr_robustcomp.strategies.downlink.contents import Contents
-from flwr_robustcomp.strategies.downlink.outgoing import Sent
+from flwr_robustcomp.strategies.downlink.encoder import Sent
+from flwr_robustcomp.strategies.downlink.forms import ModelForms
 from flwr_robustcomp.strategies.flower.builtin import layers_of
 from flwr_robustcomp.strategies.flower.variables import Variables
 from flwr_robustcomp.strategies.hosting import Host
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.observer import Observer
-from flwr_robustcomp.strategies.replies.screening import RoundRequest
+from flwr_robustcomp.strategies.replies.validation import RoundRequest
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.server.collector import Collected
 from flwr_robustcomp.strategies.server.transport import Transport
@@ -153,7 +153,7 @@ def _copier_of(part: object) -> Callable[[Any], object] | None:
         return lambda _: Observer()
     if isinstance(part, Grid):
         return _SilentGrid
-    if isinstance(part, Contents):
+    if isinstance(part, ModelForms):
         return _shallow
     return copy.deepcopy if hasattr(type(part), "__deepcopy__") else None
 

@@ -40,7 +40,7 @@ from flwr_robustcomp.strategies.defence.default import Chain, default_defence
 from flwr_robustcomp.strategies.defence.inputs import InputWatch
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.replies.common import Update
+from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.report import Reason, Rejection
 from flwr_robustcomp.strategies.root.trusted_root import checked_root
 from flwr_robustcomp.wire.flower import LOG

@@ -23,7 +23,7 @@ from flwr_robustcomp.compressors.arraywise.planes import Doubles
 from flwr_robustcomp.compressors.by_array import PackedArrays
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
+from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason
 
 __all__ = ["ArrayStatistics", "Trace", "Uncompared", "UpdateStatistics", "split_failed"]
@@ -85,7 +85,7 @@ class UpdateStatistics:
     def of(
         cls,
         round_: int,
-        screened: Screened,
+        validated: ValidatedReplies,
         request: RoundRequest,
         folding: Folding,
         attackers: int,
@@ -96,13 +96,13 @@ class UpdateStatistics:
         compressor = cast("Arraywise", request.spans[0].compressor)
         payloads = {
             update.node_id: update.payloads[0]
-            for update in screened.accepted
-            if update.node_id not in screened.staleness and request.of(update.node_id).layout == layout
+            for update in validated.accepted
+            if update.node_id not in validated.staleness and request.of(update.node_id).layout == layout
         }
         array_norms = np.reshape([*map(compressor.array_norms, payloads.values())], (-1, len(layout.shapes)))  # (m, arrays)
         unfolded_norms = np.hypot.reduce(array_norms / np.sqrt(folding.gains), axis=1)
         norms, overflowed = split_failed(dict(zip(payloads, unfolded_norms.tolist(), strict=True)))
-        statistics = cls(round_, layout, folding.subspace.phase, norms, (*overflowed, *_raised(screened)))
+        statistics = cls(round_, layout, folding.subspace.phase, norms, (*overflowed, *_raised(validated)))
         if len(payloads) <= 2 * attackers:
             return statistics
 
@@ -117,9 +117,9 @@ def split_failed(norms: Mapping[int, float]) -> tuple[dict[int, float], tuple[in
     return finite, tuple(node for node in norms if node not in finite)
 
 
-def _raised(screened: Screened) -> list[int]:
+def _raised(validated: ValidatedReplies) -> list[int]:
     """Return the nodes whose training has raised. One that is merely out of reach says nothing of the model."""
-    errors = [rejection for rejection in screened.rejected if rejection.reason is Reason.ERROR_REPLY]
+    errors = [rejection for rejection in validated.rejected if rejection.reason is Reason.ERROR_REPLY]
     return [error.node_id for error in errors if error.code not in UNAVAILABLE]
 
 

@@ -21,7 +21,7 @@ from flwr_robustcomp.compressors.packing.buffers import keeps_non_finite
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.spans import Part, Span, parts_of
 from flwr_robustcomp.compressors.payload import working_name
-from flwr_robustcomp.strategies.replies.common import Update, common_to_most
+from flwr_robustcomp.strategies.replies.checks import Update, common_to_most
 
 __all__ = [
     "PackedSum",

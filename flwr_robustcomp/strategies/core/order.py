@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any, TypeVar, cast
 
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.replies.common import Update
+from flwr_robustcomp.strategies.replies.checks import Update
 
 __all__ = ["by_content", "in_content_order"]
 

@@ -28,8 +28,8 @@ from flwr_robustcomp.strategies.core.next_model import PackedSum, StepVector, Su
 from flwr_robustcomp.strategies.core.packed_updates import folding_of
 from flwr_robustcomp.strategies.core.sketch import Runs
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.replies.common import Update
-from flwr_robustcomp.strategies.replies.sort_norm import sort_norm
+from flwr_robustcomp.strategies.replies.checks import Update
+from flwr_robustcomp.strategies.replies.validation import sort_norm
 from flwr_robustcomp.strategies.report import Rejection, Verdict
 from flwr_robustcomp.strategies.server_step import LARGEST_STEP
 

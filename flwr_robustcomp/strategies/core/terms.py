@@ -16,7 +16,7 @@ from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.spans import Span
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.strategies.core.next_model import SumByArray
-from flwr_robustcomp.strategies.replies.common import Update
+from flwr_robustcomp.strategies.replies.checks import Update
 
 __all__ = ["Ranges", "Terms"]
 

@@ -12,7 +12,7 @@ from flwr_robustcomp.compressors.coding.masks import Floats, Integers
 from flwr_robustcomp.compressors.coding.values import as_tensor
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates, draw_blocks
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.replies.common import Update
+from flwr_robustcomp.strategies.replies.checks import Update
 
 __all__ = ["CoordinateSample"]
 

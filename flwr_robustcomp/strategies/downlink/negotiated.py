@@ -16,6 +16,7 @@ from itertools import compress
 from typing import Annotated, Literal, cast
 
 import numpy as np
+import numpy.typing as npt
 from flwr.app import Array, ArrayRecord, RecordDict
 from pydantic import Field
 from torch import Tensor
@@ -24,49 +25,36 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._internal.heap import is_huge
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
+from flwr_robustcomp.compressors.arraywise.budget import sampled_places
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor, as_view
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.buffers import same_values
 from flwr_robustcomp.compressors.packing.spared import is_decaying, size_beyond
 from flwr_robustcomp.compressors.packing.threads import each_array
 from flwr_robustcomp.compressors.payload import dtype_name
-from flwr_robustcomp.strategies.downlink.contents import Contents, Shot
-from flwr_robustcomp.strategies.downlink.nodes import Node, Nodes
-from flwr_robustcomp.strategies.downlink.ring import Ring, distance
-from flwr_robustcomp.strategies.downlink.trend import continues, sampled_change, signs_of
+from flwr_robustcomp.strategies.downlink.delta_buffer import DeltaBuffer, distance
 from flwr_robustcomp.strategies.flower.stateful import arrays_in
-from flwr_robustcomp.wire.downlink import Form, cheapest
 from flwr_robustcomp.wire.downlink.records import (
-    NOTHING,
-    Header,
     Names,
     Version,
-    array_bytes,
     change_record,
     read_reference,
     reference_digests,
     write_reference,
 )
-from flwr_robustcomp.wire.downlink.replica import Change, Replaced, Replica, change_of, fingerprint, is_fast, lossy_arrays
+from flwr_robustcomp.wire.downlink.replica import Change, Replaced, Replica, change_of, fingerprint, lossy_arrays
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.rounded import Kind, nearest
 from flwr_robustcomp.wire.typed_record import TypedRecord
 
-__all__ = ["NegotiatedContents", "NegotiatedRing"]
+__all__ = ["NegotiatedDeltaBuffer", "continues", "rounded_size", "sampled_change", "signs_of"]
 
 _EXACT_SHARE = 1 / 32
 """When the model is rounded for sending, its smallest arrays stay exact, up to this fraction of all weights in total."""
 
 _SENT_SHARE = 1 / 256
 """The smallest initial arrays are always sent, up to this fraction of all weights, so that a new head costs no exchange."""
-
-_ROUNDS_AFTER = 8
-"""Minimum number of versions between two roundings of the nodes' shared model copy, if only a minority needs the rounding.
-
-A node that lost its copy is sent a rounded model, and all others must round theirs to match. After this many versions, the
-diffs have corrected most of the previous rounding error.
-"""
 
 _CLOSE_TO_WEIGHTS = 1 / 128
 """The copy of a paused array gets diffs until its error is at most this share of its norm, which rounding also keeps."""
@@ -103,7 +91,7 @@ class _Checksums(TypedRecord):
 _NO_CHECKSUMS = _Checksums()
 
 
-class NegotiatedRing(Ring):
+class NegotiatedDeltaBuffer(DeltaBuffer):
     """The default downlink's copy of the model as the nodes hold it, with a buffer of its recent compressed diffs.
 
     Small arrays always equal the global model's. So do all trained arrays after a step that is too large to compress well.
@@ -251,7 +239,7 @@ class NegotiatedRing(Ring):
             self.round(names, model)
 
     def _forget(self, bound: int) -> None:
-        super()._forget(bound - sum(_rounded_size(part.values.size) for part in self._uncoded.values()))
+        super()._forget(bound - sum(rounded_size(part.values.size) for part in self._uncoded.values()))
 
     def _code(self, labels: Collection[str]) -> ArrayRecord:
         """Return the Arrays of those initial arrays among the ``labels`` that are not coded yet, and let go of their values."""
@@ -391,14 +379,9 @@ class NegotiatedRing(Ring):
             self._references = dict(arrays_in(state, _REFERENCES))
 
 
-def _rounded_size(entries: int) -> int:
+def rounded_size(entries: int) -> int:
     """Estimate the bytes of a rounded array."""
     return entries * 6 // 5
-
-
-def _with_format(header: Header) -> Header:
-    """Return a header in the format that its digest needs."""
-    return header.model_copy(update={"format": 3}) if is_fast(header.digest) else header
 
 
 def _has_noise(tensor: Tensor, copy: Values) -> bool:
@@ -439,112 +422,41 @@ def _is_roundable(replica: Replica, name: str) -> bool:
     return any((part != np.rint(part)).any() for part in (values.flat[:64], values))  # the first entries settle most arrays
 
 
-class NegotiatedContents(Contents):
-    """Puts the model into the default downlink's messages: as diffs, rounded to about ten bits per weight, or dense.
+# -- the direction of a change, on a fixed sample of the weights ---------------------------------------------------------
 
-    Here `Form.QUANTISED` means the rounded model. A node can read the dense model without this package's client mod.
+
+def sampled_change(
+    model: Mapping[str, Tensor], replica: Mapping[str, Values], lossy: Collection[str]
+) -> npt.NDArray[np.float64]:
+    """Return the model minus the replica in the sampled weights, with zeros outside the ``lossy`` arrays."""
+    total = sum(tensor.numel() for tensor in model.values())
+    sample_size = len(sampled_places(total))
+    parts = []
+    for name, tensor in model.items():
+        count = sample_size * tensor.numel() // total
+        part = np.zeros(count)
+        if name in lossy:
+            places = sampled_places(tensor.numel())[:count]
+            with np.errstate(over="ignore", invalid="ignore"):
+                part = tensor.take(as_tensor(places)).double().numpy() - replica[name].take(places).astype(np.float64)
+        parts.append(part)
+    return np.nan_to_num(np.concatenate(parts), posinf=0, neginf=0)
+
+
+def signs_of(change: npt.NDArray[np.float64]) -> tuple[int, ...]:
+    """Return what `continues` needs to know of a sampled change; nothing if it is zero."""
+    if not change.any():
+        return ()
+    return tuple(np.sign(change).astype(int).tolist())
+
+
+def continues(change: npt.NDArray[np.float64], last_signs: Sequence[int]) -> bool:
+    """Whether a sampled change points the way of the last one. The first does not.
+
+    The scale with the least error shortens each change by an eighth at two bits, so the replica trails a model that moves on.
+    That delay sends a GAN in circles. But where local training converges within a round, the nodes undo the replica's error
+    themselves, and changes of full length would let it grow. Such a change opposes the last one.
     """
-
-    ring_class = NegotiatedRing
-    ring: NegotiatedRing
-
-    def take(self, arrays: ArrayRecord, nodes: Nodes, asked: Collection[int], step: float | None) -> dict[int, Form]:
-        """Update the model copy that the nodes share towards ``arrays``; return the encoding for each ``asked`` node.
-
-        If some nodes need the whole model, all copies may be rounded to about ten bits, to equal the model sent to those nodes.
-        ``step`` is the largest recent step norm, which scales the copy's allowed error.
-        """
-        model = self._begin(arrays, nodes)
-        ring = self.ring
-        known = nodes.by_id
-        self._follow(model, nodes, asked, step)
-        names = ring.roundable()
-        if names:  # the size is an estimate, because most rounds send no whole model
-            dense_bytes = array_bytes(ArrayRecord({name: arrays[name] for name in names}))
-            rounded_bytes = sum(_rounded_size(model[name].numel()) for name in names)
-            self._shot = Shot(self._dense_size - dense_bytes + rounded_bytes, lambda: ring.whole(names))
-        lacking = [known[id_] for id_ in asked if not known[id_].pause and self._cheapest(known[id_]) is Form.QUANTISED]
-        if lacking and ring.age and self._may_round(lacking, len(asked)):
-            ring.round(names, model)
-        forms = {}
-        for id_ in asked:
-            forms[id_] = self._cheapest(known[id_], whole=known[id_].pause > 0)
-            known[id_].pause = max(known[id_].pause - 1, 0)
-        return forms
-
-    def _follow(self, model: Mapping[str, Tensor], nodes: Nodes, asked: Collection[int], step: float | None) -> None:
-        ring = self.ring
-        begins = not ring.replica.version
-        in_use = {node.version for node in nodes.by_id.values()}
-        bound = self._dense_size
-        if ring.downlink.initial_arrays and ring.chain(NOTHING) is not None:
-            in_use.add(1)  # by the nodes that are still to come
-            bound += self._dense_size
-        ring.follow(model, step, bound, in_use, settled=self._is_settled(nodes, asked))
-        if begins and ring.downlink.initial_arrays:
-            ring.begin_with_model(model)
-
-    def _chain(self, version: int, lacks: Collection[str] = ()) -> ArrayRecord | None:
-        chain = super()._chain(version)
-        return None if chain is None else self.ring.referring(chain, lacks)
-
-    def _is_settled(self, nodes: Nodes, asked: Collection[int]) -> bool:
-        """Whether most nodes seen so far hold the current model copy, and none of the ``asked`` is a newcomer."""
-        joining = (nodes.by_id[id_] for id_ in asked)
-        if any(not (node.version or node.needs_dense or node.pause or node.rounded_for) for node in joining):
-            return False
-        return 2 * sum(node.version == self.ring.replica.version for node in nodes.by_id.values()) > len(nodes.by_id)
-
-    def _may_round(self, lacking: Collection[Node], asked: int) -> bool:
-        """Whether all nodes should now quantise their model copies to ten bits, as nodes without a copy (``lacking``) get it.
-
-        Yes if those nodes are a majority of the ``asked``, if one of them has never caused a rounding, or if the last rounding
-        is at least `_ROUNDS_AFTER` versions old.
-        """
-        if 2 * len(lacking) > asked:
-            return True
-        first_time = not all(node.rounded_for for node in lacking)
-        for node in lacking:
-            node.rounded_for = True
-        return first_time or self.ring.age >= _ROUNDS_AFTER
-
-    def _cheapest(self, node: Node, *, whole: bool = False) -> Form:
-        """Return the smallest encoding of the model that a node can decode; ``whole`` rules out diffs to its copy."""
-        if node.needs_dense:
-            return Form.DENSE
-        sizes = self._sizes(node.version)
-        if whole:
-            sizes[Form.REPLICA] = None
-        size = sizes[Form.QUANTISED]
-        if node.version and sizes[Form.REPLICA] is not None and size is not None:
-            # A whole model would round the frozen arrays, so it also costs the bytes that make them exact again.
-            sizes[Form.QUANTISED] = size + sum(self.ring.replica.values[name].nbytes for name in self.ring.exact_frozen)
-        form = cheapest(sizes)
-        if form is Form.REPLICA and node.lacks:  # not the rounded model, for which all other nodes would have to round
-            changes = self._chain(node.version, node.lacks)
-            return cheapest({Form.REPLICA: None if changes is None else array_bytes(changes), Form.DENSE: self._dense_size})
-        return form
-
-    def second_form(self, node: Node) -> Form:
-        """Return the smallest usable encoding in which to resend the model to a node that could not decode it."""
-        return self._cheapest(node)
-
-    def _with_model(self, content: RecordDict, header: Header, arrays: ArrayRecord, node: Node) -> RecordDict:
-        """Return ``content`` with the encoded model ``arrays`` and its header.
-
-        A rounded model that equals the other nodes' copy gets that copy's version number, which tells ``node`` to keep it.
-        """
-        if header.form is Form.QUANTISED and not self.ring.age:
-            header = header.model_copy(update=self.ring.held.model_dump())
-        return super()._with_model(content, _with_format(header), arrays, node)
-
-    def _dense(self, content: RecordDict, ring: Ring, node: Node) -> RecordDict:
-        """Return ``content`` with the shared model copy as ordinary dense arrays, and a note that the node may cache it."""
-        if self._snapshot is None:
-            self._snapshot = content.array_records[self.key].copy()
-            model = wire.shared_tensors(self._snapshot)
-            lagging = {name: v for name, v in ring.replica.model().items() if v.data_ptr() != model[name].data_ptr()}
-            self._snapshot.update(wire.to_arrays(lagging))
-        header = _with_format(Header(form=Form.DENSE, key=self.key, **ring.held.model_dump()))
-        offer = {wire.offer.KEEP: header.model_dump_json(exclude_defaults=True)}
-        return wire.offer.with_offer(RecordDict({**content, self.key: self._snapshot}), offer)
+    if len(last_signs) != len(change):
+        return False
+    return math.fsum(change * np.array(last_signs) / len(change)) > 0

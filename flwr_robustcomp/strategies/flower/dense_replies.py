@@ -16,8 +16,8 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.packing.spans import DELTA_METRIC, decompress_spans
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.replies.common import RESERVED, Update
-from flwr_robustcomp.strategies.replies.screening import RoundRequest
+from flwr_robustcomp.strategies.replies.checks import RESERVED, Update
+from flwr_robustcomp.strategies.replies.validation import RoundRequest
 from flwr_robustcomp.wire.flower import private_copy
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 

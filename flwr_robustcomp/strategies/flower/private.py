@@ -27,8 +27,8 @@ from flwr_robustcomp.compressors.packing.buffers import statistics_of
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, flower_class, is_overridden, layers_of
 from flwr_robustcomp.strategies.flower.private_settings import check_settings, package_class
-from flwr_robustcomp.strategies.replies.common import Update
-from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.replies.checks import Update
+from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import Reason, Rejection, listed
 from flwr_robustcomp.wire.flower import OldApiStrategy
 from flwr_robustcomp.wire.flower.callers import callers
@@ -194,7 +194,7 @@ def never_zero(w: Tensor, step: Tensor) -> Tensor:
     return moved
 
 
-def leave_out(screened: Screened, strategy: Strategy) -> None:
+def leave_out(screened: ValidatedReplies, strategy: Strategy) -> None:
     """Reject, in place, accepted replies whose metrics would make a Flower strategy raise or compute NaN.
 
     This checks the loss that q-FedAvg needs, and the "was clipped" flag of client-side adaptive clipping.

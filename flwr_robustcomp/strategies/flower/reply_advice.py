@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from flwr_robustcomp.strategies.replies.common import Update
-from flwr_robustcomp.strategies.replies.screening import RoundRequest
+from flwr_robustcomp.strategies.replies.checks import Update
+from flwr_robustcomp.strategies.replies.validation import RoundRequest
 from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["warn_of_updates"]

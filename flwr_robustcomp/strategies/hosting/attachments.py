@@ -19,7 +19,7 @@ from flwr.app import Array, ArrayRecord, RecordDict
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import WireError, printable
-from flwr_robustcomp.strategies.replies.common import are_finite
+from flwr_robustcomp.strategies.replies.checks import are_finite
 
 __all__ = ["FACTOR", "Outlier", "clip_further_arrays", "outliers", "rare_texts"]
 

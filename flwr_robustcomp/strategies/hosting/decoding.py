@@ -22,8 +22,8 @@ from flwr_robustcomp.strategies.core.terms import Terms
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.optimisers import Pin
 from flwr_robustcomp.strategies.flower.private import never_zero
-from flwr_robustcomp.strategies.replies.common import Update
-from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
+from flwr_robustcomp.strategies.replies.checks import Update
+from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.wire.npy import record_of
 
 __all__ = ["AcceptedUpdates", "KeptUpdates", "Model", "sizes_of"]
@@ -46,7 +46,7 @@ class AcceptedUpdates:
     ``clipped`` is set if Flower's differential privacy clipping will read the replies.
     """
 
-    screened: Screened
+    screened: ValidatedReplies
     expected: RoundRequest
     finish: Finish
     sizes: Mapping[int, int]

@@ -33,7 +33,7 @@ from flwr_robustcomp.strategies.hosting.attachments import Outlier, outliers, ra
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.hosting.handed import Handed
 from flwr_robustcomp.strategies.hosting.widening import widened
-from flwr_robustcomp.strategies.replies.common import RESERVED, Update
+from flwr_robustcomp.strategies.replies.checks import RESERVED, Update
 from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["DenseAggregation"]

@@ -20,7 +20,7 @@ from flwr_robustcomp.strategies.flower.optimisers import Pin
 from flwr_robustcomp.strategies.flower.private import NORM_BIT
 from flwr_robustcomp.strategies.hosting.attachments import Outlier
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
-from flwr_robustcomp.strategies.replies.common import RESERVED, Update
+from flwr_robustcomp.strategies.replies.checks import RESERVED, Update
 from flwr_robustcomp.strategies.replies.metrics import medians
 from flwr_robustcomp.wire.flower import UNKNOWN_ERROR, Parameters, error_reply, reply_to
 from flwr_robustcomp.wire.flower.callers import pending_aggregates

@@ -44,9 +44,8 @@ from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpd
 from flwr_robustcomp.strategies.hosting.widening import narrowed, widened
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
-from flwr_robustcomp.strategies.replies.metric_bound import MetricBound
-from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
-from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
+from flwr_robustcomp.strategies.replies.metrics import MetricBound, median_metrics, medians
+from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import Reason, Rejection, listed
 from flwr_robustcomp.wire.flower import LOG, means, private_copy
 
@@ -211,7 +210,7 @@ class Host:
         """Return the evaluation messages that the app's strategy builds."""
         return narrowed(self._run("configure_evaluate", server_round, widened(arrays), config, grid), arrays, self._model_key)
 
-    def screen(self, screened: Screened, expected: RoundRequest, trim: int, *, warn: bool) -> None:
+    def screen(self, screened: ValidatedReplies, expected: RoundRequest, trim: int, *, warn: bool) -> None:
         """Reject replies whose metrics would break the app's strategy, and clip outlying non-model arrays, in place.
 
         Clipping assumes ``trim`` attackers. With ``warn``, log if clients seem to send updates where weights are expected.
@@ -429,7 +428,7 @@ def attributes_of(strategy: object) -> dict[str, Any]:
     return {name: value.copy() if isinstance(value, ArrayRecord) else value for name, value in vars(strategy).items()}
 
 
-def reject(screened: Screened, reasons: Mapping[int, str]) -> None:
+def reject(screened: ValidatedReplies, reasons: Mapping[int, str]) -> None:
     """Reject accepted replies for their records, in place. ``reasons`` is keyed by node id."""
     screened.rejected += [Rejection(node, Reason.RECORDS, why) for node, why in reasons.items()]
     screened.accepted = [update for update in screened.accepted if update.node_id not in reasons]

@@ -42,7 +42,7 @@ from flwr_robustcomp.strategies.observer import MetricNames, Observer, Source, h
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.tracker import Progress
 from flwr_robustcomp.strategies.replies.evaluation import EvaluationSample
-from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RolledBack, RoundReport, RunId, labels_of, node_label
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
@@ -306,7 +306,7 @@ class RunHistory:
         if self._fault is not None:
             raise ConfigurationError(self._fault)
 
-    def publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
+    def publish(self, report: RoundReport, screened: ValidatedReplies) -> MetricRecord:
         """Add the screening results to a report; log it, store it, pass it to ``on_round``, and return it as metrics."""
         report = self._add_screening(report, screened)
         report = self._add_findings(report, screened)
@@ -338,7 +338,7 @@ class RunHistory:
         metrics.update(self.ledger.metrics())
         return metrics
 
-    def _add_screening(self, report: RoundReport, screened: Screened) -> RoundReport:
+    def _add_screening(self, report: RoundReport, screened: ValidatedReplies) -> RoundReport:
         report = replace(
             report,
             rejected=tuple(screened.rejected),
@@ -365,7 +365,7 @@ class RunHistory:
         partitions = {node: self._partitions[node] for node in nodes if node in self._partitions}
         return replace(report, names=names, partitions=partitions)
 
-    def _count_rejections(self, report: RoundReport, screened: Screened) -> None:
+    def _count_rejections(self, report: RoundReport, screened: ValidatedReplies) -> None:
         """Enter the round in the ledger. Until a first reply is accepted, also look for a fault that all nodes share."""
         accepted = [update.node_id for update in screened.accepted] + list(screened.abstained)
         self.ledger.enter(report.round_, screened.asked, accepted, screened.rejected)
@@ -383,7 +383,7 @@ class RunHistory:
             if self.policy.patience is not None:  # otherwise a run never gives up
                 self._fault = fault
 
-    def _add_findings(self, report: RoundReport, screened: Screened) -> RoundReport:
+    def _add_findings(self, report: RoundReport, screened: ValidatedReplies) -> RoundReport:
         """Return the report with its findings, warnings and alarm, and begin the next round's evidence."""
         evidence = self.evidence
         evidence.examine(report, screened, uses_root=self._plan.root_sets_weights)

@@ -9,7 +9,7 @@ from flwr_robustcomp.compressors import Arraywise, Identity
 from flwr_robustcomp.compressors.packing.spared import is_small_model
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.nodes.changes import RECENT
-from flwr_robustcomp.strategies.replies.screening import RoundRequest
+from flwr_robustcomp.strategies.replies.validation import RoundRequest
 from flwr_robustcomp.wire.downlink import Downlink
 
 __all__ = ["OwnSuspects", "is_lossy"]

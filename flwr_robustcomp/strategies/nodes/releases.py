@@ -9,7 +9,7 @@ from flwr.app import ConfigRecord, Message
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.version import __version__
-from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import Reason, listed, node_label
 from flwr_robustcomp.wire.flower import LOG
 
@@ -60,7 +60,7 @@ class Releases:
         """Note which nodes ``messages`` ask for their version of this package, after any edits by the user's strategy."""
         self._asked = {message.metadata.dst_node_id for message in messages if wire.release.is_asked(message.content)}
 
-    def judge(self, server_round: int, screened: Screened, names: Mapping[int, str]) -> None:
+    def judge(self, server_round: int, screened: ValidatedReplies, names: Mapping[int, str]) -> None:
         """Warn of nodes that run an older release of this package. After a warning in round t, stay silent until round 2 t."""
         asked = self._asked - self._known
         self._asked = set()

@@ -20,8 +20,8 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.filters.cosines import AGREEING
 from flwr_robustcomp.strategies.finding import ROOT
-from flwr_robustcomp.strategies.replies.common import Update
-from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.replies.checks import Update
+from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 
 __all__ = ["CLIMBS", "FAR_OUT", "HUGE_NORM", "OTHER_INPUTS", "Evidence", "Move", "Symptom"]
@@ -154,7 +154,7 @@ class Evidence:
         elif opposed:
             self.symptoms[ROOT] = Symptom("root opposed")
 
-    def examine(self, report: RoundReport, screened: Screened, *, uses_root: bool = False) -> None:
+    def examine(self, report: RoundReport, screened: ValidatedReplies, *, uses_root: bool = False) -> None:
         """Complete the ``symptoms``, in O(m log m) for m replies. ``uses_root`` says that clean examples set the weights."""
         nodes = report.norms or report.kept
         self.fresh = [node for node in nodes if node not in report.staleness or node in report.overdue]

@@ -32,7 +32,7 @@ from flwr_robustcomp.strategies.old_api.replies import (
 from flwr_robustcomp.strategies.old_api.strategy import OldCall, OldStrategy
 from flwr_robustcomp.strategies.protected import Facade
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
-from flwr_robustcomp.strategies.replies.metric_bound import MetricBound
+from flwr_robustcomp.strategies.replies.metrics import MetricBound
 from flwr_robustcomp.wire.flower import ClientManager, FitRes, OldApiStrategy, Parameters, Scalar
 from flwr_robustcomp.wire.flower.old_strategies import OldFedAvg
 from flwr_robustcomp.wire.npy import each_stored, record_of

@@ -10,8 +10,8 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRec
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.payload import dtype_name
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.replies.common import RESERVED
-from flwr_robustcomp.strategies.replies.screening import RoundRequest
+from flwr_robustcomp.strategies.replies.checks import RESERVED
+from flwr_robustcomp.strategies.replies.validation import RoundRequest
 from flwr_robustcomp.wire.downlink.records import UNPACKED
 from flwr_robustcomp.wire.flower import (
     ClientManager,

@@ -1,4 +1,4 @@
-"""Screening: each reply is accepted, or rejected with a reason."""
+"""Validation: each reply is accepted, or rejected with a reason."""
 
 from __future__ import annotations
 

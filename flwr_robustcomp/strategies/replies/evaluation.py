@@ -1,4 +1,4 @@
-"""Screening of evaluation replies."""
+"""Validation of evaluation replies."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from logging import INFO, WARNING
 
 from flwr.app import Message, MetricRecord
 
-from flwr_robustcomp.strategies.replies.common import (
+from flwr_robustcomp.strategies.replies.checks import (
     EVALUATION,
+    Inbox,
     Limits,
     Metrics,
     Rejected,
@@ -20,7 +21,6 @@ from flwr_robustcomp.strategies.replies.common import (
     read_metrics,
     size_of,
 )
-from flwr_robustcomp.strategies.replies.inbox import Inbox
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, drops_in_words, late_in_words, node_label
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG, Metadata
@@ -60,7 +60,7 @@ class EvaluationReceiver:
     has no metrics. The exception is that at most t are missing, or else the attackers could suppress the metrics by silence.
     """
 
-    _attackers = 0
+    attackers = 0  # how many of the nodes that were asked may be Byzantine
     nodes: frozenset[int] = frozenset()  # that were asked
     names: Mapping[int, str] = {}  # for the log
 
@@ -77,21 +77,16 @@ class EvaluationReceiver:
         sent = list(messages)
         self._requests = {message.metadata.dst_node_id: message.metadata for message in sent}
         self.nodes = frozenset(self._requests)
-        self._attackers = max(0, min(attackers, (len(self.nodes) - 1) // 2))
+        self.attackers = max(0, min(attackers, (len(self.nodes) - 1) // 2))
         contents = {id(message.content): message.content for message in sent}
         limits = {identity: evaluation_limits(content) for identity, content in contents.items()}
         self._limits = {message.metadata.dst_node_id: limits[id(message.content)] for message in sent}
         return sent
 
     @property
-    def attackers(self) -> int:
-        """How many of the nodes that were asked may be Byzantine."""
-        return self._attackers
-
-    @property
     def fewest(self) -> int:
         """The smallest number of replies among which the honest ones are a majority."""
-        return 2 * self._attackers + 1
+        return 2 * self.attackers + 1
 
     def enough(self, arrivals: Arrivals) -> int | None:
         """Return the number of valid replies to wait for, or None for all."""
@@ -134,7 +129,7 @@ class EvaluationReceiver:
             LOG.warning("aggregate_evaluate: no metrics, because every reply has %r = 0", self.weight_key)
             return []
         votes = sum(map(self.votes, accepted))
-        needed = min(self.fewest, len(requests) - self._attackers)
+        needed = min(self.fewest, len(requests) - self.attackers)
         if late and 0 < votes < needed:
             why = f"{votes} replies came in time, and it takes {self.fewest} to outvote the attackers that trim expects"
             LOG.warning("aggregate_evaluate: no metrics, because %s", why)

@@ -1,10 +1,15 @@
-"""The round's model and requests, which Flower does not pass from `configure_train` to `aggregate_train`."""
+"""The round's requests and the model that each node starts from, which Flower does not pass on to `aggregate_train`.
+
+A node that replies with zero padding counts as if it had been sent the padded model, so the defence judges its training.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import replace
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import cast
 
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
@@ -14,19 +19,20 @@ from flwr_robustcomp import kernels, wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import as_numpy
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.buffers import statistics_of
 from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.padding import Padding, padded_entries
 from flwr_robustcomp.compressors.packing.spared import is_replaced
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.replies.common import MODELS
-from flwr_robustcomp.strategies.replies.padded import PaddedModel, apply_padding
-from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened, screen
+from flwr_robustcomp.strategies.replies.checks import MODELS, Update
+from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies, validate
 from flwr_robustcomp.strategies.report import listed, node_label
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG, Metadata, addressed
-from flwr_robustcomp.wire.flower.announced import Most
+from flwr_robustcomp.wire.flower.announced import DownloadLimit
 
 __all__ = ["UpdateReceiver", "model_in", "same_model", "with_round"]
 
@@ -221,36 +227,36 @@ class UpdateReceiver:
             raise ConfigurationError("aggregate_train needs the round's model: call configure_train first")
         return self._expected
 
-    def largest_reply(self) -> Most:
+    def largest_reply(self) -> DownloadLimit:
         """Return the download limit for a serialised reply; infinite before the first round.
 
         It exceeds the limit on the content, because Flower adds a name and three 64-character ids per array.
         """
         if self._expected is None:
-            return Most()
+            return DownloadLimit()
         limits = [request.limits for request in (self._expected, *self._expected.personal.values())]
         besides = 8 * max(limit.besides for limit in limits)
-        return Most(max(limit.total for limit in limits) + besides, besides)
+        return DownloadLimit(max(limit.total for limit in limits) + besides, besides)
 
-    def screen(self, replies: Iterable[Message], arrivals: Arrivals | None = None) -> Screened:
+    def screen(self, replies: Iterable[Message], arrivals: Arrivals | None = None) -> ValidatedReplies:
         """Validate a round's replies as they arrive. ``arrivals`` sets how many to wait for, and the memory limit."""
         arrivals = Arrivals() if arrivals is None else arrivals
-        screened = screen(replies, self.expected, arrivals.fewer(len(self.expected.nodes)), arrivals.bytes_in_memory)
-        self._warn_of_compressed_statistics(screened)
-        return screened
+        validated = validate(replies, self.expected, arrivals.fewer(len(self.expected.nodes)), arrivals.bytes_in_memory)
+        self._warn_of_compressed_statistics(validated)
+        return validated
 
     def is_answer(self, reply: Message) -> bool:
         """Whether a reply is valid, and does not abstain."""
-        return bool(screen([reply], self.expected).accepted)
+        return bool(validate([reply], self.expected).accepted)
 
-    def rebase(self, screened: Screened, model_of: Callable[[int], ArrayRecord | None]) -> bool:
+    def rebase(self, validated: ValidatedReplies, model_of: Callable[[int], ArrayRecord | None]) -> bool:
         """Handle arrays that most clients overwrite, such as SCAFFOLD's control variates; return whether there are any.
 
         Each update is rewritten in place as if its node had received zeros in those arrays; ``model_of`` gives the model that
         it did receive. Otherwise clipping and the downlink's compression error would mix the old values into the result.
         Control variates are as large as the weights, so nothing is done unless one of the largest arrays is overwritten.
         """
-        expected, updates, layout = self.expected, screened.accepted, self.expected.layout
+        expected, updates, layout = self.expected, validated.accepted, self.expected.layout
         q = expected.spans[0].compressor
         if expected.personal or not self._reads_whole_models or not isinstance(q, Arraywise):
             return False
@@ -266,23 +272,23 @@ class UpdateReceiver:
         slots = [slot for number, slot in enumerate(layout.compressed) if replaced(number)]
         for index, update in enumerate(updates):
             received, x = model_of(update.node_id), q.decode(update.payloads[0])
-            model = PaddedModel(expected.model if received is None else wire.shared_tensors(received), update.padding)
+            model = _PaddedModel(expected.model if received is None else wire.shared_tensors(received), update.padding)
             for slot in slots:
                 x[slot.start : slot.stop] -= model[slot.name].reshape(-1)
             updates[index] = replace(update, payloads=(q.sparing(range(len(sizes))).compress(x.nan_to_num_()),))
-        self.model, screened.norms = self.model | {slot.name: torch.zeros_like(self.model[slot.name]) for slot in slots}, {}
+        self.model, validated.norms = self.model | {slot.name: torch.zeros_like(self.model[slot.name]) for slot in slots}, {}
         self._expected = replace(expected, model=self.model)
         return True
 
-    def pad(self, screened: Screened, trim: int) -> None:
+    def pad(self, validated: ValidatedReplies, trim: int) -> None:
         """Apply the replies' zero padding to the models that their nodes started from, assuming ``trim`` attackers."""
-        self._expected = apply_padding(screened, self.expected, trim)
+        self._expected = _apply_padding(validated, self.expected, trim)
 
-    def _warn_of_compressed_statistics(self, screened: Screened) -> None:
+    def _warn_of_compressed_statistics(self, validated: ValidatedReplies) -> None:
         """Warn once if nodes compress the model's running statistics, as those do that reply with an update."""
-        if self._statistics_checked or not screened.accepted or not self.packing.uncompressed:
+        if self._statistics_checked or not validated.accepted or not self.packing.uncompressed:
             return
-        if nodes := [update.node_id for update in screened.accepted if not update.exact]:
+        if nodes := [update.node_id for update in validated.accepted if not update.exact]:
             self._statistics_checked = True
             if names := sorted(statistics_of(self.model) & {slot.name for slot in self.expected.layout.compressed}):
                 LOG.warning(
@@ -291,3 +297,80 @@ class UpdateReceiver:
                     listed([node_label(node, self.names) for node in nodes]),
                     names[:8],
                 )
+
+
+# -- zero padding --------------------------------------------------------------------------------------------------------
+
+
+_PADDING_MARGIN = 2.0
+"""Padding may remove this multiple of the norm that half of the nodes remove from the array."""
+
+
+@dataclass(frozen=True, eq=False)
+class _PaddedModel(Mapping[str, Tensor]):
+    """A view of a model with zeros in the padded entries. An array is built each time that it is read."""
+
+    model: Mapping[str, Tensor]
+    paddings: Mapping[str, Padding]
+
+    def __getitem__(self, name: str) -> Tensor:
+        array = self.model[name]
+        return array.masked_fill(_mask(self.paddings[name], array), 0) if name in self.paddings else array
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.model)
+
+    def __len__(self) -> int:
+        return len(self.model)
+
+
+def _apply_padding(validated: ValidatedReplies, expected: RoundRequest, trim: int) -> RoundRequest:
+    """Return the request with a personal model for each node that pads.
+
+    Padding bypasses the defence, so half of the nodes must vouch for it, unless no attacker is expected (``trim``). Fewer would
+    not do: a sample often holds more than ``trim`` attackers. Any other padding is moved into its node's update, in place.
+    """
+    if not any(update.padding for update in validated.accepted):
+        return expected
+    minority = (len(validated.accepted) - 1) // 2 if trim else 0
+    unvouched, personal = _unvouched(validated.accepted, expected, minority), dict(expected.personal)
+    for index, update in enumerate(validated.accepted):
+        request = expected.of(node := update.node_id)
+        if node in unvouched:
+            validated.accepted[index] = _as_update(update, request, unvouched[node])
+            validated.norms.pop(node, None)
+        if padding := validated.accepted[index].padding:
+            personal[node] = replace(request, model=_PaddedModel(request.model, padding), personal={})
+    return replace(expected, personal=personal)
+
+
+def _unvouched(updates: Sequence[Update], expected: RoundRequest, trim: int) -> Mapping[int, list[str]]:
+    """Return, by node id, the arrays that at most ``trim`` nodes pad, or from which the node removes too much."""
+    removed: dict[str, dict[int, float]] = defaultdict(dict)
+    for update in updates:
+        for name, padding in update.padding.items():
+            array = expected.of(update.node_id).model[name]
+            removed[name][update.node_id] = vector_norm(array[_mask(padding, array)].double().nan_to_num_(0.0), 2)
+    unvouched = defaultdict(list)
+    for name, norms in removed.items():
+        ordered = sorted(norms.values(), reverse=True)
+        for node, norm in norms.items():
+            if len(ordered) <= trim or norm > _PADDING_MARGIN * ordered[trim]:
+                unvouched[node].append(name)
+    return unvouched
+
+
+def _as_update(update: Update, request: RoundRequest, names: Collection[str]) -> Update:
+    """Return the same reply with the padding of the named arrays as a part of its update, unquantised."""
+    compressor, slots = cast("Arraywise", request.spans[0].compressor), request.layout.compressed
+    x = compressor.decode(update.payloads[0])
+    for slot in slots:
+        if slot.name in names:
+            mask = _mask(update.padding[slot.name], array := request.model[slot.name])
+            x[slot.start : slot.stop][mask.reshape(-1)] = array[mask].nan_to_num(0.0, 0.0, 0.0).to(x.dtype)
+    payload = compressor.within(compressor.subspace_of(update.payloads[0])).sparing(range(len(slots))).compress(x.nan_to_num_())
+    return replace(update, payloads=(payload,), padding={name: p for name, p in update.padding.items() if name not in names})
+
+
+def _mask(padding: Padding, array: Tensor) -> Tensor:
+    return torch.from_numpy(padded_entries(padding, tuple(array.shape)))

@@ -10,7 +10,7 @@ from flwr_robustcomp.compressors.packing.spans import decompress_spans
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.core.filtering import check_served
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.replies.common import Update
+from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.research.node_vectors import NodeVectors
 from flwr_robustcomp.wire.flower import LOG
 

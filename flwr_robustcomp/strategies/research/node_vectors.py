@@ -19,8 +19,8 @@ from flwr_robustcomp.compressors.coding.values import is_finite, values_in_bytes
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.core.next_model import as_dense
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.replies.common import Update
-from flwr_robustcomp.strategies.replies.inbox import mapped
+from flwr_robustcomp.strategies.replies.checks import Update
+from flwr_robustcomp.strategies.replies.validation import mapped
 from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 from flwr_robustcomp.strategies.server_step import check_vectors
 from flwr_robustcomp.wire.flower import LOG

@@ -13,20 +13,19 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from flwr_robustcomp.randomness import secret_seed
-from flwr_robustcomp.strategies.downlink.outgoing import Outgoing, Sent
+from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder, Sent
 from flwr_robustcomp.strategies.flower.dense_replies import mark_packed
 from flwr_robustcomp.strategies.replies.evaluation import EvaluationReceiver
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
-from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals
+from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals, Pace
 from flwr_robustcomp.strategies.streaming.grid import GridStream, Link, kind_of
-from flwr_robustcomp.strategies.streaming.pace import Pace
 from flwr_robustcomp.strategies.streaming.run_grid import RunGrid
 from flwr_robustcomp.wire.flower import LOG, Metadata
 from flwr_robustcomp.wire.flower.callers import callers
 from flwr_robustcomp.wire.flower.grids import grids_in, is_simulated
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.replies.stand_ins import StandIns
+    from flwr_robustcomp.strategies.replies.stale_updates import StaleUpdates
 
 __all__ = ["Collected", "Collector", "Reader"]
 
@@ -46,7 +45,7 @@ class _Transport(Protocol):
     arrivals: Arrivals
     receiver: UpdateReceiver
     evaluation: EvaluationReceiver
-    outgoing: Outgoing
+    outgoing: DownlinkEncoder
 
 
 @dataclass
@@ -77,11 +76,11 @@ class Collector:
         self._transport, self._whole, self._reader = transport, whole, reader
         self.overdue, self._streams = link.overdue, link.streams
         self.bypassed = False  # whether a round's messages were sent on another Grid
-        self.stand_ins: StandIns | None = None
+        self.stand_ins: StaleUpdates | None = None
         if transport.arrivals.staleness_limit:
-            from flwr_robustcomp.strategies.replies import stand_ins  # noqa: PLC0415 - the default needs none
+            from flwr_robustcomp.strategies.replies import stale_updates  # noqa: PLC0415 - the default needs none
 
-            self.stand_ins = stand_ins.StandIns(transport.arrivals, 0 if is_simulated(link.grid) else secret_seed())
+            self.stand_ins = stale_updates.StaleUpdates(transport.arrivals, 0 if is_simulated(link.grid) else secret_seed())
         self._now = Collected()
         self._slow: set[int] = set()  # the nodes that the last training went on without
         self._training_pace = math.inf
@@ -144,7 +143,7 @@ class Collector:
             return self.stand_ins is not None
         if kind_of(request) != "train":
             return self._transport.arrivals.asynchronous
-        label = self._transport.outgoing.history.label(request.dst_node_id)
+        label = self._transport.outgoing.label(request.dst_node_id)
         return self.stand_ins is not None and self.stand_ins.take_late(round_, request, reply, label)
 
     def deliver(self, stream: GridStream, *, to_loop: bool) -> Iterable[Message]:

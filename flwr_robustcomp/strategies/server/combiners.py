@@ -14,7 +14,7 @@ from flwr_robustcomp.strategies.core.round import SkippedRound
 from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, has_rule, is_optimiser
 from flwr_robustcomp.strategies.hosting import Combined, Host
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
-from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.transport import Transport
 
@@ -43,7 +43,7 @@ class Combiner(Protocol):
     def traits(self) -> Traits:
         """The combiner's properties, as they are now."""
 
-    def prepare(self, screened: Screened, plan: RoundPlan, trim: int, step_size: float) -> bool:
+    def prepare(self, screened: ValidatedReplies, plan: RoundPlan, trim: int, step_size: float) -> bool:
         """Fit the replies to this combiner, in place, before the defence; return whether the nodes replace some arrays."""
 
     def combine(self, updates: AcceptedUpdates, trim: int) -> Combined:
@@ -55,7 +55,7 @@ class PackedMean:
 
     traits = Traits()
 
-    def prepare(self, screened: Screened, plan: RoundPlan, trim: int, step_size: float) -> bool:
+    def prepare(self, screened: ValidatedReplies, plan: RoundPlan, trim: int, step_size: float) -> bool:
         """Leave the replies as they are."""
         return False
 
@@ -92,7 +92,7 @@ class AppStrategy:
             reads_updates=not host.stays_packed,
         )
 
-    def prepare(self, screened: Screened, plan: RoundPlan, trim: int, step_size: float) -> bool:
+    def prepare(self, screened: ValidatedReplies, plan: RoundPlan, trim: int, step_size: float) -> bool:
         """Reject the replies that would break the strategy. Zero padding moves the start of the step, past the stages."""
         receiver = self.transport.receiver
         is_first_round = not self.transport.history.reports

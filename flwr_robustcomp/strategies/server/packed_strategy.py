@@ -18,7 +18,7 @@ from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
+from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
 from flwr_robustcomp.strategies.flower.builtin import (
     check_hostable,
     check_nodes,
@@ -162,7 +162,7 @@ class PackedStrategy(Strategy):
     arrivals: Arrivals = of_transport("arrivals")
     receiver: UpdateReceiver = of_transport("receiver")
     history: RunHistory = of_transport("history")
-    outgoing: Outgoing = of_transport("outgoing")
+    outgoing: DownlinkEncoder = of_transport("outgoing")
     _train_config: Mapping[str, float] = {}  # joins the config of every training round
     _spares_all: bool | None = None  # whether the whole first model travels exactly; unknown under a wrapper's start
 

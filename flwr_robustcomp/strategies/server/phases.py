@@ -17,7 +17,7 @@ from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_mo
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
 from flwr_robustcomp.strategies.hosting import Combined
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates, sizes_of
-from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
+from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import NO_GARBAGE, RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.combiners import Traits
@@ -65,7 +65,7 @@ class Reception(NamedTuple):
     plan: RoundPlan
     traits: Traits  # of the combiner
     request: RoundRequest
-    screened: Screened
+    screened: ValidatedReplies
     trim: int  # how many of the accepted updates may be Byzantine
     bits: Observed
     report: RoundReport  # with the round's traffic
@@ -84,7 +84,7 @@ class RoundResult:
     """A training round's report, new model (``arrays``; None if skipped), and the ``metrics`` of the app's strategy, if any."""
 
     report: RoundReport
-    screened: Screened
+    screened: ValidatedReplies
     arrays: ArrayRecord | None = None
     metrics: Mapping[str, Any] | None = None
     outcome: Outcome | None = None

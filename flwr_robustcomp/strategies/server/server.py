@@ -11,9 +11,7 @@ from flwr.serverapp import Grid
 from flwr_robustcomp import wire
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.bits.controller import BitController
-from flwr_robustcomp.strategies.bits.rate import BitRate, Step
-from flwr_robustcomp.strategies.bits.reasons import Signals
+from flwr_robustcomp.strategies.bits.controller import BitController, BitRate, Signals, Step
 from flwr_robustcomp.strategies.bits.savings import Savings
 from flwr_robustcomp.strategies.core.moves import measure_moves
 from flwr_robustcomp.strategies.core.round import NextModel
@@ -24,9 +22,9 @@ from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpd
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from flwr_robustcomp.strategies.nodes.sampling import Sampler
 from flwr_robustcomp.strategies.nodes.trainings import training_on
-from flwr_robustcomp.strategies.replies.common import Update
+from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
-from flwr_robustcomp.strategies.replies.metric_bound import MetricBound
+from flwr_robustcomp.strategies.replies.metrics import MetricBound
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.combiners import AppStrategy, Combiner, PackedMean
 from flwr_robustcomp.strategies.server.phases import (

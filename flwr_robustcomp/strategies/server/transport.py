@@ -15,16 +15,16 @@ from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies.bits.controller import BitController
 from flwr_robustcomp.strategies.core.budget import Budget
-from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
+from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
 from flwr_robustcomp.strategies.nodes.own_suspects import is_lossy
 from flwr_robustcomp.strategies.nodes.sampling import Sampler, mark_rare_sampling
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.replies.common import Timing
+from flwr_robustcomp.strategies.replies.checks import Timing
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
-from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.collector import Collected, Collector, Reader
@@ -36,7 +36,7 @@ from flwr_robustcomp.wire.flower.callers import callers
 from flwr_robustcomp.wire.flower.grids import grids_in, is_simulated
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.replies.stand_ins import StandIns
+    from flwr_robustcomp.strategies.replies.stale_updates import StaleUpdates
 
 __all__ = ["Transport"]
 
@@ -68,7 +68,7 @@ class Transport:
         self.policy = self.history.policy
         if isinstance(downlink, Downlink):
             downlink = downlink.sparing(self.packing.uncompressed)
-        self.outgoing = Outgoing(downlink, receiver.arrays_key, self.history)
+        self.outgoing = DownlinkEncoder(downlink, receiver.arrays_key, self.history.label)
 
     def _check_late_updates(self) -> None:
         """Refuse late updates with a compressor that changes in every round. `Arraywise` does, but can be repacked."""
@@ -181,13 +181,21 @@ class Transport:
         self, plan: RoundPlan, bits: BitController, arrays: ArrayRecord, messages: list[Message], grid: Grid
     ) -> list[Message]:
         """Return the messages with the model compressed."""
-        return self.outgoing.pack(arrays, messages, grid, hides_step=plan.nodes_clip, folded=bits.downlink)
+        return self.outgoing.pack(
+            arrays,
+            messages,
+            grid,
+            longest_step=self.history.longest_step,
+            step_gain=self.history.stretch,
+            hides_step=plan.nodes_clip,
+            folded=bits.downlink,
+        )
 
     def _expect(self, kind: str) -> None:
         if self._collector is not None:
             self._collector.expect(kind)
 
-    def receive(self, replies: Iterable[Message]) -> Screened:
+    def receive(self, replies: Iterable[Message]) -> ValidatedReplies:
         """Validate the training replies as they come, and add any stand-ins. Nodes listed with zero examples are set aside."""
         self.receiver.names = self.history.ledger.names
         screened = self.receiver.screen(self._collect(replies), self.arrivals)
@@ -205,7 +213,7 @@ class Transport:
         screened.accepted = [update for update in screened.accepted if not self._abstains(update.node_id)]
         return screened
 
-    def _leave_out(self, screened: Screened) -> None:
+    def _leave_out(self, screened: ValidatedReplies) -> None:
         """Let the left-out nodes that had to be asked abstain, in place, whether their replies are valid, faulty or missing."""
         if not self.history.exclusion:
             return
@@ -219,12 +227,12 @@ class Transport:
         return roster is not None and roster[node].examples == 0
 
     @property
-    def _stand_ins(self) -> StandIns | None:
+    def _stand_ins(self) -> StaleUpdates | None:
         if self._collector is None:
             return None
         return self._collector.stand_ins
 
-    def settle(self, screened: Screened) -> None:
+    def settle(self, screened: ValidatedReplies) -> None:
         """End a training round. An update that was rejected, at whatever stage, does not stand in later."""
         if self._stand_ins is not None:
             self._stand_ins.forget(rejection.node_id for rejection in screened.rejected)

@@ -16,12 +16,11 @@ from flwr.serverapp import Grid
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
-from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
-from flwr_robustcomp.strategies.streaming.pace import Pace
+from flwr_robustcomp.strategies.streaming.arrivals import Arrivals, Pace
 from flwr_robustcomp.strategies.streaming.stream import Stream
 from flwr_robustcomp.wire.bundle import has_bundles, unbundled
 from flwr_robustcomp.wire.flower import LOG, Metadata, envelope
-from flwr_robustcomp.wire.flower.announced import Announced, Most, announced, attributed, make_id_secret, offline_reply
+from flwr_robustcomp.wire.flower.announced import Announced, DownloadLimit, announced, attributed, make_id_secret, offline_reply
 from flwr_robustcomp.wire.flower.callers import flowers_loop
 from flwr_robustcomp.wire.flower.grids import grids_in, is_local, is_simulated, online_since
 
@@ -192,9 +191,9 @@ class Downloads:
     node for a SuperLink, and one per batch for other Grids.
     """
 
-    def __init__(self, grid: Grid, largest: Callable[[], Most] = Most) -> None:
+    def __init__(self, grid: Grid, largest: Callable[[], DownloadLimit] = DownloadLimit) -> None:
         self._grid = grid
-        self._largest = largest
+        self.largest = largest
         self.requests = 0
         self._guarded = True
         self._slow: dict[int, Announced] = {}
@@ -208,7 +207,7 @@ class Downloads:
         """
         under_way = {download.request.message_id for download in self._slow.values()}
         left = {key: request for key, request in requests.items() if key not in under_way}
-        replies = announced(self._grid, left, self._largest()) if self._guarded else None
+        replies = announced(self._grid, left, self.largest()) if self._guarded else None
         if replies is None:
             self._guarded = False  # so that its warning appears once
             yield from self._pull_unguarded(left)
@@ -294,7 +293,11 @@ class Link:
     """
 
     def __init__(
-        self, grid: Grid, arrivals: Arrivals, largest: Callable[[], Most], bundle: Callable[[Sequence[Message]], list[Message]]
+        self,
+        grid: Grid,
+        arrivals: Arrivals,
+        largest: Callable[[], DownloadLimit],
+        bundle: Callable[[Sequence[Message]], list[Message]],
     ) -> None:
         self.grid, self.arrivals, self.streams = grid, arrivals, not _has_its_own_way(grid)
         self.clock: Callable[[], float] = getattr(grid, "virtual_clock", time.monotonic)
@@ -480,7 +483,7 @@ class GridStream(Stream):
             for reply in batch:
                 with contextlib.suppress(Exception):  # a malformed bundle stays, for screening to reject
                     if has_bundles(reply.content):
-                        reply.content = unbundled(reply.content, self._downloads._largest().besides)
+                        reply.content = unbundled(reply.content, self._downloads.largest().besides)
             came = [reply for reply in batch if not self._overdue.took(reply)]
             if came:
                 now = self._clock()

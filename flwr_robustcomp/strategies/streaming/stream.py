@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from flwr.app import Message
 
-__all__ = ["Given", "Stream"]
+__all__ = ["IterableStream", "Stream"]
 
 
 class Stream(ABC, Iterable[Message]):
@@ -33,7 +33,7 @@ class Stream(ABC, Iterable[Message]):
             yield from burst
 
 
-class Given(Stream):
+class IterableStream(Stream):
     """A `Stream` over an ordinary iterable of replies. ``send`` sends further messages and returns their replies.
 
     If ``replies`` raises, the exception is deferred until the received replies have been yielded.

@@ -37,7 +37,7 @@ from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.wire.flower import LOG, SERVER_NODE_ID, error_reply, reply_to, warn_renamed
 from flwr_robustcomp.wire.flower.grids import is_local
 
-__all__ = ["Announced", "Most", "announced", "attributed", "make_id_secret", "offline_reply"]
+__all__ = ["Announced", "DownloadLimit", "announced", "attributed", "make_id_secret", "offline_reply"]
 
 _CLIENTS = ("_client", "_grpc_stub")
 """The Grid attribute that holds the SuperLink client: its name from Flower 1.33 on, and its earlier name."""
@@ -61,7 +61,7 @@ _PIECE = b"ArrayChunk "
 """The byte prefix of Flower's serialised objects that hold chunks of array data."""
 
 
-class Most(NamedTuple):
+class DownloadLimit(NamedTuple):
     """Size limits of a reply in bytes: ``total`` for all of it, and ``besides`` for the data outside its arrays.
 
     The latter has its own limit because it grows up to 30-fold when it is parsed.
@@ -77,7 +77,9 @@ class Most(NamedTuple):
 class Announced:
     """The background download of one reply from the SuperLink; it polls every ``pause`` seconds for pending objects."""
 
-    def __init__(self, grid: Any, client: Any, object_id: str, request: Metadata, most: Most, pause: float = _PAUSE) -> None:
+    def __init__(
+        self, grid: Any, client: Any, object_id: str, request: Metadata, most: DownloadLimit, pause: float = _PAUSE
+    ) -> None:
         self._pause = pause
         self.request = request
         self._client = client
@@ -152,7 +154,7 @@ class Announced:
         size = len(response.object_content)
         besides = 0 if response.object_content.startswith(_PIECE) else size
         with self._counting:
-            self._left = left = Most(self._left.total - size, self._left.besides - besides)
+            self._left = left = DownloadLimit(self._left.total - size, self._left.besides - besides)
         if min(left) < 0:
             raise ValueError(f"it has more than {self._most}")
         return response
@@ -211,7 +213,7 @@ class _Question:
         return type(self.answer)()
 
 
-def announced(grid: Grid, requests: Mapping[str, Metadata], most: Most) -> Iterator[Announced | Message] | None:
+def announced(grid: Grid, requests: Mapping[str, Metadata], most: DownloadLimit) -> Iterator[Announced | Message] | None:
     """Query the SuperLink for each node's replies, and yield a background download of each, size-limited by ``most``.
 
     A yielded `Message` is an error reply, because the node is offline or its replies cannot be listed, or a reply that the
@@ -242,7 +244,7 @@ class _Inbox:
             self._guarded = False
             warn_renamed(f"the internals of {type(grid).__name__} ({error})", _UNGUARDED)
 
-    def poll(self, grid: Grid, requests: Mapping[str, Metadata], most: Most) -> Iterator[Announced | Message]:
+    def poll(self, grid: Grid, requests: Mapping[str, Metadata], most: DownloadLimit) -> Iterator[Announced | Message]:
         """Yield what `announced` does. Each node is queried separately, so a failure loses only its replies."""
         of_node: dict[int, dict[str, Metadata]] = defaultdict(dict)
         for message_id, request in requests.items():
@@ -300,7 +302,7 @@ def _try_sample(grid: Grid) -> None:
     (announcement,) = _announcements(grid, link, [link.request.message_id])
 
     def download(total: float) -> Message:
-        pending = Announced(grid, link, announcement.metadata.message_id, link.request, Most(total, link.SIZE / 2))
+        pending = Announced(grid, link, announcement.metadata.message_id, link.request, DownloadLimit(total, link.SIZE / 2))
         pending.wait(60.0)
         return pending.message() or _lost(TimeoutError(), link.request)
 

@@ -24,8 +24,7 @@ from flwr_robustcomp.simulations.attacks.accomplice import MARK, Accomplice
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.runs.run import quiet_flower
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, check_components, make_strategy
-from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
-from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
 from flwr_robustcomp.wire.downlink import DOWNLINKS
 from flwr_robustcomp.wire.downlink.records import HEADER, HELD
 from flwr_robustcomp.wire.flower import server_context
@@ -334,7 +333,7 @@ def test_a_packed_model_is_known_by_what_its_nodes_train_from(downlink: str, rep
         received.append(w["w"])
         return {"w": w["w"] - step if reply == "weights" else step}
 
-    outgoing = Outgoing(DOWNLINKS[downlink](), "arrays", RunHistory(None, None))
+    outgoing = DownlinkEncoder(DOWNLINKS[downlink](), "arrays")
 
     def unpacking(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         return with_model(message, context, lambda dense: call_next(dense, context))

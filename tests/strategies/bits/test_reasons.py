@@ -11,8 +11,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import Arraywise, RobustCompressed
 from flwr_robustcomp.compressors.packing import Packing
-from flwr_robustcomp.strategies.bits.rate import BitRate
-from flwr_robustcomp.strategies.bits.reasons import Signals, reasons_for_two_bits
+from flwr_robustcomp.strategies.bits.controller import BitRate, Signals, reasons_for_two_bits
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from tests.support.effort import effort
 from tests.support.federation import Federation

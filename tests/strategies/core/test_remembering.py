@@ -18,7 +18,7 @@ from flwr_robustcomp.filters import Filter, Matrix, OverTime, Spectral, Vectors
 from flwr_robustcomp.strategies import Momentum, RobustCompressed
 from flwr_robustcomp.strategies.core import memory as remembering
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.replies.common import Update
+from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.wire import to_arrays as record_of
 from tests.support.rounds import MODEL, SAMPLING, answers, ask, q, updates
 

@@ -12,8 +12,7 @@ from flwr.serverapp import Grid
 from flwr_robustcomp import from_arrays, to_arrays
 from flwr_robustcomp.clients.incoming import with_model
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
-from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
 from flwr_robustcomp.wire.downlink import Downlink
 from flwr_robustcomp.wire.downlink.records import HEADER, HELD, RESEND, Held, Resend, array_bytes
 from flwr_robustcomp.wire.flower import Run, empty_run, envelope, private_copy
@@ -100,7 +99,9 @@ def random_model(seed: int) -> Model:
     }
 
 
-def run_round(outgoing: Outgoing, party: Party, model: Model, nodes: Iterable[int], kind: str = "train") -> list[Message]:
+def run_round(
+    outgoing: DownlinkEncoder, party: Party, model: Model, nodes: Iterable[int], kind: str = "train"
+) -> list[Message]:
     arrays = to_arrays(model)
     content = RecordDict({"arrays": arrays, "config": ConfigRecord({"server-round": 1})})
     party.trained, party.bytes, party.models = {}, 0, {}
@@ -108,5 +109,5 @@ def run_round(outgoing: Outgoing, party: Party, model: Model, nodes: Iterable[in
     return list(outgoing.collect(party.send_and_receive(messages)))
 
 
-def new_outgoing(downlink: Downlink | None = None, **options: Any) -> Outgoing:
-    return Outgoing(downlink or Downlink(**options), "arrays", RunHistory(None, None))
+def new_outgoing(downlink: Downlink | None = None, **options: Any) -> DownlinkEncoder:
+    return DownlinkEncoder(downlink or Downlink(**options), "arrays")

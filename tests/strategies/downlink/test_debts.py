@@ -10,14 +10,13 @@ from hypothesis import strategies as st
 from flwr_robustcomp import to_arrays
 from flwr_robustcomp.compressors import Compressor, Drive, Eden
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.downlink.nodes import Node, Nodes
-from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
-from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
+from flwr_robustcomp.strategies.downlink.forms import Node, Nodes
 from flwr_robustcomp.wire.downlink import Downlink, Form
 from tests.strategies.downlink.party import Party, random_model
 
 
-def _forms(outgoing: Outgoing, party: Party, rounds: range, nodes: list[int]) -> list[Form]:
+def _forms(outgoing: DownlinkEncoder, party: Party, rounds: range, nodes: list[int]) -> list[Form]:
     """Return the forms in which the last of the nodes gets the models of these rounds."""
     forms = []
     for round_ in rounds:
@@ -31,8 +30,8 @@ def _forms(outgoing: Outgoing, party: Party, rounds: range, nodes: list[int]) ->
     return forms
 
 
-def _outgoing(model: Compressor | None = Eden(bits=8)) -> Outgoing:  # noqa: B008 (frozen)
-    return Outgoing(Downlink(Drive(), model), "arrays", RunHistory(None, None))
+def _outgoing(model: Compressor | None = Eden(bits=8)) -> DownlinkEncoder:  # noqa: B008 (frozen)
+    return DownlinkEncoder(Downlink(Drive(), model), "arrays")
 
 
 def test_a_node_that_came_late_gets_a_replica_once_and_changes_from_then_on() -> None:

@@ -9,15 +9,14 @@ from flwr.app import Error, Message, RecordDict
 
 from flwr_robustcomp import configured_mod, to_arrays
 from flwr_robustcomp.compressors import Drive, Eden
-from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
-from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
 from flwr_robustcomp.wire.downlink import Downlink, Form
 from flwr_robustcomp.wire.downlink.records import HELD, Held
 from tests.strategies.downlink.party import Party, random_model
 from tests.support.federation import Federation
 
 
-def _round(outgoing: Outgoing, party: Party, seed: int, nodes: Iterable[int], error: int | None = None) -> list[Message]:
+def _round(outgoing: DownlinkEncoder, party: Party, seed: int, nodes: Iterable[int], error: int | None = None) -> list[Message]:
     arrays = to_arrays(random_model(seed))
     messages = outgoing.pack(arrays, [Message(RecordDict({"arrays": arrays}), node, "train") for node in nodes], party)
     replies = list(party.send_and_receive(messages))
@@ -26,8 +25,8 @@ def _round(outgoing: Outgoing, party: Party, seed: int, nodes: Iterable[int], er
     return list(outgoing.collect(replies))
 
 
-def _outgoing() -> Outgoing:
-    return Outgoing(Downlink(replica=Drive(), model=Eden(bits=8)), "arrays", RunHistory(None, None))
+def _outgoing() -> DownlinkEncoder:
+    return DownlinkEncoder(Downlink(replica=Drive(), model=Eden(bits=8)), "arrays")
 
 
 @pytest.mark.parametrize("code", [3, 4, 5])

@@ -14,7 +14,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp import configured_mod, configured_strategy
 from flwr_robustcomp.roster import load_roster
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies.replies.metric_bound import MetricBound
+from flwr_robustcomp.strategies.replies.metrics import MetricBound
 from tests.support import old_apps
 from tests.support.effort import effort
 

@@ -18,7 +18,7 @@ from flwr_robustcomp.compressors import L1Sign, Sign
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.spans import DELTA_METRIC
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, SignMajorityVote
-from flwr_robustcomp.strategies.replies.common import Rejected, counted_drops, read_metrics
+from flwr_robustcomp.strategies.replies.checks import Rejected, counted_drops, read_metrics
 from flwr_robustcomp.strategies.replies.metrics import filled_contents, medians
 from flwr_robustcomp.strategies.report import drops_in_words
 from tests.support.rounds import SAMPLING, answer, ask, updates

@@ -14,8 +14,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, Rejection
-from flwr_robustcomp.strategies.replies.common import EVALUATION, Limits, size_of
-from flwr_robustcomp.strategies.replies.inbox import Inbox
+from flwr_robustcomp.strategies.replies.checks import EVALUATION, Inbox, Limits, size_of
 from flwr_robustcomp.strategies.report import STRANGERS
 from tests.support.effort import in_turn
 from tests.support.hostile_replies import HOSTILE

@@ -12,7 +12,6 @@ from flwr.app import Message
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.replies import receiver
 from flwr_robustcomp.strategies.server import transport
-from flwr_robustcomp.strategies.streaming import grid as overdue
 from flwr_robustcomp.strategies.streaming import grid as streaming_grid
 
 __all__ = ["Clock", "Delay", "SlowGrid"]
@@ -26,7 +25,7 @@ class Clock:
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.now = 0.0
-        for module in (overdue, receiver, transport, streaming_grid):
+        for module in (receiver, transport, streaming_grid):
             patch.setattr(module, "time", self)
 
     def monotonic(self) -> float:

@@ -29,7 +29,7 @@ from flwr_robustcomp.observers.records.round_record import deployed_record
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.strategies import Decompressed, RobustCompressed
-from flwr_robustcomp.strategies.replies import inbox
+from flwr_robustcomp.strategies.replies import validation
 from tests.support.apps import app, flat
 from tests.support.effort import effort
 
@@ -253,8 +253,8 @@ def test_rounds_wait_for_all_if_the_nodes_get_different_models():
 
 @pytest.mark.slow
 def test_under_a_memory_limit_kept_updates_wait_in_files(monkeypatch):
-    files, mapped = [], inbox.mapped
-    monkeypatch.setattr(inbox, "mapped", lambda parts: files.append(parts) or mapped(parts))
+    files, mapped = [], validation.mapped
+    monkeypatch.setattr(validation, "mapped", lambda parts: files.append(parts) or mapped(parts))
     limited = Run(default(**{"arrivals.memory_limit": 1.0}), [3, 1, 1, 1, 1], 5)
     assert len(files) >= 25 and torch.equal(limited.models[-1], Run(default(), [3, 1, 1, 1, 1], 5).models[-1])
 

@@ -13,7 +13,7 @@ from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.scenario.setup import knowledge_of
 from flwr_robustcomp.strategies import Reason
-from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
+from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
 from flwr_robustcomp.wire import bundle
 from tests.support.apps import app
 
@@ -65,7 +65,7 @@ def test_after_the_first_round_every_message_is_a_handful_of_objects_and_the_mod
     assert len(link.objects) == 10 and all(max(later) <= 12 for _, *later in link.objects.values())
     at_once = {kind for (_, kind), (first, *_) in link.objects.items() if first <= 12}  # "auto" has nothing to round here
     assert at_once == {"auto": {"evaluate"}, "dense": set(), "replica": {"train", "evaluate"}}[downlink]
-    monkeypatch.setattr(Outgoing, "bundle", lambda self, messages: messages)
+    monkeypatch.setattr(DownlinkEncoder, "bundle", lambda self, messages: messages)
     link = Link()
     assert play([link, configured_mod], config) == bundled and not any(bundled[1])
     assert min(link.objects[0, "train"]) > 50

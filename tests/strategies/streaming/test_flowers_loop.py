@@ -10,7 +10,7 @@ from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, 
 
 from flwr_robustcomp import Arrivals, Checkpointed, L1Sign, NormThreshold, Policy, configured_strategy
 from flwr_robustcomp.simulations import ClockedGrid, InProcessGrid
-from flwr_robustcomp.strategies.replies import inbox
+from flwr_robustcomp.strategies.replies import validation
 from flwr_robustcomp.wire.flower.grids import PassingGrid
 from tests.strategies.streaming.slow_grid import SlowGrid
 from tests.strategies.streaming.timed_federation import ASYNCHRONOUS, NEVER, Site, TimedFederation, send_and_receive
@@ -97,8 +97,8 @@ def test_an_offline_node_is_not_waited_for_and_its_last_reply_counts(clock):
 
 @pytest.mark.parametrize("how", ["strategy", "configured", "checkpointed"])
 def test_under_start_each_reply_leaves_memory_before_the_next_comes(how, monkeypatch, tmp_path):
-    grid, spilled_at, mapped = ClockedGrid(InProcessGrid(APP, 4), lambda i, _: 1.0 + i), [], inbox.mapped
-    monkeypatch.setattr(inbox, "mapped", lambda parts: spilled_at.append(grid.virtual_clock()) or mapped(parts))
+    grid, spilled_at, mapped = ClockedGrid(InProcessGrid(APP, 4), lambda i, _: 1.0 + i), [], validation.mapped
+    monkeypatch.setattr(validation, "mapped", lambda parts: spilled_at.append(grid.virtual_clock()) or mapped(parts))
     strategy = NormThreshold(**TRAINING, arrivals=Arrivals(memory_limit=0))
     if how == "configured":
         settings = {"robustcomp.arrivals.memory_limit": 0, "robustcomp.compressor.name": "l1-sign"}

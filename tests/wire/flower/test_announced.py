@@ -21,7 +21,7 @@ from flwr_robustcomp.strategies import Arrivals
 from flwr_robustcomp.strategies.streaming.grid import Downloads, GridStream, Link, Overdue
 from flwr_robustcomp.wire.flower import Metadata, assume_identity, envelope, with_sender
 from flwr_robustcomp.wire.flower import announced as downloading
-from flwr_robustcomp.wire.flower.announced import Most, announced
+from flwr_robustcomp.wire.flower.announced import DownloadLimit, announced
 from flwr_robustcomp.wire.flower.grids import PassingGrid
 from tests.support.apps import app
 from tests.wire.flower.superlink import Superlink
@@ -101,7 +101,7 @@ def test_a_node_that_is_offline_gets_an_error_unless_it_has_replied(link: Superl
 def test_a_refused_reply_does_not_stay_on_the_superlink(link: Superlink) -> None:
     requests = _ask(1)
     link.announce(reply := _reply(requests["request-1"]))
-    assert _answered(Downloads(link.grid(), lambda: Most(1, 1)).pull(_metadata(requests))) == {"request-1": True}
+    assert _answered(Downloads(link.grid(), lambda: DownloadLimit(1, 1)).pull(_metadata(requests))) == {"request-1": True}
     assert link.confirmed == [reply.metadata.message_id]
 
 
@@ -147,7 +147,7 @@ def test_a_reply_that_is_too_large_is_not_downloaded_whole(link: Superlink) -> N
     large.update({str(i): ConfigRecord({"x": i.to_bytes(1000)}) for i in range(200)})
     link.announce(Message(large, reply_to=requests["request-1"]))
     link.announce(_reply(requests["request-2"]))
-    came = [one for burst in Downloads(link.grid(), lambda: Most(20_000)).pull(_metadata(requests)) for one in burst]
+    came = [one for burst in Downloads(link.grid(), lambda: DownloadLimit(20_000)).pull(_metadata(requests)) for one in burst]
     assert [one.has_error() for one in came] == [True, False]
     assert "more than 20,000 bytes" in str(came[0].error.reason)
     assert link.sent < 60_000
@@ -175,7 +175,9 @@ def test_an_array_is_not_longer_than_a_reply_may_be(link: Superlink) -> None:
     vars(record["x"])["deflate"] = lambda: add_header_to_object_body(body, record["x"])
     link.announce(Message(RecordDict({"arrays": record}), reply_to=requests["request-1"]))
     link.announce(_reply(requests["request-2"]))
-    came = [one for burst in Downloads(link.grid(), lambda: Most(1_000_000)).pull(_metadata(requests)) for one in burst]
+    came = [
+        one for burst in Downloads(link.grid(), lambda: DownloadLimit(1_000_000)).pull(_metadata(requests)) for one in burst
+    ]
     assert [one.has_error() for one in came] == [True, False]
     assert "its arrays have more than 1,000,000 bytes" in str(came[0].error.reason)
 
@@ -185,7 +187,7 @@ def test_a_reply_has_few_bytes_outside_of_arrays(link: Superlink) -> None:
     array = ArrayRecord({"x": Array("uint8", (50_000,), "numpy.ndarray", bytes(50_000))})
     link.announce(Message(RecordDict({"arrays": array}), reply_to=requests["request-1"]))
     link.announce(Message(RecordDict({"metrics": MetricRecord({"x": [300] * 25_000})}), reply_to=requests["request-2"]))
-    most = Most(100_000, 10_000)
+    most = DownloadLimit(100_000, 10_000)
     assert _answered(Downloads(link.grid(), lambda: most).pull(_metadata(requests))) == {"request-1": False, "request-2": True}
 
 
@@ -246,7 +248,7 @@ def test_the_end_of_a_run_ends_its_downloads(link: Superlink) -> None:
 
 def test_a_simulation_has_its_replies_at_once() -> None:
     with InProcessGrid(app(lambda w: w, []), 2) as grid:
-        assert announced(grid, {}, Most()) is None
+        assert announced(grid, {}, DownloadLimit()) is None
 
 
 def test_looks_are_further_apart_where_each_node_is_asked_about(link: Superlink) -> None:
@@ -276,7 +278,7 @@ def test_only_the_first_reply_to_a_request_counts(link):
 
 @pytest.mark.parametrize("size", [8_000, 12_000], ids=["taken", "refused"])
 def test_further_replies_to_a_request_are_not_downloaded(link, size):
-    requests, downloads = _ask(1), Downloads(link.grid(), lambda: Most(10_000))
+    requests, downloads = _ask(1), Downloads(link.grid(), lambda: DownloadLimit(10_000))
     for number in range(40):
         link.announce(Message(RecordDict({"c": ConfigRecord({"x": number.to_bytes(size)})}), reply_to=requests["request-1"]))
     assert len(list(downloads.pull(_metadata(requests)))) == 1
@@ -322,6 +324,6 @@ def test_a_node_that_knows_all_of_a_request_cannot_compute_its_id(link):
     request = with_sender(Message(RecordDict(), 2, "train"))
     ids, guess = [], request.object_id
     copies = [copy.deepcopy(request) for _ in range(20)]
-    GridStream(Link(Hashing(link.grid()), Arrivals(), Most, list), None).push(copies)
+    GridStream(Link(Hashing(link.grid()), Arrivals(), DownloadLimit, list), None).push(copies)
     assert len({guess, *ids}) == 21
     assert all(1 <= sent.metadata.ttl / request.metadata.ttl < 1.01 for sent in copies)

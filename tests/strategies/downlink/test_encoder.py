@@ -12,8 +12,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import to_arrays
 from flwr_robustcomp.compressors import Drive, Eden
-from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
-from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
 from flwr_robustcomp.wire.downlink import Downlink
 from flwr_robustcomp.wire.downlink.config import negotiated_replica
 from flwr_robustcomp.wire.downlink.records import HEADER, HELD, array_bytes
@@ -56,7 +55,7 @@ def test_whoever_answers_has_trained_from_what_was_meant(downlink: Downlink, dat
         party.tricks = {node: data.draw(st.sampled_from(TRICKS), f"trick of {node}") for node in nodes}
         model = random_model(data.draw(st.sampled_from([round_, round_ - 1]), "model"))
         replies = run_round(outgoing, party, model, nodes)
-        ring = outgoing.contents.ring
+        ring = outgoing.contents.buffer
         seen_by_server = {"w": model} | ({} if ring is None else {"v": ring.replica.model()})
         for reply in replies:
             node = reply.metadata.src_node_id
@@ -114,7 +113,7 @@ def test_missed_changes_are_sent_while_that_is_cheaper() -> None:
 
 
 def test_without_a_downlink_messages_pass() -> None:
-    outgoing, party = Outgoing(None, "arrays", RunHistory(None, None)), Party(2)
+    outgoing, party = DownlinkEncoder(None, "arrays"), Party(2)
     replies = run_round(outgoing, party, random_model(1), [1, 2])
     assert len(replies) == 2
     assert outgoing.traffic.sent == outgoing.traffic.dense == party.bytes
@@ -214,15 +213,18 @@ def test_a_grid_is_not_kept_after_a_round() -> None:
 
 
 @pytest.mark.parametrize("hides_step", [False, True])
-def test_the_size_of_a_change_tells_of_the_step_unless_that_is_hidden(
-    hides_step: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_size_of_a_change_tells_of_the_step_unless_that_is_hidden(hides_step: bool) -> None:
     sizes = set()
     for longest_step in (1e-3, 1e3):
-        monkeypatch.setattr(RunHistory, "longest_step", longest_step)
         outgoing, party = new_outgoing(negotiated_replica(exact=True)), Party(1)
         run_round(outgoing, party, {"w": torch.from_numpy(noise(0))}, [1])
         arrays = to_arrays({"w": torch.from_numpy(noise(1))})
-        (message,) = outgoing.pack(arrays, [Message(RecordDict({"arrays": arrays}), 1, "train")], party, hides_step=hides_step)
+        (message,) = outgoing.pack(
+            arrays,
+            [Message(RecordDict({"arrays": arrays}), 1, "train")],
+            party,
+            longest_step=longest_step,
+            hides_step=hides_step,
+        )
         sizes.add(array_bytes(message.content))
     assert len(sizes) == (1 if hides_step else 2)

@@ -1,19 +1,20 @@
-"""Checks that every reply must pass (sender, size, metrics), and the accepted `Update`.
+"""The checks that every reply must pass (sender, duplicates, size, metrics), and the accepted `Update`.
 
-An evaluation reply may hold twice the request's arrays plus a megabyte. Metrics are limited to 1,024 names and 65,536 list
-entries.
+An `Inbox` takes a round's replies as they arrive, with results that are independent of their order. An evaluation reply may
+hold twice the request's arrays plus a megabyte. Metrics are limited to 1,024 names and 65,536 list entries.
 """
 
 from __future__ import annotations
 
 import math
 import operator
-from collections import Counter
-from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from torch import Tensor
@@ -21,8 +22,9 @@ from torch import Tensor
 from flwr_robustcomp.compressors import Payload
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.padding import Padding
-from flwr_robustcomp.errors import WireError, in_words, where
-from flwr_robustcomp.strategies.report import Reason, Rejection
+from flwr_robustcomp.errors import NodeError, WireError, WorkerError, in_words, where
+from flwr_robustcomp.strategies.report import STRANGERS, Reason, Rejection
+from flwr_robustcomp.strategies.streaming.stream import Stream
 from flwr_robustcomp.wire import bundle
 from flwr_robustcomp.wire.flower import LOG, SERVER_NODE_ID, Metadata
 
@@ -30,6 +32,7 @@ __all__ = [
     "EVALUATION",
     "MODELS",
     "RESERVED",
+    "Inbox",
     "Limits",
     "Metrics",
     "Rejected",
@@ -52,6 +55,7 @@ __all__ = [
 
 Metrics = dict[str, int | float | list[int] | list[float]]
 
+T = TypeVar("T")
 Form = TypeVar("Form", bound=Hashable)
 
 RESERVED = "robustcomp."
@@ -72,6 +76,9 @@ class Rejected(Exception):
     def __init__(self, reason: Reason, detail: str) -> None:
         super().__init__(detail)
         self.reason = reason
+
+
+# -- senders and duplicates ----------------------------------------------------------------------------------------------
 
 
 def sender(message: Message, asked: Mapping[str, int]) -> int:
@@ -139,6 +146,103 @@ def _code_of(message: Message) -> int | None:
     return code if abs(code) < 2**31 else None
 
 
+@dataclass(slots=True)
+class _Node(Generic[T]):
+    """One node's replies in a round. At most one parsed value is kept, however many it sends."""
+
+    contents: int = 0
+    value: T | None = None
+    fault: list[Rejection] = field(default_factory=list)
+    errors: list[Rejection] = field(default_factory=list)
+
+    @property
+    def accepted(self) -> bool:
+        """Whether the node sent exactly one reply, and that is valid."""
+        return self.contents == 1 and not self.errors and not self.fault
+
+    def rejections(self, node_id: int) -> list[Rejection]:
+        """Return the node's rejections: its errors, a duplicate reply, or the fault of its only reply."""
+        if not self.contents:
+            return self.errors
+        if (count := self.contents + len(self.errors)) > 1:
+            return [Rejection(node_id, Reason.DUPLICATE, f"{count} replies in one round")]
+        return self.fault
+
+
+class Inbox(Generic[T]):
+    """Parses the replies to ``requests`` with ``read`` as they arrive, and keeps the results instead of the messages.
+
+    An exception in ``read`` rejects that reply. ``counts`` decides whether a result counts towards the replies that a round
+    awaits.
+
+    Duplicate replies from a node are all rejected. A node that sends only errors gets one rejection for each. Replies without a
+    readable sender, and a failure of the stream itself, go under a placeholder node id; earlier replies are kept.
+    """
+
+    def __init__(
+        self, requests: Mapping[int, Metadata], read: Callable[[int, Message], T], counts: Callable[[T], bool] = lambda _: True
+    ) -> None:
+        self._asked = {request.message_id: node for node, request in requests.items() if request.message_id}
+        self._read = read
+        self._counts = counts
+        self._nodes: defaultdict[int, _Node[T]] = defaultdict(_Node)
+        self._lost: list[Rejection] = []
+        self._good = 0
+        self.came: dict[int, float] = {}  # when each node first replied, whatever it sent, by `time.monotonic`
+
+    def take_all(self, replies: Iterable[Message], enough: int | None = None) -> None:
+        """Parse replies as they arrive. If ``replies`` is a `Stream`, stop waiting for more after ``enough`` valid ones."""
+        try:
+            for message in replies:
+                self.take(message)
+                if enough is not None and self._good >= enough and isinstance(replies, Stream):
+                    replies.stop()
+        except (NodeError, WorkerError):  # a fault of a simulation's engine, which must not pass for one of its nodes
+            raise
+        except Exception as error:  # noqa: BLE001 - the Grid failed in the middle of the stream
+            self._lost += rejections(STRANGERS, [], error)
+
+    def take(self, message: Message) -> None:
+        """Parse one reply, and record its value or its rejection."""
+        try:
+            node_id = sender(message, self._asked)
+        except Exception as error:  # noqa: BLE001 - a bad reply must affect only itself
+            self._lost += rejections(STRANGERS, [message], error)
+            return
+        self.came.setdefault(node_id, time.monotonic())
+        node = self._nodes[node_id]
+        before = self._is_good(node)
+        try:
+            if message.has_error():
+                node.errors += rejections(node_id, [message], Rejected(Reason.ERROR_REPLY, ""))
+            else:
+                node.contents += 1
+                node.value = self._read(node_id, message)
+        except Exception as error:  # noqa: BLE001 - as above
+            node.contents = max(1, node.contents)
+            node.fault = rejections(node_id, [message], error)
+        self._good += self._is_good(node) - before
+
+    def _is_good(self, node: _Node[T]) -> bool:
+        return node.accepted and self._counts(cast("T", node.value))
+
+    def close(self) -> tuple[list[T], list[Rejection]]:
+        """Return the accepted values and the rejections, both sorted by node id."""
+        values: list[T] = []
+        rejected = list(self._lost)
+        for node_id, node in sorted(self._nodes.items()):
+            if node.accepted:
+                values.append(cast("T", node.value))
+            else:
+                rejected += node.rejections(node_id)
+        return values, sorted(
+            rejected, key=lambda rejection: (rejection.node_id, rejection.reason, rejection.detail, rejection.code or 0)
+        )
+
+
+# -- metrics -------------------------------------------------------------------------------------------------------------
+
+
 def read_metrics(
     record: Mapping[str, Any], weight_key: str, weight_required: bool, *, ours: Collection[str] = ()
 ) -> tuple[Metrics, list[str]]:
@@ -204,6 +308,9 @@ def are_finite(numbers: Iterable[int | float]) -> bool:
         return all(map(math.isfinite, numbers))
     except OverflowError:
         return False
+
+
+# -- sizes ---------------------------------------------------------------------------------------------------------------
 
 
 MODELS = 2.0
@@ -316,6 +423,9 @@ def _scalar_bytes(value: object) -> int:
     if isinstance(value, str | bytes):
         return len(value)
     return max(8, value.bit_length() // 8) if isinstance(value, int) else 8
+
+
+# -- results -------------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,25 +5,30 @@ from __future__ import annotations
 import functools
 import heapq
 import math
+import mmap
+import sys
+import tempfile
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass, field, replace
+from itertools import accumulate, pairwise
+from typing import Any, cast
 
 import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import Arraywise, Payload
+from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import is_finite
 from flwr_robustcomp.compressors.packing.buffers import keeps_non_finite, possible_statistics
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.spans import DELTA_METRIC, Span
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.strategies.replies.common import (
+from flwr_robustcomp.strategies.replies.checks import (
     MODELS,
+    Inbox,
     Limits,
     Rejected,
     Size,
@@ -38,12 +43,10 @@ from flwr_robustcomp.strategies.replies.common import (
     size_of,
     training_limits,
 )
-from flwr_robustcomp.strategies.replies.inbox import Inbox, Overflow
-from flwr_robustcomp.strategies.replies.sort_norm import combine_norms, sort_norm
 from flwr_robustcomp.strategies.report import Reason, Rejection
-from flwr_robustcomp.wire.flower import Metadata
+from flwr_robustcomp.wire.flower import LOG, Metadata
 
-__all__ = ["RoundRequest", "Screened", "screen"]
+__all__ = ["Overflow", "RoundRequest", "ValidatedReplies", "combine_norms", "further_arrays", "mapped", "sort_norm", "validate"]
 
 
 @dataclass(frozen=True)
@@ -118,8 +121,8 @@ class RoundRequest:
 
 
 @dataclass(slots=True)
-class Screened:
-    """The outcome of screening a round's replies. Fields shared with `RoundReport` have the same meaning.
+class ValidatedReplies:
+    """A round's replies after validation. Fields shared with `RoundReport` have the same meaning.
 
     Updates and rejections are sorted by node id, so that no sum depends on the order of arrival. Abstentions are valid replies
     with zero examples: they are neither accepted nor rejected, but metrics functions see them.
@@ -139,8 +142,8 @@ class Screened:
     abstentions: list[Update] = field(default_factory=list)
     older: set[int] = field(default_factory=set)  # nodes that name no release, or an older one (`wire.release`)
     too_old: set[int] = field(default_factory=set)  # nodes whose release is so old that they are rejected instead
-    full_norms: dict[int, float] = field(default_factory=dict)  # the l2 norms of shortened stand-ins, as they were sent
-    spent: set[int] = field(default_factory=set)  # the nodes whose stand-in was shortened to zero
+    full_norms: dict[int, float] = field(default_factory=dict)  # the l2 norms of shortened stale updates, as they were sent
+    spent: set[int] = field(default_factory=set)  # the nodes whose stale update was shortened to zero
     left_out: AbstractSet[int] = frozenset()  # the asked nodes that the operator has left out; nothing of theirs is kept
 
     @property
@@ -164,42 +167,42 @@ class Screened:
         return counted_drops(name for update in self.accepted for name in update.dropped)
 
 
-def screen(
+def validate(
     replies: Iterable[Message], expected: RoundRequest, enough: int | None = None, in_memory: float = math.inf
-) -> Screened:
+) -> ValidatedReplies:
     """Validate a training round's replies as they arrive, and sort them into accepted updates and rejections.
 
     If ``replies`` is a `Stream`, waiting ends after ``enough`` accepted ones. Payloads beyond ``in_memory`` bytes go to disk.
     Duplicate replies are rejected. An oversized reply is measured only up to its size limit, so ``bytes_received`` undercounts
     it.
     """
-    screened = Screened(asked=expected.nodes)
+    validated = ValidatedReplies(asked=expected.nodes)
     overflow = Overflow(in_memory)
 
     def read(node_id: int, message: Message) -> Update:
         request = expected.of(node_id)
         size = size_of(message, request.limits)
-        screened.bytes_received += size.arrays
+        validated.bytes_received += size.arrays
         if wire.release.is_too_old(message.content):
-            screened.too_old.add(node_id)
+            validated.too_old.add(node_id)
         elif wire.release.is_older(message.content):
-            screened.older.add(node_id)
+            validated.older.add(node_id)
         update = _read_update(node_id, message, size, request)
         if expected.sort_order is not None:
-            screened.norms[node_id] = request.norm(update, expected.sort_order)
+            validated.norms[node_id] = request.norm(update, expected.sort_order)
         return overflow.put(update)
 
     inbox = Inbox(expected.requests, read, counts=lambda update: not expected.abstains(update))
     inbox.take_all(replies, enough)
-    accepted, screened.rejected = inbox.close()
+    accepted, validated.rejected = inbox.close()
     for update in accepted:
         if expected.abstains(update):
-            screened.abstentions.append(update)
+            validated.abstentions.append(update)
         else:
-            screened.accepted.append(update)
-    screened.late = tuple(sorted(expected.nodes - inbox.came.keys()))
-    screened.came = {node_id: when for node_id, when in inbox.came.items() if node_id in expected.nodes}
-    return screened
+            validated.accepted.append(update)
+    validated.late = tuple(sorted(expected.nodes - inbox.came.keys()))
+    validated.came = {node_id: when for node_id, when in inbox.came.items() if node_id in expected.nodes}
+    return validated
 
 
 def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequest) -> Update:
@@ -302,3 +305,125 @@ def _reported_norm(content: RecordDict, payloads: Sequence[Payload], spans: Sequ
             Reason.NORM, f"{wire.norm_key(order)} must be in [{low:.6g}, {high:.6g}] for this payload, got {value:.6g}"
         )
     return float(value)
+
+
+# -- the norm by which updates are ranked --------------------------------------------------------------------------------
+
+
+def combine_norms(norms: Sequence[float], order: float) -> float:
+    """Return ||(x_1, ..., x_k)||_q from the norms of the parts."""
+    if len(norms) == 1:
+        return norms[0]
+    if order == math.inf:
+        return max(norms)
+    return sum(norms) if order == 1 else math.hypot(*norms)  # not fsum, which raises where the sum overflows
+
+
+def sort_norm(packed: Sequence[tuple[Compressor, Payload]], order: float, reported: float | None = None) -> float:
+    """Return the norm, of ``order`` q, by which an update x is ranked for trimming (Ghosh et al. 2020).
+
+    ``packed`` holds (Q, Q(x)) for each compressed vector. Without a ``reported`` ||x||_q, the result is ||Q(x)||_q (Algorithm
+    2). With it, the result is the larger of the two. Algorithm 1 uses the report alone, which for honest clients is usually the
+    larger.
+
+    The report alone is unsafe, because the server averages Q(x) (`theory.conditions`). An attacker can choose the compressor's
+    random draws: with `CrossPolytope` at d = 1000, Q(x) can be 15.8 times as long as the smallest report that is accepted.
+
+    If a compressor discards the norm (the paper's C_normless), only the report counts: `Sign` always has the norm d^(1/q).
+    """
+    if reported is not None and not all(compressor.embeds_norm for compressor, _ in packed):
+        return reported
+    length = combine_norms([compressor.norm(payload, order) for compressor, payload in packed], order)
+    return length if reported is None else max(reported, length)
+
+
+# -- further arrays, such as SCAFFOLD's control variates -----------------------------------------------------------------
+
+
+def further_arrays(update: Update, key: str, like: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
+    """Return validated copies of the extra dense arrays that an accepted reply holds in the ArrayRecord ``key``.
+
+    Return None if the record is missing, has non-finite values, or differs from ``like`` in names, shapes or dtypes. A client's
+    fault never raises. Call this from a strategy's ``aggregate``.
+
+    Examples
+    --------
+    >>> import torch
+    >>> from flwr.app import ArrayRecord, Message, RecordDict
+    >>> from flwr_robustcomp import to_arrays
+    >>> from flwr_robustcomp.strategies.replies.checks import Update
+    >>> class Reply:
+    ...     content = RecordDict({"control": to_arrays({"w": torch.tensor([1.0, 2.0])})})
+    >>> update = Update(Reply, 7, (), {}, None, {})
+    >>> further_arrays(update, "control", {"w": torch.zeros(2)})
+    {'w': tensor([1., 2.])}
+    >>> further_arrays(update, "control", {"w": torch.zeros(3)}) is None
+    True
+    """
+    record = update.message.content.get(key)
+    if not isinstance(record, ArrayRecord) or record.keys() != like.keys():
+        return None
+    records: dict[str, Tensor] = {}
+    for name, wanted in like.items():
+        try:
+            records[name] = wire.read_dense(record[name], tuple(wanted.shape), wanted.dtype)
+        except WireError:
+            return None
+        if not bool(torch.isfinite(records[name]).all()):
+            return None
+    return records
+
+
+# -- the memory limit ----------------------------------------------------------------------------------------------------
+
+
+def mapped(parts: Sequence[bytes | memoryview]) -> Tensor:
+    """Write ``parts`` to a temporary file and return it memory-mapped, shape (n,), uint8. The file is freed with the tensor."""
+    with tempfile.NamedTemporaryFile(prefix="robustcomp-", buffering=0) as file:
+        # Write before mapping: on a full disk a write raises, whereas a write to mapped memory kills the process.
+        for part in parts:
+            rest = memoryview(part)
+            while rest:  # a system writes two gigabytes at a time
+                rest = rest[file.write(rest) :]
+        if sys.platform == "win32":  # cannot open a temporary file a second time; it is deleted with its last mapping
+            return torch.frombuffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY), dtype=torch.uint8)
+        # Torch closes its file once it is mapped. Python's mmap keeps it open, and a process may open about a thousand.
+        return torch.from_file(file.name, shared=False, size=file.tell(), dtype=torch.uint8)
+
+
+class Overflow:
+    """Keeps up to ``limit`` bytes of a round's compressed updates in memory, and spills the rest to memory-mapped files.
+
+    If a file cannot be written, updates stay in memory and a warning is logged.
+    """
+
+    def __init__(self, limit: float) -> None:
+        self._left = limit
+
+    def put(self, update: Update) -> Update:
+        """Return the update, with its payloads moved to a memory-mapped file if the memory limit is reached.
+
+        Alternative encodings cached on a payload move with it. Its other cached values are dropped.
+        """
+        bodies = [stored.body for payload in update.payloads for stored in (payload, *_derived(payload).values())]
+        if (size := sum(map(len, bodies))) <= self._left:
+            self._left -= size
+            return update
+        try:
+            # A memoryview lacks only the methods of bytes, which no compressor calls.
+            file = cast("bytes", memoryview(cast("Any", mapped(bodies).numpy())).toreadonly())
+        except (OSError, RuntimeError) as error:  # the latter is torch's, if it cannot map the file
+            LOG.warning("packed replies stay in memory, whatever arrivals.memory_limit says: %s", error)
+            self._left = math.inf
+            return update
+        views = (file[start:stop] for start, stop in pairwise(accumulate(map(len, bodies), initial=0)))
+        payloads = []
+        for payload in update.payloads:  # compressors recompute the other notes
+            payloads.append(moved := replace(payload, body=next(views)))
+            moved.notes.update({name: replace(note, body=next(views)) for name, note in _derived(payload).items()})
+        return replace(update, payloads=tuple(payloads))
+
+
+def _derived(payload: Payload) -> dict[str, Payload]:
+    """Return the other encodings that are cached on a payload, by name. They can be far larger than the payload itself."""
+    return {name: note for name, note in payload.notes.items() if isinstance(note, Payload)}

@@ -16,7 +16,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import L1Sign, Sign, TopK
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, SignMajorityVote
-from flwr_robustcomp.strategies.replies.screening import screen
+from flwr_robustcomp.strategies.replies.validation import validate
 from flwr_robustcomp.strategies.report import STRANGERS
 from flwr_robustcomp.strategies.streaming.stream import Stream
 from tests.support.effort import in_turn
@@ -175,14 +175,14 @@ def test_a_second_record_of_metrics_is_rejected():
     strategy = _strategy("norm-threshold")
     replies = answers(strategy, XS, L1Sign())
     replies[0].content["more"] = MetricRecord({"num-examples": 3})
-    assert [rejection.reason for rejection in screen(replies, strategy.receiver.expected).rejected] == [Reason.RECORDS]
+    assert [rejection.reason for rejection in validate(replies, strategy.receiver.expected).rejected] == [Reason.RECORDS]
 
 
 def test_an_error_beside_a_reply_is_a_duplicate():
     strategy = _strategy("norm-threshold")
     message = ask(strategy, 9)[0]
     replies = [answer(message, XS[0], L1Sign()), Message(Error(0, "failed"), reply_to=message)]
-    screened = screen(replies, strategy.receiver.expected)
+    screened = validate(replies, strategy.receiver.expected)
     assert not screened.accepted and [rejection.reason for rejection in screened.rejected] == [Reason.DUPLICATE]
 
 
@@ -191,7 +191,7 @@ def test_a_reply_can_tie_only_arrays_that_are_equal_in_the_model():
     strategy = _strategy("norm-threshold")
     reply = answers(strategy, [torch.ones(12)] * 3, L1Sign(), model=model)[0]
     reply.content[wire.exact.RECORD] = ConfigRecord({"tied": "1,0,2,0"})
-    assert screen([reply], strategy.receiver.expected).accepted[0].tied == {"copy": "first"}
+    assert validate([reply], strategy.receiver.expected).accepted[0].tied == {"copy": "first"}
 
 
 def test_an_abstention_does_not_end_the_wait_for_updates():
@@ -207,4 +207,4 @@ def test_an_abstention_does_not_end_the_wait_for_updates():
             while pending:
                 yield [pending.pop(0)]
 
-    assert len(screen(OneByOne(), strategy.receiver.expected, enough=4).accepted) == 4
+    assert len(validate(OneByOne(), strategy.receiver.expected, enough=4).accepted) == 4

@@ -10,7 +10,7 @@ import copy
 import math
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
@@ -21,14 +21,11 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.packing.spared import is_small_model
 from flwr_robustcomp.errors import NodeError, WorkerError, printable, require
-from flwr_robustcomp.strategies.downlink.contents import Contents
-from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedContents
-from flwr_robustcomp.strategies.downlink.nodes import Handler, Nodes
-from flwr_robustcomp.strategies.nodes.history import RunHistory
-from flwr_robustcomp.strategies.replies.common import sender
+from flwr_robustcomp.strategies.downlink.forms import Handler, ModelForms, NegotiatedForms, Nodes
+from flwr_robustcomp.strategies.replies.checks import sender
 from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport, listed
 from flwr_robustcomp.strategies.streaming.grid import kind_of
-from flwr_robustcomp.strategies.streaming.stream import Given, Stream
+from flwr_robustcomp.strategies.streaming.stream import IterableStream, Stream
 from flwr_robustcomp.wire import bundle
 from flwr_robustcomp.wire.downlink import Downlink, Form
 from flwr_robustcomp.wire.downlink.records import (
@@ -46,7 +43,7 @@ from flwr_robustcomp.wire.downlink.records import (
 )
 from flwr_robustcomp.wire.flower import LOG, Metadata, addressed, answering, sent_again
 
-__all__ = ["Outgoing", "Sent", "Traffic"]
+__all__ = ["DownlinkEncoder", "Sent", "Traffic"]
 
 
 @dataclass
@@ -127,7 +124,7 @@ _LOSES_STATE = (
 )
 
 _LONG_STEP = math.sqrt(2)
-"""From this `RunHistory.stretch` on, a step is nearer to twice the aggregate than to the aggregate itself."""
+"""From this step gain on, a step is nearer to twice the aggregate than to the aggregate itself."""
 
 _MOST_BITS = 4
 """The most bits per coordinate that `Arraywise` has."""
@@ -136,11 +133,11 @@ _REPORTED_LOSSES = 2
 """The log warns once a node has lost its stored copy of the model this many times in a row; a restart causes just one loss."""
 
 
-class Outgoing:
+class DownlinkEncoder:
     """Compresses the model in a strategy's messages, and tracks from the replies which model version each node holds.
 
     The strategy passes all messages through `pack` and all replies through `collect`. Without a `Downlink`, messages are only
-    counted. ``key`` names the model's ArrayRecord, and ``history`` supplies the norms of recent steps.
+    counted. ``key`` names the model's ArrayRecord, and ``label`` names a node in the log.
 
     A node that cannot decode the model gets up to ``resends`` resends within the timeout, and does not count as faulty. A node
     that misreports its version just gets model diffs that it cannot use.
@@ -153,14 +150,14 @@ class Outgoing:
         Whether `pack` leaves messages unchanged, because a subclass of the strategy may still edit them.
     """
 
-    def __init__(self, downlink: Downlink | None, key: str, history: RunHistory) -> None:
+    def __init__(self, downlink: Downlink | None, key: str, label: Callable[[int], str] = str) -> None:
         require(downlink is None or isinstance(downlink, Downlink), "downlink", downlink, "a Downlink, or None")
         self.downlink = downlink
         self.key = key
-        self.history = history
+        self.label = label
         self.timeout: float | None = 3600.0  # as Flower's
         self.traffic = Traffic()  # of the last messages that were packed
-        self.contents = (NegotiatedContents if self.negotiates else Contents)(downlink, key)
+        self.contents = (NegotiatedForms if self.negotiates else ModelForms)(downlink, key)
         self.paused = False
         self._restored = False
         self._nodes = Nodes()
@@ -191,12 +188,17 @@ class Outgoing:
         messages: Iterable[Message],
         grid: object,
         *,
+        longest_step: float | None = None,
+        step_gain: float = 1.0,
         hides_step: bool = False,
         folded: Mapping[str, Arraywise] | None = None,
     ) -> list[Message]:
         """Compress the model ``arrays`` in outgoing messages. Messages with the same encoding share one content.
 
         Messages with another model are unchanged. If ``grid`` is not a Grid, as under the old API, nodes cache no model.
+
+        ``longest_step`` is the largest norm of the model's recent steps, if known, and scales the error that a diff may leave.
+        ``step_gain`` is the last step's norm over that of the aggregate, which an optimiser may have lengthened.
         With ``hides_step``, the choice of encoding does not leak the step's norm, which lacks the noise of a privacy wrapper.
         Below one bit, ``folded`` has the compressors for the subspace of the model's last step, by array name.
         """
@@ -208,8 +210,8 @@ class Outgoing:
         every = [Sent(message, message.content) for message in plain]
         self._sent = {sent.node: sent for sent in reversed(every)}  # of several messages to a node, only the first is packed
         if plain and self._packs(arrays):
-            step = None if hides_step and self.negotiates else self.history.longest_step
-            forms = self._pack_model(arrays, step, self._first_choice(arrays, folded or {}))
+            step = None if hides_step and self.negotiates else longest_step
+            forms = self._pack_model(arrays, step, self._first_choice(arrays, folded or {}, step_gain))
             self.traffic.forms.update([*forms, *[Form.DENSE] * (len(every) - len(forms))])
         packed = [sent.message for sent in every]
         self.traffic.count(packed, plain)
@@ -242,7 +244,7 @@ class Outgoing:
         """
         if self.downlink is None and not isinstance(replies, Stream | list):
             return replies
-        stream = replies if isinstance(replies, Stream) else Given(replies, self._replies_to)
+        stream = replies if isinstance(replies, Stream) else IterableStream(replies, self._replies_to)
         stream.relay = self.answered
         return stream
 
@@ -277,7 +279,7 @@ class Outgoing:
         """
         if (why := self._unread(reply, sent)) is None:
             return True
-        label = self.history.label(sent.node)
+        label = self.label(sent.node)
         LOG.warning("\t> node %s gets the model again with its next message (%s): %s", label, sent.kind, why)
         if (next_ := self._sent.get(sent.node)) is not None and next_.compressed and any(next_.message is m for m in held):
             self.take_back([next_.message])
@@ -321,7 +323,7 @@ class Outgoing:
         small = is_small_model(stored.shape for stored in wire.npy.shared_model(arrays).stored.values())
         return not small and (isinstance(self._grid, Grid) or not self.downlink.exact)
 
-    def _first_choice(self, arrays: ArrayRecord, folded: Mapping[str, Arraywise]) -> Mapping[str, Arraywise]:
+    def _first_choice(self, arrays: ArrayRecord, folded: Mapping[str, Arraywise], step_gain: float) -> Mapping[str, Arraywise]:
         """Return the compressors that a change tries first, by array name. Arrays without one get the downlink's coarsest.
 
         A change's error is a share of the step, and one more bit halves it. So a step that an optimiser has lengthened gets
@@ -329,7 +331,7 @@ class Outgoing:
         The arrays that are ``folded`` on the uplink bear noise well, and do without the further bit.
         """
         downlink = cast("Downlink", self.downlink)
-        if not downlink.negotiates or self.history.stretch < _LONG_STEP:
+        if not downlink.negotiates or step_gain < _LONG_STEP:
             return folded
         coarsest = cast("Arraywise", downlink.rungs[0])
         if coarsest.planes == _MOST_BITS:
@@ -342,8 +344,8 @@ class Outgoing:
         Nodes without the client mod that decodes models are skipped.
         """
         asked = [id_ for id_, sent in self._sent.items() if self._carries(sent, arrays) and not self._handler(sent).blind]
-        if isinstance(self.contents, NegotiatedContents):
-            self.contents.ring.first_choice = first_choice
+        if isinstance(self.contents, NegotiatedForms):
+            self.contents.buffer.first_choice = first_choice
         last_sent = self._version
         forms = self.contents.take(arrays, self._nodes, asked, step)
         shared: dict[object, tuple[RecordDict, frozenset[str]]] = {}
@@ -371,7 +373,7 @@ class Outgoing:
 
     @property
     def _version(self) -> int:
-        return 0 if self.contents.ring is None else self.contents.ring.replica.version
+        return 0 if self.contents.buffer is None else self.contents.buffer.replica.version
 
     def _log_missed(self, forms: Mapping[int, Form], last_sent: int) -> None:
         """Log the nodes whose model copy is two or more versions behind, once per version that they hold.
@@ -382,7 +384,7 @@ class Outgoing:
         for id_ in sorted(forms, key=lambda id_: (self._nodes.by_id[id_].version, id_)):
             if 0 < (node := self._nodes.by_id[id_]).version < min(version - 1, last_sent) and node.logged != node.version:
                 node.logged = node.version
-                missed.append(f"node {self.history.label(id_)} missed {version - node.version} ({forms[id_]})")
+                missed.append(f"node {self.label(id_)} missed {version - node.version} ({forms[id_]})")
         if missed:
             LOG.info("\t> changes of the model to catch up with: %s", listed(missed))
 
@@ -427,7 +429,7 @@ class Outgoing:
         if self.negotiates and needs_replica:
             node.built_on_replica(could=RESEND not in content)
             if node.losses == _REPORTED_LOSSES:
-                LOG.warning(_LOSES_STATE, self.history.label(sent.node))
+                LOG.warning(_LOSES_STATE, self.label(sent.node))
         if RESEND in content:
             asks = Resend.read(content[RESEND])
             node.version, why = self._known(asks), printable(asks.why, 200)
@@ -438,8 +440,8 @@ class Outgoing:
         if HELD in content:
             reported = Acknowledgement.read(content.pop(HELD)).held
             node.version = self._known(reported)
-            if self.contents.ring is not None and not self.contents.ring.made(reported) and reported != sent.header.target:
-                label = self.history.label(sent.node)
+            if self.contents.buffer is not None and not self.contents.buffer.made(reported) and reported != sent.header.target:
+                label = self.label(sent.node)
                 LOG.warning("\t> node %s says that it holds %s, which was never sent: it gets the whole model", label, reported)
         return None
 
@@ -455,7 +457,7 @@ class Outgoing:
         return printable(asks.why, 200)
 
     def _known(self, said: Held) -> int:
-        return 0 if self.contents.ring is None else self.contents.ring.known(said)
+        return 0 if self.contents.buffer is None else self.contents.buffer.known(said)
 
     # -- resending --------------------------------------------------------------------------------------------------------
 
@@ -469,7 +471,7 @@ class Outgoing:
                 self.traffic.again[sent.node] = why
                 now.append(sent)
             when = "" if at_once else "when it is next asked "
-            LOG.warning("\t> node %s gets the model again %s(%s): %s", self.history.label(sent.node), when, sent.kind, why)
+            LOG.warning("\t> node %s gets the model again %s(%s): %s", self.label(sent.node), when, sent.kind, why)
         return now
 
     def _send_again(self, stream: Stream, again: Sequence[Sent]) -> dict[str, Metadata]:
@@ -514,14 +516,14 @@ class Outgoing:
         """Return the downlink's records for a checkpoint; empty without a downlink."""
         if self.downlink is None:
             return RecordDict()
-        ring = RecordDict() if self.contents.ring is None else self.contents.ring.state()
-        return RecordDict({**ring, **self._nodes.state()})
+        buffer = RecordDict() if self.contents.buffer is None else self.contents.buffer.state()
+        return RecordDict({**buffer, **self._nodes.state()})
 
     def restore(self, state: RecordDict) -> None:
         """Restore the result of `state`; `ConfigurationError` for malformed records."""
         if self.downlink is None:
             return
         nodes = Nodes.restored(state)
-        if self.contents.ring is not None:
-            self.contents.ring.restore(state)
+        if self.contents.buffer is not None:
+            self.contents.buffer.restore(state)
         self._nodes, self._restored = nodes, True

@@ -1,4 +1,4 @@
-"""Reuse of a late node's latest update in rounds that proceed without its reply."""
+"""Stale updates: reuse of a late node's latest update in rounds that proceed without its reply."""
 
 from __future__ import annotations
 
@@ -19,15 +19,14 @@ from flwr_robustcomp.compressors.packing.spans import Span, compress_spans, deco
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.strategies.replies.common import Update
-from flwr_robustcomp.strategies.replies.inbox import Overflow
-from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened, screen
+from flwr_robustcomp.strategies.replies.checks import Update
+from flwr_robustcomp.strategies.replies.validation import Overflow, RoundRequest, ValidatedReplies, validate
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Rejection
 from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals
 from flwr_robustcomp.wire.flower import LOG, Metadata
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
-__all__ = ["StandIns"]
+__all__ = ["StaleUpdates"]
 
 _SKETCHED = 1 << 15
 """Length of the count sketch that is kept of each recent global model; cosines estimated from it are within 0.006."""
@@ -40,10 +39,10 @@ class _Past(NamedTuple):
     model: Matrix
 
 
-class StandIns:
-    """Caches each node's latest update, to stand in when the node is late, for up to `Arrivals.staleness_limit` rounds.
+class StaleUpdates:
+    """Caches each node's latest update, for reuse when the node is late, for up to `Arrivals.staleness_limit` rounds.
 
-    An update stands in only in rounds that sampled its node. Otherwise Byzantine clients could time their replies to meet in
+    An update is reused only in rounds that sampled its node. Otherwise Byzantine clients could time their replies to meet in
     one round. A late reply that fails validation takes the same way, and is a rejection in one such round.
 
     Used once, a slow node's update would underweight its data. Repeated in full, it would overshoot and could diverge. So an
@@ -52,7 +51,7 @@ class StandIns:
 
     An update ages while its node computes it and the next one, so a limit of 32 rounds suits a node that is 16 times as slow as
     the others. The server keeps one packed update for each node, and a sketch of 256 KB for each of the last 33 rounds. A round
-    decodes each stand-in and packs a copy; with `Arrivals.memory_limit` both wait in temporary files. Checkpoints hold none of
+    decodes each one and packs a copy; with `Arrivals.memory_limit` both wait in temporary files. Checkpoints hold none of
     this. If a late reply asks for the whole model, the node's next message has it.
     """
 
@@ -104,45 +103,45 @@ class StandIns:
         self.forget([node := request.dst_node_id])
         if round_ not in self._past:
             return False
-        screened = screen([reply], replace(self._now, spans=self._past[round_].spans, requests={node: request}))
-        self._late_bytes += screened.bytes_received
-        for rejection in screened.rejected:
+        validated = validate([reply], replace(self._now, spans=self._past[round_].spans, requests={node: request}))
+        self._late_bytes += validated.bytes_received
+        for rejection in validated.rejected:
             LOG.warning("\t> the late reply of node %s is not used (%s): %s", label or node, rejection.reason, rejection.detail)
             if rejection.code not in UNAVAILABLE:  # an outage is over by the time that the node is sampled again
                 self._latest[node] = round_, replace(rejection, node_id=node)
-        self._keep(round_, screened)
+        self._keep(round_, validated)
         self._unused.add(node)
         return True
 
-    def _keep(self, round_: int, screened: Screened) -> None:
-        for update in (*screened.accepted, *screened.abstentions):
+    def _keep(self, round_: int, validated: ValidatedReplies) -> None:
+        for update in (*validated.accepted, *validated.abstentions):
             self._latest[update.node_id] = round_, self._overflow.put(update)
 
-    def fill(self, screened: Screened, busy: Container[int]) -> None:
-        """Add the latest reply of each ``busy`` node to ``screened``, in place. An asynchronous run caches the new updates.
+    def fill(self, validated: ValidatedReplies, busy: Container[int]) -> None:
+        """Add the latest reply of each ``busy`` node to ``validated``, in place. An asynchronous run caches the new updates.
 
-        Nothing stands in for a node that could not be sent its message, or in a round that has no new update at all.
+        Nothing is reused for a node that could not be sent its message, or in a round that has no new update at all.
         """
-        screened.bytes_received, self._late_bytes = screened.bytes_received + self._late_bytes, 0
-        self.forget(node for node in screened.asked if node not in busy)
+        validated.bytes_received, self._late_bytes = validated.bytes_received + self._late_bytes, 0
+        self.forget(node for node in validated.asked if node not in busy)
         if self._arrivals.asynchronous and self._past:
-            self._keep(self._round, screened)
-        latest = {node: self._latest[node] for node in screened.late if node in self._latest}
+            self._keep(self._round, validated)
+        latest = {node: self._latest[node] for node in validated.late if node in self._latest}
         updates = {node: reply for node, (_, reply) in latest.items() if isinstance(reply, Update)}
-        screened.rejected += [reply for _, reply in latest.values() if isinstance(reply, Rejection)]
-        screened.late = tuple(node for node in screened.late if node in updates or node not in latest)
-        if screened.accepted or not all(self._now.abstains(updates[node]) for node in self._unused & updates.keys()):
+        validated.rejected += [reply for _, reply in latest.values() if isinstance(reply, Rejection)]
+        validated.late = tuple(node for node in validated.late if node in updates or node not in latest)
+        if validated.accepted or not all(self._now.abstains(updates[node]) for node in self._unused & updates.keys()):
             for node, update in updates.items():
                 try:
-                    self._stand_in(update, latest[node][0], screened)
+                    self._reuse(update, latest[node][0], validated)
                 except ConfigurationError:  # it overflows when it is decoded
                     self.forget([node])
-        self._unused -= screened.asked
-        screened.accepted.sort(key=lambda update: update.node_id)
-        screened.rejected.sort(key=lambda rejection: rejection.node_id)
+        self._unused -= validated.asked
+        validated.accepted.sort(key=lambda update: update.node_id)
+        validated.rejected.sort(key=lambda rejection: rejection.node_id)
 
-    def _stand_in(self, update: Update, round_: int, screened: Screened) -> None:
-        """Add an update of an earlier round to ``screened``, packed with this round's compressors.
+    def _reuse(self, update: Update, round_: int, validated: ValidatedReplies) -> None:
+        """Add an update of an earlier round to ``validated``, packed with this round's compressors.
 
         An asynchronous run first shortens it by the distance that the model has since moved in its direction.
         """
@@ -152,13 +151,13 @@ class StandIns:
         is_step = ESTIMATE not in update.message.content and all(span.compressor.embeds_norm for span in now.spans)
         if self._arrivals.asynchronous and is_step and (norm := vector_norm(x, 2)):
             left = self._share_left(x, norm, round_, new=node in self._unused)
-            screened.full_norms[node] = norm
+            validated.full_norms[node] = norm
         if left < 1 or then.spans != now.spans:
             update = self._overflow.put(self._repacked(update, x, left))
-        (screened.abstentions if self._now.abstains(update) else screened.accepted).append(update)
-        screened.staleness[node] = self._round - round_
+        (validated.abstentions if self._now.abstains(update) else validated.accepted).append(update)
+        validated.staleness[node] = self._round - round_
         if not left:
-            screened.spent.add(node)
+            validated.spent.add(node)
 
     def _share_left(self, x: Tensor, norm: float, round_: int, *, new: bool) -> float:
         """Return the share of ``x``, an update of round ``round_``, that the model has yet to move.

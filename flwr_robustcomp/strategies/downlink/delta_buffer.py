@@ -1,4 +1,4 @@
-"""The server's replica (the model copy shared with nodes), with a ring buffer of recent diffs for nodes that missed rounds."""
+"""The server's replica (the model copy shared with nodes), with a buffer of recent diffs for nodes that missed rounds."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ from flwr_robustcomp.wire.downlink.replica import Change, Replica, change_to
 from flwr_robustcomp.wire.npy import record_of
 from flwr_robustcomp.wire.typed_record import TypedRecord
 
-__all__ = ["Ring", "distance"]
+__all__ = ["DeltaBuffer", "distance"]
 
 _REPLICA, _CHANGES, _VERSION = "robustcomp.downlink.replica", "robustcomp.downlink.changes", "robustcomp.downlink.version"
 """Names of the checkpoint records with the nodes' shared model copy, its buffered diffs, and its version metadata."""
 
 
-class Ring:
-    """The server's replica (the model copy shared with the nodes), with a ring buffer of its recent compressed diffs.
+class DeltaBuffer:
+    """The server's replica (the model copy shared with the nodes), with a buffer of its recent compressed diffs.
 
     The replica is version 0 until the first `advance`. The buffer holds ``downlink.keep`` diffs or, by default, as many as
     fit in the size of the cheapest whole model.
@@ -151,7 +151,7 @@ class Ring:
     def restore(self, state: RecordDict) -> None:
         """Restore the result of `state`, or start empty if its records are absent; `ConfigurationError` if malformed."""
         if not any(name in state for name in (_REPLICA, _CHANGES, _VERSION)):
-            state = Ring(self.downlink).state()
+            state = DeltaBuffer(self.downlink).state()
         try:
             kept = _Known.read(state.get(_VERSION))
             replica = read_snapshot(arrays_in(state, _REPLICA), kept.version, kept.dtypes)
