@@ -47,7 +47,7 @@ READS_BYTES = {
         *("compressors/coding/levels.py", "compressors/_rotated.py", "compressors/coding/positions.py"),
         "compressors/coding/values.py",
     },
-    "torch.frombuffer": {"compressors/coding/values.py", "strategies/replies/inbox.py"},
+    "torch.frombuffer": {"compressors/coding/values.py", "strategies/replies/validation.py"},
     "np.load": set(),
     "np.lib.npyio.NpzFile": {_FOLDER, "_internal/weight_files.py"},
     "torch.load": {"migrations/unpickler.py"},
@@ -60,17 +60,14 @@ READS_BYTES = {
 
 TOUCHES_ARRAY_DATA = {
     *(
-        "wire/app_dtypes.py",
         "wire/bundle.py",
         "wire/packed.py",
         "wire/plain.py",
-        "wire/dense.py",
         "wire/npy.py",
         "wire/rounded.py",
-        "wire/reference.py",
         "wire/shared.py",
         "wire/downlink/records.py",
-        "strategies/replies/common.py",
+        "strategies/replies/checks.py",
         "simulations/engines/parcel.py",
     ),
     "checkpoints/records.py",

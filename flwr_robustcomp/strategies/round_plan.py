@@ -21,7 +21,7 @@ class RoundPlan:
     # From the strategy
     strict: bool = False
     adaptive_step: bool = False  # whether the server's step is Adam's
-    reads_padding: bool = False  # whether the nodes may be offered `wire.padding`; the combiner must agree
+    reads_padding: bool = False  # whether the nodes may be offered zero padding; the combiner must agree
 
     # From the strategy, for the aggregation
     trim: int | float = 0  # the count or fraction of Byzantine nodes that the strategy expects

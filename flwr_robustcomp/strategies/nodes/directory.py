@@ -10,7 +10,7 @@ from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.report import labels_of, node_label
-from flwr_robustcomp.wire.flower.identities import partitions_on
+from flwr_robustcomp.wire.flower.grids import partitions_on
 
 __all__ = ["NodeDirectory"]
 

@@ -25,7 +25,7 @@ from flwr_robustcomp.strategies.observer import MetricNames, Observer, Source, h
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.progress.tracker import Progress
 from flwr_robustcomp.strategies.replies.evaluation import EvaluationSample
-from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RolledBack, RoundReport, RunId
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG
@@ -154,7 +154,7 @@ class RunHistory:
 
     # -- a training round ----------------------------------------------------------------------------------------------------
 
-    def publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
+    def publish(self, report: RoundReport, screened: ValidatedReplies) -> MetricRecord:
         """Complete a report; log it, store it, pass it to ``on_round``, and return it as metrics."""
         report = replace(_with_replies(report, screened, self.nodes), rolled_back=self.rolled_back, run=self.run)
         self.rolled_back = None
@@ -265,7 +265,7 @@ class RunHistory:
         self._ended_at = None
 
 
-def _with_replies(report: RoundReport, screened: Screened, nodes: NodeDirectory) -> RoundReport:
+def _with_replies(report: RoundReport, screened: ValidatedReplies, nodes: NodeDirectory) -> RoundReport:
     """Return a report with who has replied, when, and what was rejected."""
     listed = sorted({*screened.asked, *screened.late, *screened.overdue})
     report = replace(

@@ -18,7 +18,7 @@ from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
 from flwr_robustcomp.strategies.nodes.own_suspects import OwnSuspects
 from flwr_robustcomp.strategies.nodes.steps import StepWatch, good_by_steps, growing
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
-from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.wire.flower import LOG
@@ -86,7 +86,7 @@ class Monitor:
         self.own_suspects.removable = plan.removable_stages
         self.own_suspects.lossy = lossy
 
-    def judge(self, report: RoundReport, screened: Screened) -> RoundReport:
+    def judge(self, report: RoundReport, screened: ValidatedReplies) -> RoundReport:
         """Return the report with its findings, warnings and alarm, and begin the next round's evidence."""
         if report.step is not None:
             report = replace(report, alarm=self.steps.judge(report.step))

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from flwr_robustcomp.errors import ConfigurationError, QuorumError
 from flwr_robustcomp.strategies.nodes.directory import NodeDirectory
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.wire.flower import LOG
 
@@ -38,7 +38,7 @@ class Patience:
         self._without_quorum = 0 if report.quorum else self._without_quorum + 1
         self._last = report
 
-    def look_for_common_fault(self, report: RoundReport, screened: Screened, connected: int) -> None:
+    def look_for_common_fault(self, report: RoundReport, screened: ValidatedReplies, connected: int) -> None:
         """Until a first reply is accepted, note if all of the ``connected`` nodes have failed in the same way."""
         if screened.accepted or screened.abstained:
             self.proven = True

@@ -13,7 +13,7 @@ from flwr_robustcomp.strategies.core.round import SkippedRound
 from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, has_rule, is_optimiser
 from flwr_robustcomp.strategies.hosting import Combined, Host
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
-from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.transport import Transport
 
@@ -26,7 +26,7 @@ class Combiner(Protocol):
     def describe(self, plan: RoundPlan) -> RoundPlan:
         """Return the plan with this combiner's properties, as they are now."""
 
-    def prepare(self, screened: Screened, plan: RoundPlan, trim: int) -> bool:
+    def prepare(self, screened: ValidatedReplies, plan: RoundPlan, trim: int) -> bool:
         """Fit the replies to this combiner, in place, before the defence; return whether the nodes replace some arrays."""
 
     def combine(self, updates: AcceptedUpdates, trim: int) -> Combined:
@@ -40,7 +40,7 @@ class PackedMean:
         """Return the plan, whose defaults are those of a plain mean."""
         return plan
 
-    def prepare(self, screened: Screened, plan: RoundPlan, trim: int) -> bool:
+    def prepare(self, screened: ValidatedReplies, plan: RoundPlan, trim: int) -> bool:
         """Leave the replies as they are."""
         return False
 
@@ -77,7 +77,7 @@ class AppStrategy:
             reads_updates=not host.stays_packed,
         )
 
-    def prepare(self, screened: Screened, plan: RoundPlan, trim: int) -> bool:
+    def prepare(self, screened: ValidatedReplies, plan: RoundPlan, trim: int) -> bool:
         """Reject the replies that would break the strategy. Zero padding moves the start of the step, past the stages."""
         receiver = self.transport.receiver
         is_first_round = not self.transport.history.reports
