@@ -22,20 +22,20 @@ Examples
 
 from __future__ import annotations
 
-from flwr_robustcomp.strategies.defence.catch_up import CatchUp
-from flwr_robustcomp.strategies.defence.comparison import Comparison
 from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.default import default_defence
-from flwr_robustcomp.strategies.defence.inputs import InputScreen, InputWatch
-from flwr_robustcomp.strategies.defence.leniency import Leniency
-from flwr_robustcomp.strategies.defence.limits import ArrayLimit, CoordinateLimit, NormLimit
-from flwr_robustcomp.strategies.defence.lookalikes import Lookalikes, LookalikeScreen
 from flwr_robustcomp.strategies.defence.notes import Directions
-from flwr_robustcomp.strategies.defence.overreach import Overreach
-from flwr_robustcomp.strategies.defence.reputation import Reputation
-from flwr_robustcomp.strategies.defence.response import Response
-from flwr_robustcomp.strategies.defence.size_fading import SizeFading
 from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.stages.catch_up import CatchUp
+from flwr_robustcomp.strategies.defence.stages.comparison import Comparison
+from flwr_robustcomp.strategies.defence.stages.inputs import InputScreen, InputWatch
+from flwr_robustcomp.strategies.defence.stages.leniency import Leniency
+from flwr_robustcomp.strategies.defence.stages.limits import ArrayLimit, CoordinateLimit, NormLimit
+from flwr_robustcomp.strategies.defence.stages.lookalikes import Lookalikes, LookalikeScreen
+from flwr_robustcomp.strategies.defence.stages.overreach import Overreach
+from flwr_robustcomp.strategies.defence.stages.reputation import Reputation
+from flwr_robustcomp.strategies.defence.stages.response import Response
+from flwr_robustcomp.strategies.defence.stages.size_fading import SizeFading
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.root.judge import Judge
 from flwr_robustcomp.strategies.root.witness import RootWitness

@@ -20,8 +20,7 @@ from benchmarks.accuracy.federations import ATTACKS, Cell, measure, scenario_of
 from benchmarks.pretrained import training
 from flwr_robustcomp.simulations.scenario import Scenario, setup
 from flwr_robustcomp.strategies.root import witness
-from flwr_robustcomp.strategies.root.judge import Judge
-from flwr_robustcomp.strategies.root.majority import MajoritySigns
+from flwr_robustcomp.strategies.root.judge import Judge, MajoritySigns
 from flwr_robustcomp.strategies.root.testimony import Testimony
 from flwr_robustcomp.strategies.root.witness import RootWitness
 

@@ -23,7 +23,7 @@ from benchmarks.pretrained.apps import RESULTS, run_once
 from flwr_robustcomp.filters.cosines import Cosines
 from flwr_robustcomp.simulations.scenario import Scenario, setup
 from flwr_robustcomp.stages import Leniency, Reputation, Response
-from flwr_robustcomp.strategies.defence import comparison
+from flwr_robustcomp.strategies.defence.stages import comparison
 
 
 @contextlib.contextmanager

@@ -21,8 +21,7 @@ from flwr_robustcomp.filters.norm import shortest
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.filtering import Weighting, verdicts
 from flwr_robustcomp.strategies.core.guarantee import guarantee_line
-from flwr_robustcomp.strategies.core.order import in_content_order
-from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, in_content_order, in_node_order
 from flwr_robustcomp.strategies.flower.private import enclosing_wrapper
 from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.replies.common import Update
@@ -185,9 +184,12 @@ class NormThreshold(CompressedStrategy):
                 LOG.log(*line)
         return messages
 
-    @in_content_order
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         """Drop the ``trim`` updates of largest norm, and average the rest in compressed form, as in Ghosh et al. 2020."""
+        reordered = in_content_order(round_)
+        return in_node_order(self._mean_of_shortest(reordered), round_, reordered)
+
+    def _mean_of_shortest(self, round_: Round) -> Outcome:
         trim, m = round_.to_trim(self.trim), len(round_)
         if 2 * trim >= m:
             raise SkippedRound(f"trimming {trim} needs more than {2 * trim} accepted replies, got {m}")

@@ -1,7 +1,8 @@
-"""`RobustCompressed`, the default strategy. It adapts a `StageChain` to Flower."""
+"""`RobustCompressed`, the default strategy. It adapts a `Defence` to Flower."""
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from logging import INFO
@@ -29,12 +30,13 @@ from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.filtering import Weighting, check_served
 from flwr_robustcomp.strategies.core.memory import Memory, checked_memory, memory_in
 from flwr_robustcomp.strategies.core.next_model import SumByArray
-from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.defence.chain import RunFacts, StageChain
+from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
+from flwr_robustcomp.strategies.defence.chain import Correction, Defence, DefenceResult, States
 from flwr_robustcomp.strategies.defence.changes import StageChanges
 from flwr_robustcomp.strategies.defence.checks import check_filters, check_round_size, checked_seed
+from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.default import DEFENCE, RECIPE, Chain, default_chain
-from flwr_robustcomp.strategies.defence.notices import log_settings, roster_warnings
+from flwr_robustcomp.strategies.defence.notices import log_new, log_settings, roster_warnings
 from flwr_robustcomp.strategies.defence.stage import Notice, Stage
 from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.root.trusted_root import RootFunction, TrustedRoot, checked_root
@@ -49,7 +51,12 @@ __all__ = ["DEFENCE", "RECIPE", "RobustCompressed", "default_filters"]
 _WANTED_NODES = 5
 """The first round waits briefly for this many nodes to connect, so that early Byzantine nodes are not a majority."""
 
-_CHAIN_SETTINGS = ("trim", "strict", "filters", "rule", "weighting", "length_screen", "sketch")
+_DEFENCE_SETTINGS = {
+    **{name: name for name in ("trim", "strict", "filters", "rule", "weighting", "length_screen", "sketch", "roster")},
+    "defence_stages": "stages",
+    "step": "optimiser",
+}
+"""The strategy's attributes that are settings of its `Defence`, with their names there."""
 
 
 def default_filters(compressors: Iterable[Compressor], *, rooted: bool = False, strict: bool = False) -> str:
@@ -129,7 +136,7 @@ class RobustCompressed(CompressedStrategy):
     reduced only if enough replies came but a filter such as `SignGuard` left too few for the next. With a fractional ``trim``,
     two nodes train with the length screen alone.
 
-    *Screens.* The length screen, and the sketch's norm check (`sketch.misleading`), drop updates before the filters, which then
+    *Screens.* The length screen, and the norm check of a ``sketch``, drop updates before the filters, which then
     expect that many fewer attackers. A sketch that misrepresents the median update is not used in that round.
 
     *Norm bound.* If fewer than half of the accepted replies are Byzantine, the aggregate's norm is at most ``length_screen``
@@ -156,7 +163,7 @@ class RobustCompressed(CompressedStrategy):
     length_screen: float | None
     sketch: int | None
     _states: Mapping[str, Any] = {}  # of the stages, by name
-    _before_round: tuple[int, Mapping[str, Any]] | None = None  # the latest round, and the states before it
+    _before_round: tuple[int, States] | None = None  # the latest round, and the states before it
 
     state_record: ClassVar[str] = "robustcomp.step"
     seed_record: ClassVar[str] = "robustcomp.sketch"
@@ -204,8 +211,20 @@ class RobustCompressed(CompressedStrategy):
 
         if not isinstance(rule, Rule):
             rule = constructed(resolve("rule", RULES, rule, base=Rule))
-        self._chain = StageChain(trim, strict, rule, sketch, stages).built(self._facts(), filters, weighting, length_screen)
-        checked_root(root, self.filters, self._chain.root_stage)
+        settings = Defence(
+            self.packing,
+            trim,
+            strict,
+            rule,
+            sketch,
+            stages,
+            optimiser=self.step,
+            roster=self.roster,
+            sees_dense=self.sees_dense,
+            sees_arrays=self._sees_arrays,
+        )
+        self._defence = settings.build(self._context(), filters, weighting, length_screen)
+        checked_root(root, self.filters, self._defence.root_stage)
         self.memory = checked_memory(memory, self.filters)
         check_served(self.rule, self.packing, trim, dense=self.sees_dense)
         check_filters(self.filters, self.shows())
@@ -213,41 +232,31 @@ class RobustCompressed(CompressedStrategy):
             require(isinstance(self.rule, Mean), "rule", self.rule.name, "mean where nodes are weighted or trusted")
 
     @property
-    def _chain(self) -> StageChain:
-        """The defence, with the strategy's attributes as they are now. A user may change them between rounds."""
-        return replace(self._built, stages=self.defence_stages, **{name: getattr(self, name) for name in _CHAIN_SETTINGS})
+    def _defence(self) -> Defence:
+        """The defence, made anew if an attribute has changed. A user may change them between rounds."""
+        settings = {name: getattr(self, attribute) for attribute, name in _DEFENCE_SETTINGS.items()}
+        settings["packing"] = self.packing
+        if any(value is not getattr(self._last_defence, name) for name, value in settings.items()):
+            self._last_defence = replace(self._last_defence, **settings)
+        return self._last_defence
 
-    @_chain.setter
-    def _chain(self, chain: StageChain) -> None:
-        self._built = chain
-        self.defence_stages = chain.stages
-        for name in _CHAIN_SETTINGS:
-            setattr(self, name, getattr(chain, name))
+    @_defence.setter
+    def _defence(self, defence: Defence) -> None:
+        self._last_defence = defence
+        for attribute, name in _DEFENCE_SETTINGS.items():
+            setattr(self, attribute, getattr(defence, name))
 
-    def _facts(self) -> RunFacts:
+    def _context(self) -> RunContext:
         sampled = self._server.plan.sampled
         if sampled is None:
             sampled = self.fraction_train < 1
-        return RunFacts(
-            self.packing.compressors,
-            self.seed,
-            root=self.root,
-            sees_dense=self.sees_dense,
-            sees_arrays=self._sees_arrays,
-            optimiser=self.step,
-            plain_steps=self._server.takes_plain_steps,
-            sampled=sampled,
-            roster=self.roster,
-            connected=self._connected,
-            remember=self.remember,
-            logged=self._warned,
-        )
+        return RunContext(seed=self.seed, plain_steps=self._server.takes_plain_steps, sampled=sampled, root=self.root)
 
     def _aggregation_plan(self) -> AggregationPlan:
         plan = super()._aggregation_plan()
-        chain = self._chain
+        defence = self._defence
         plan = replace(plan, learning_rate=self.step.step_size)
-        return replace(plan, trims=chain.trims, believes_sizes=chain.weighting != "equal", rooted=bool(chain.root_stage))
+        return replace(plan, trims=defence.trims, believes_sizes=defence.weighting != "equal", rooted=bool(defence.root_stage))
 
     def shows(self) -> tuple[str, ...]:
         """Return the names of the extra inputs that this strategy can give its filters.
@@ -264,7 +273,7 @@ class RobustCompressed(CompressedStrategy):
     def check_nodes(self, nodes: int) -> None:
         """Raise `ConfigurationError` if the filters or the rule cannot work with this number of nodes."""
         super().check_nodes(nodes)
-        check_round_size(self._chain.running_filters, self.rule, self.trim, nodes)
+        check_round_size(self._defence.running_filters, self.rule, self.trim, nodes)
 
     def trimmed_by_norm(self, nodes: int) -> tuple[int, float]:
         """Return a pair: how many of ``nodes`` replies may be dropped as Byzantine, and 2, as the filters use the l2 norm."""
@@ -289,7 +298,7 @@ class RobustCompressed(CompressedStrategy):
         Raises `ConfigurationError` if the filters need more replies.
         """
         self.check_nodes(nodes)
-        return self._chain.norm_bound(self._facts(), nodes)
+        return self._defence.norm_bound(self._context(), nodes)
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
         """Return a log level and a message that says which guarantee holds for this run, as no published theorem applies.
@@ -311,7 +320,7 @@ class RobustCompressed(CompressedStrategy):
         """Log the configuration."""
         LOG.info("\t├──> RobustCompressed settings:")
         LOG.info("\t│\t├── Compressor: %s", self._compression)
-        log_settings(self._chain, self._facts(), self.memory)
+        log_settings(self._defence, self.memory)
         LOG.info("\t│\t└── Step: %s | radius: %s", self.step, self._projection_radius)
         super().summary()
 
@@ -321,41 +330,39 @@ class RobustCompressed(CompressedStrategy):
         Warns once if a node is not listed, and once if a node holds more weight than the defence can outvote.
         """
         self._before_round = None
-        chain = self._chain
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.roster = self.history.roster = resolved_on(self.roster, grid)
         self.history.label_nodes()
         self._connected = []
         if self.roster.sites or self._server.plan.uncapped_sizes:
             self._connected = list(grid.get_node_ids())
-        facts = self._facts()
-        if chain.root_stage and self.root and self.root.has_filter_options:
-            unused = f'{chain.root_stage} ignores the loss and the share of the root: filters = "fl-trust" uses them'
-            facts.log_once(Notice("unused", unused))
-        for topic, warning in roster_warnings(chain, facts, len(messages)):
-            if warning is not None:
-                facts.log_once(Notice(topic, warning))
+        defence = self._defence
+        if defence.root_stage and self.root and self.root.has_filter_options:
+            unused = f'{defence.root_stage} ignores the loss and the share of the root: filters = "fl-trust" uses them'
+            log_new([Notice("unused", unused)], self._warned)
+        log_new(roster_warnings(defence, self._connected, len(messages)), self._warned)
         return messages
 
     def _round_plan(self, server_round: int) -> RoundPlan:
-        chain = self._chain
+        defence = self._defence
         return RoundPlan(
             server_round,
-            strict=chain.is_strict,
+            strict=defence.is_strict,
             adaptive_step=isinstance(self.step, Adam),
             reads_padding=self.root is None,  # padding bypasses the stages where a majority agrees on it
             uncapped_sizes=self.weighting == "examples",
-            root_sets_weights=bool(chain.root_stage),
-            could_use_root=chain.default_filters and type(self.rule) is Mean and self.root is None,
-            removable_stages=tuple(chain.removable),
+            root_sets_weights=bool(defence.root_stage),
+            could_use_root=defence.default_filters and type(self.rule) is Mean and self.root is None,
+            removable_stages=tuple(defence.removable),
         )
 
     def _need(self) -> Need:
-        return replace(super()._need(), wanted=_WANTED_NODES if self._chain.trims else 0)
+        return replace(super()._need(), wanted=_WANTED_NODES if self._defence.trims else 0)
 
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         """Run the defence stages on the updates, aggregate the survivors, and compute the server step."""
-        outcome = self._run_stages(round_, state)
+        run_defence = self._prepare_run(round_, state)
+        outcome = self._accept(round_.number, run_defence())
         if isinstance(outcome.step, SumByArray):
             return replace(outcome, step=outcome.step.dense())
         return outcome
@@ -364,26 +371,55 @@ class RobustCompressed(CompressedStrategy):
         """Leave the step as a `SumByArray`, which only the server reads, unless `aggregate` is overridden."""
         if getattr(self.aggregate, "__func__", None) is not _OWN_AGGREGATE:
             return super()._defend(round_)
-        return self._run_stages(round_, self.handed())
+        run_defence = self._prepare_run(round_, self.handed())
+        return self._accept(round_.number, run_defence())
 
-    def _run_stages(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
-        before = self._states_before(round_.number)
-        self._before_round = (round_.number, before)
-        self._states = states = dict(before)
-        chain = self._chain
-        facts = self._facts()
+    def _prepare_run(self, round_: Round, moments: Mapping[str, Tensor]) -> Callable[[], DefenceResult]:
+        """Return `Defence.run` with its arguments for a round."""
+        tally = None
         if not self._server.plan.private and not self.sees_dense:  # the deviation would reveal the mean without its noise
-            facts = replace(facts, deviation=self.history.deviation)
+            tally = self.history.deviation
         host = self._server.host
-        if host is not None and not host.decodes_replies:  # if it does after all, the chain sums the updates again
+        if host is not None and not host.decodes_replies:  # if it does after all, the defence sums the updates again
             round_ = replace(round_, needs_terms=False)
-        outcome = chain.run(round_, state, states, facts, self.history.evidence)
-        last_stage = next((stage.name for stage in chain.stages if stage.runs_last), None)
-        if outcome.has_momentum and last_stage is not None:
-            self.history.own_suspects.momentum = (round_.number, last_stage)
-        return outcome
+        return functools.partial(
+            self._defence.run,
+            round_,
+            self._context(),
+            self._states_before(round_.number),
+            moments,
+            self.history.evidence,
+            connected=self._connected,
+            remember=self.remember,
+            tally=tally,
+        )
 
-    def _states_before(self, server_round: int) -> Mapping[str, Any]:
+    def _accept(self, server_round: int, result: DefenceResult) -> Outcome:
+        """Keep the states and measurements of a round, and log its notices. Return its outcome, or raise why it has none."""
+        self._before_round = (server_round, self._states_before(server_round))
+        self._states = result.states
+        self.history.evidence = result.evidence
+        outcome = result.outcome
+        if not isinstance(outcome, Outcome):
+            raise outcome
+        log_new(result.notices, self._warned)
+        if result.deviation is not None:
+            self.history.deviation.propose(*result.deviation)
+        last_stage = next((stage.name for stage in self.defence_stages if stage.runs_last), None)
+        if outcome.has_momentum and last_stage is not None:
+            self.history.own_suspects.momentum = (server_round, last_stage)
+        if result.correct is None:
+            return outcome
+        return replace(outcome, after_step=functools.partial(self._after_step, result.correct, result.states))
+
+    def _after_step(self, correct: Correction, states: States, model: NextModel) -> NextModel:
+        """Return the model as the stages correct it, and keep their new states."""
+        model, corrected_states = correct(model, states)
+        if self._states is states:  # otherwise the round was aggregated again, and the later states count
+            self._states = corrected_states
+        return model
+
+    def _states_before(self, server_round: int) -> States:
         """Return the stages' states before a round, so that one that is aggregated twice counts once."""
         if server_round == 1:
             return {}
@@ -406,7 +442,7 @@ class RobustCompressed(CompressedStrategy):
     def state(self) -> RecordDict:
         """Return the checkpoint state. It includes each defence stage's state and any per-node averages of updates."""
         state = super().state()
-        state.update(self._chain.save(self._states, self._facts()))
+        state.update(self._defence.save(self._states, self._context()))
         if self.memory is not None:
             state[self.memory_record] = wire.to_arrays(self.memory.state())
         return state
@@ -414,12 +450,12 @@ class RobustCompressed(CompressedStrategy):
     def restore(self, state: RecordDict) -> None:
         """Resume from a checkpoint. A stage, or the nodes' moving averages, start anew if it has no state of them."""
         memory = memory_in(state, self.memory_record, self.seed_record, self.memory)
-        chain = self._chain.resumed(state, self._facts())
-        states = chain.load_states(state, self._facts())  # first, because a damaged checkpoint must change nothing
+        defence = self._defence.resumed(state, self._context())
+        states = defence.load_states(state, self._context())  # first, because a damaged checkpoint must change nothing
         super().restore(state)
-        if chain.strict and not self.strict:
+        if defence.strict and not self.strict:
             LOG.warning("The checkpoint's run is strict, and stays so until filters lists other stages")
-        self._chain = chain
+        self._defence = defence
         self._states = states
         self._before_round = None
         self.memory = memory
@@ -427,7 +463,7 @@ class RobustCompressed(CompressedStrategy):
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless the checkpoint state is valid for this strategy and model."""
         super().check_state(state, model)
-        self._chain.resumed(state, self._facts()).load_states(state, self._facts())
+        self._defence.resumed(state, self._context()).load_states(state, self._context())
         memory_in(state, self.memory_record, self.seed_record, self.memory, self.packing.layout(wire.shared_tensors(model)).dim)
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:

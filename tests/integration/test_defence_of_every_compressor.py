@@ -9,7 +9,7 @@ import torch
 from flwr_robustcomp import Arraywise, ByShape, Checkpointed, Drive, NonZeros, RandomK, RobustCompressed, TopK
 from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.compressors.masked_drive import MaskedDrive
-from flwr_robustcomp.strategies.defence.limits import ArrayClipping
+from flwr_robustcomp.strategies.defence.stages.limits import ArrayClipping
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE, RECIPE
 from tests.support.drifting import drifting, dropped
 from tests.support.federation import Federation, noise

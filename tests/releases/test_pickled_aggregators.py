@@ -181,7 +181,7 @@ def _assert_every_field_arrives_or_is_dropped(path):
     """A field has arrived if a change in it changes the new state dict, or makes the stages refuse it."""
     attributes = PlaceholderUnpickler(io.BytesIO(path.read_bytes())).load().state
     holder = attributes.get("_chain", attributes.get("_strategy")).state
-    holder["filters"] = tuple(load_old_pickle(path)._chain.filters)
+    holder["filters"] = tuple(load_old_pickle(path)._defence.filters)
     expected = _migrated(attributes)
     assert expected is not None
     for field, changed in _with_one_change(attributes):

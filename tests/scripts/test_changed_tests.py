@@ -36,8 +36,8 @@ def test_a_file_leads_to_its_tests(file, tests):
     ("source", "tests"),
     [
         ("roster.py", "test_roster.py"),
-        ("strategies/defence/response.py", "strategies/defence"),
-        ("strategies/defence/earlier/leniency.py", "strategies/defence"),
+        ("strategies/defence/stages/response.py", "strategies/defence"),
+        ("strategies/defence/chain.py", "strategies/defence"),
         ("strategies/norm_threshold.py", "strategies/norm_threshold"),
         ("strategies/bits/rate.py", "strategies/bits"),
         ("compressors/arraywise/budget.py", "compressors"),

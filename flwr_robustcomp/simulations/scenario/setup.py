@@ -265,7 +265,7 @@ def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
         min_train_nodes=scenario.asked,
         min_available_nodes=scenario.nodes,
     )
-    if isinstance(strategy, RobustCompressed) and strategy._chain.root_stage:
+    if isinstance(strategy, RobustCompressed) and strategy._defence.root_stage:
         strategy.root = dataclasses.replace(rooted["root"], loss=None)  # only filters use it
     if scenario.sampled:
         strategy.history.sampling_seed = scenario.seed

@@ -16,13 +16,22 @@ from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.construction import copied
-from flwr_robustcomp.errors import require
+from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.migrations.aggregator import upgraded_pickle_state
-from flwr_robustcomp.strategies.aggregator.arguments import checked_nodes, checked_shapes, listed, one_for_each, plain
 from flwr_robustcomp.strategies.aggregator.form import Form
 from flwr_robustcomp.strategies.aggregator.parts import describe, rebuild
-from flwr_robustcomp.strategies.aggregator.screening import Inputs, UpdateReader, common_form, read_inputs
+from flwr_robustcomp.strategies.aggregator.screening import (
+    Inputs,
+    UpdateReader,
+    checked_nodes,
+    checked_shapes,
+    common_form,
+    listed,
+    one_for_each,
+    plain,
+    read_inputs,
+)
 from flwr_robustcomp.strategies.aggregator.whole_models import (
     WATCHED_ROUNDS,
     are_near,
@@ -32,12 +41,14 @@ from flwr_robustcomp.strategies.aggregator.whole_models import (
 )
 from flwr_robustcomp.strategies.core.next_model import as_dense, new_buffers
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.defence.catch_up import CatchUp
-from flwr_robustcomp.strategies.defence.chain import RunFacts, StageChain
+from flwr_robustcomp.strategies.defence.chain import Defence, States
 from flwr_robustcomp.strategies.defence.changes import StageChanges
 from flwr_robustcomp.strategies.defence.checks import check_filters, checked_seed
+from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.default import Chain, default_defence
-from flwr_robustcomp.strategies.defence.inputs import InputWatch
+from flwr_robustcomp.strategies.defence.notices import log_new
+from flwr_robustcomp.strategies.defence.stages.catch_up import CatchUp
+from flwr_robustcomp.strategies.defence.stages.inputs import InputWatch
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.common import Update
@@ -123,18 +134,19 @@ class Aggregator:
         require(isinstance(strict, bool | np.bool_), "strict", strict, "True or False")
         require(isinstance(momentum, bool | np.bool_), "momentum", momentum, "True or False")
         if filters is None:
-            chain = [stage for stage in default_defence(strict=strict) if momentum or not isinstance(stage, CatchUp)]
-            filters = [stage for stage in chain if stage.name != InputWatch.name]  # nobody would read its findings
+            default_stages = [stage for stage in default_defence(strict=strict) if momentum or not isinstance(stage, CatchUp)]
+            filters = [stage for stage in default_stages if stage.name != InputWatch.name]  # nobody would read its findings
         else:
             require(not momentum, "momentum", momentum, 'left out beside filters, which can list "catch-up"')
             require(not strict, "strict", strict, "left out beside filters, which can list the strict stages")
         self.weights: dict[Hashable, float] = {}
         check_trim(plain(trim))
-        self._facts = RunFacts(_DENSE.compressors, checked_seed(plain(seed)))
-        self._chain = StageChain(plain(trim), stage_changes=stages).built(self._facts, filters)
-        checked_root(None, self._chain.filters, self._chain.root_stage)
-        check_filters(self._chain.filters, ["signs"])
-        self._states: Mapping[str, Any] = {}  # of the stages, by name
+        self._context = RunContext(seed=checked_seed(plain(seed)), plain_steps=True)
+        self._logged: set[str] = set()  # the topics of the notices so far
+        self._defence = Defence(_DENSE, plain(trim), stage_changes=stages).build(self._context, filters)
+        checked_root(None, self._defence.filters, self._defence.root_stage)
+        check_filters(self._defence.filters, ["signs"])
+        self._states: States = {}
         self._shapes = None if shapes is None else checked_shapes(shapes)
         self._rounds = 0
         self._warning: str | None = None  # why the last round had a weaker defence, or no step
@@ -144,7 +156,7 @@ class Aggregator:
         self._rejected: Mapping[Hashable, str] = {}  # why, by node, in the last round
         self._last_result: Mapping[str, Tensor] | None = None  # without ``model``, while the inputs may be whole models
         self._has_seen_models = False
-        self._model_states: Mapping[str, Any] = {}  # of the stages, in the rounds that take the last result for the model
+        self._model_states: States = {}  # for the rounds that take the last result for the model
 
     def __call__(
         self,
@@ -208,21 +220,21 @@ class Aggregator:
         It holds only built-in values and tensors, besides the nodes' ids and any filter or stage of your own. Such a stage
         stores its state by `Stage.save`.
         """
-        chain = self._chain
+        defence = self._defence
         unchanged_stages = None
-        if chain.unchanged_stages is not None:
-            unchanged_stages = [describe(stage) for stage in chain.unchanged_stages]
+        if defence.unchanged_stages is not None:
+            unchanged_stages = [describe(stage) for stage in defence.unchanged_stages]
         return {
             "version": _VERSION,
-            "trim": chain.trim,
-            "seed": self._facts.seed,
+            "trim": defence.trim,
+            "seed": self._context.seed,
             "shapes": self._shapes,
-            "filters": [describe(filter_) for filter_ in chain.filters],
-            "stages": [describe(stage) for stage in chain.stages],
+            "filters": [describe(filter_) for filter_ in defence.filters],
+            "stages": [describe(stage) for stage in defence.stages],
             "unchanged_stages": unchanged_stages,
-            "weighting": chain.weighting,
-            "length_screen": chain.length_screen,
-            "logged": sorted(self._facts.logged),
+            "weighting": defence.weighting,
+            "length_screen": defence.length_screen,
+            "logged": sorted(self._logged),
             "rounds": self._rounds,
             "ids": dict(self._ids),
             "weights": {node: float(weight) for node, weight in self.weights.items()},
@@ -232,8 +244,8 @@ class Aggregator:
             "model": self._model,
             "last_result": self._last_result,
             "has_seen_models": self._has_seen_models,
-            "states": to_plain(chain.save_states(self._states, self._facts)),
-            "model_states": to_plain(chain.save_states(self._model_states, self._facts)),
+            "states": to_plain(defence.save_states(self._states, self._context)),
+            "model_states": to_plain(defence.save_states(self._model_states, self._context)),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -247,9 +259,9 @@ class Aggregator:
         before = copied(self)
         self._restore(state)
         settings = {
-            "trim": (before._chain.trim, self._chain.trim),
-            "filters": (before._chain.filters, self._chain.filters),
-            "stages": (before._chain.stages, self._chain.stages),
+            "trim": (before._defence.trim, self._defence.trim),
+            "filters": (before._defence.filters, self._defence.filters),
+            "stages": (before._defence.stages, self._defence.stages),
         }
         changed = [name for name, (given, stored) in settings.items() if repr(given) != repr(stored)]
         if changed:
@@ -262,11 +274,12 @@ class Aggregator:
         missing = sorted(Aggregator().state_dict().keys() - state.keys())
         require(not missing, "the keys that the state dict lacks", missing, "none")
 
-        facts = RunFacts(_DENSE.compressors, state["seed"], logged=set(state["logged"]))
+        context = RunContext(seed=state["seed"], plain_steps=True)
         unchanged_stages = None
         if state["unchanged_stages"] is not None:
             unchanged_stages = tuple(map(rebuild, state["unchanged_stages"]))
-        chain = StageChain(
+        defence = Defence(
+            _DENSE,
             state["trim"],
             filters=tuple(map(rebuild, state["filters"])),
             stages=tuple(map(rebuild, state["stages"])),
@@ -276,12 +289,13 @@ class Aggregator:
             auto_screen=True,
             unchanged_stages=unchanged_stages,
         )
-        states = chain.load_states(from_plain(state["states"]), facts)
-        model_states = chain.load_states(from_plain(state["model_states"]), facts)
+        states = defence.load_states(from_plain(state["states"]), context)
+        model_states = defence.load_states(from_plain(state["model_states"]), context)
         form = None if state["form"] is None else Form.from_dict(state["form"])
 
-        self._facts = facts
-        self._chain = chain
+        self._context = context
+        self._logged = set(state["logged"])
+        self._defence = defence
         self._states = states
         self._model_states = model_states
         self._form = form
@@ -345,14 +359,14 @@ class Aggregator:
         # A flat vector holds no statistics, and differences do not show them.
         reader = UpdateReader(start, whole=whole, detects_statistics=whole and form.kind != "flat vector")
         round_ = self._round(reader, inputs, [ids[node] for node in senders])
-        states = dict(self._states if last_model is None else self._model_states)
-        facts = replace(self._facts, sampled=len(given) < len(ids))
-        outcome = _aggregate(self._chain, round_, states, facts)
+        states = self._states if last_model is None else self._model_states
+        context = replace(self._context, sampled=len(given) < len(ids))
+        outcome, states = self._aggregate(round_, context, states)
         step = as_dense(outcome.step)
         position = round_.layout.flatten(start) - step
         if last_model is not None and any(outcome.weights):
             accepted = [arrays for i, arrays in inputs.arrays.items() if ids[senders[i]] in round_.nodes]
-            position = self._bounded_as_update(position, accepted, round_, facts)
+            position = self._bounded_as_update(position, accepted, round_, context)
         arrays = round_.layout.join(position if whole else step, outcome.buffers or {})
         result = form.write(arrays, like)
 
@@ -376,6 +390,20 @@ class Aggregator:
             self._last_result = {name: array.clone() for name, array in arrays.items()}  # a buffer may be a node's own
         return result
 
+    def _aggregate(self, round_: Round, context: RunContext, states: States) -> tuple[Outcome, States]:
+        """Run the stages, and aggregate the buffers. Where a server would skip the round, the step is zero."""
+        trim = self._defence.trim
+        if not round_.updates:
+            why = "no vector is finite" if round_.asked else "all nodes abstain"
+            return _zero_step(round_, trim, why), states
+        result = self._defence.run(round_, context, states, {}, Evidence())
+        if isinstance(result.outcome, ConfigurationError):
+            raise result.outcome
+        if isinstance(result.outcome, SkippedRound):
+            return _zero_step(round_, trim, str(result.outcome)), result.states
+        log_new(result.notices, self._logged)
+        return _with_buffers(result.outcome, round_, defended=bool(trim)), result.states
+
     def _last_model(self, inputs: Inputs) -> tuple[bool, Mapping[str, Tensor] | None]:
         """Return whether this run's inputs have looked like whole models, and the last result if these are changes to it."""
         if self._last_result is None:
@@ -390,11 +418,11 @@ class Aggregator:
         return has_seen_models, None
 
     def _bounded_as_update(
-        self, result: Tensor, accepted: Sequence[Mapping[str, Tensor]], round_: Round, facts: RunFacts
+        self, result: Tensor, accepted: Sequence[Mapping[str, Tensor]], round_: Round, context: RunContext
     ) -> Tensor:
         """Limit the length of a ``result`` of shape (d,), because the inputs that look like models may be updates."""
-        attackers = min(trim_of(self._chain.trim, round_.asked), (len(accepted) - 1) // 2)
-        bound = self._chain.norm_bound(facts, round_.asked)
+        attackers = min(trim_of(self._defence.trim, round_.asked), (len(accepted) - 1) // 2)
+        bound = self._defence.norm_bound(context, round_.asked)
         flatten = round_.layout.flatten
         return within_both_bounds(result, flatten(round_.model), map(flatten, accepted), attackers, bound)
 
@@ -452,16 +480,10 @@ class _PublicClass:
         return pkgutil.resolve_name, ("flwr_robustcomp:Aggregator",)
 
 
-def _aggregate(chain: StageChain, round_: Round, states: dict[str, Any], facts: RunFacts) -> Outcome:
-    """Run the stages, and aggregate the buffers. Where a server would skip the round, the step is zero and the buffers stay."""
-    why = "no vector is finite" if round_.asked else "all nodes abstain"
-    if round_.updates:
-        try:
-            return _with_buffers(chain.run(round_, {}, states, facts, Evidence()), round_, defended=bool(chain.trim))
-        except SkippedRound as skipped:
-            why = str(skipped)
+def _zero_step(round_: Round, trim: int | float, why: str) -> Outcome:
+    """Return the outcome that leaves the model and its buffers as they are, unless the round is too small for ``trim``."""
     count = round_.asked + round_.absent
-    require(2 * chain.trim < count, "trim", chain.trim, f"less than half of the {count} vectors")
+    require(2 * trim < count, "trim", trim, f"less than half of the {count} vectors")
     zero = torch.zeros(round_.layout.dim, dtype=round_.layout.dtype, device="cpu")
     buffers = {slot.name: round_.model[slot.name] for slot in round_.layout.uncompressed}
     return Outcome(zero, [0.0] * len(round_), weakened=f"the step is zero, because {why}", buffers=buffers)

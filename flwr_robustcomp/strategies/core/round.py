@@ -1,14 +1,17 @@
-"""`Round` and `Outcome`, the input and output of an aggregation rule."""
+"""`Round` and `Outcome`, the input and output of an aggregation rule, and the order of a round's updates."""
 
 from __future__ import annotations
 
 import functools
+import hashlib
 import math
 import operator
+from collections import Counter
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from flwr.app import ArrayRecord
 from torch import Tensor
@@ -23,17 +26,29 @@ from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix, VectorSpread
 from flwr_robustcomp.filters.rules import Rule
-from flwr_robustcomp.strategies.core.budget import Budget
+from flwr_robustcomp.strategies.core.filtering import Budget
 from flwr_robustcomp.strategies.core.next_model import PackedSum, StepVector, SumByArray
 from flwr_robustcomp.strategies.core.packed_updates import folding_of
-from flwr_robustcomp.strategies.core.sketch import Runs
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.sort_norm import sort_norm
 from flwr_robustcomp.strategies.report import Rejection, Verdict
 from flwr_robustcomp.strategies.server_step import LARGEST_STEP
 
-__all__ = ["NextModel", "Outcome", "Round", "SkippedRound", "check_outcome"]
+__all__ = [
+    "NextModel",
+    "Outcome",
+    "Round",
+    "Runs",
+    "SkippedRound",
+    "by_content",
+    "check_outcome",
+    "in_content_order",
+    "in_node_order",
+]
+
+Runs = npt.NDArray[np.intp]
+"""The indices of the blocks of consecutive coordinates that are sampled from one compressed vector."""
 
 
 @dataclass(frozen=True)
@@ -422,3 +437,51 @@ def _check_vector(what: str, vector: object, shape: tuple[int, ...]) -> None:
     else:
         got = type(vector).__name__
     require(fits, what, got, f"a Tensor of floats of shape {shape}")
+
+
+_SAMPLE = 256
+"""About how many bytes of a payload are hashed to sort the updates. All bytes are hashed only if two such hashes collide."""
+
+
+def by_content(updates: Sequence[Update], *, private: bool = False) -> list[Update]:
+    """Sort the updates by payload hash, so that their order does not depend on node ids.
+
+    The hash is salted with all updates, so a client cannot craft its reply to win a filter's tie-breaks. With ``private``
+    (differential privacy) there is no salt, because one client would otherwise influence the tie-breaks among all others.
+    """
+    if private:
+        return sorted(updates, key=functools.partial(_digest, sampled=False))
+    digests = [_digest(update, sampled=True) for update in updates]
+    counts = Counter(digests)
+    digests = [_digest(update, sampled=False) if counts[key] > 1 else key for key, update in zip(digests, updates, strict=True)]
+    salt = hashlib.sha256(b"".join(sorted(digests))).digest()
+    return [updates[i] for i in sorted(range(len(updates)), key=lambda i: hashlib.sha256(salt + digests[i]).digest())]
+
+
+def _digest(update: Update, *, sampled: bool) -> bytes:
+    digest = hashlib.sha256(repr(update.reported_norm).encode())
+    for payload in update.payloads:
+        digest.update(repr(payload.scalars).encode())
+        digest.update(bytes(payload.body[:: len(payload.body) // _SAMPLE | 1]) if sampled else payload.body)
+    return digest.digest()
+
+
+def in_content_order(round_: Round) -> Round:
+    """Return the round with its updates sorted `by_content`.
+
+    Flower draws node ids at random. Sums in the order of the ids would round differently in each deployment, and training
+    magnifies that.
+    """
+    return replace(round_, updates=by_content(round_.updates, private=round_.private))
+
+
+def in_node_order(outcome: Outcome, round_: Round, reordered: Round) -> Outcome:
+    """Return the outcome of a ``reordered`` round in the order of the original ``round_``, which is that of the node ids."""
+    weights = dict(zip(reordered.nodes, outcome.weights, strict=True))
+    return replace(
+        outcome,
+        weights=[weights[node] for node in round_.nodes],
+        norms=dict(sorted(outcome.norms.items())),
+        survived=dict(sorted(outcome.survived.items())),
+        filtered=dict(sorted(outcome.filtered.items())),
+    )

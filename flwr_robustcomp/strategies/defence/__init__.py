@@ -1,4 +1,4 @@
-"""The stages of the Byzantine defence in `RobustCompressed`."""
+"""The Byzantine defence of `RobustCompressed` and `Aggregator`: the stages of every round, and what runs them."""
 
 from __future__ import annotations
 

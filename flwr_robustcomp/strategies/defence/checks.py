@@ -1,4 +1,4 @@
-"""Checks that the settings of a `StageChain` can work. Each raises `ConfigurationError`."""
+"""Checks that the settings of a `Defence` can work. Each raises `ConfigurationError`."""
 
 from __future__ import annotations
 

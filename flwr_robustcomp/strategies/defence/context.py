@@ -18,7 +18,7 @@ class Reference(Protocol):
     """The server's own update in one round, which filters such as FLTrust's judge the nodes by."""
 
     @property
-    def aside(self) -> Mapping[str, Tensor] | None:
+    def buffers(self) -> Mapping[str, Tensor] | None:
         """Its values of the uncompressed buffers, if a filter trusts it."""
 
     def beside(self, other: Beside) -> Beside:

@@ -1,4 +1,4 @@
-"""The default defence, and the parser for configured chains of filters and stages."""
+"""The registry of stages, the default defence, and the parser for configured chains of filters and stages."""
 
 from __future__ import annotations
 
@@ -12,18 +12,12 @@ from flwr_robustcomp.component import resolve
 from flwr_robustcomp.construction import constructed, replaced
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.filters import FILTERS, Filter
-from flwr_robustcomp.strategies.defence.catch_up import CatchUp
-from flwr_robustcomp.strategies.defence.comparison import Comparison
-from flwr_robustcomp.strategies.defence.inputs import InputScreen, InputWatch
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
-from flwr_robustcomp.strategies.defence.leniency import Leniency
-from flwr_robustcomp.strategies.defence.limits import ArrayClipping, ArrayLimit, CoordinateLimit, NormLimit
-from flwr_robustcomp.strategies.defence.lookalikes import Lookalikes, LookalikeScreen
-from flwr_robustcomp.strategies.defence.overreach import Overreach
-from flwr_robustcomp.strategies.defence.reputation import Reputation
-from flwr_robustcomp.strategies.defence.response import Response
-from flwr_robustcomp.strategies.defence.size_fading import SizeFading
 from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.stages.comparison import Comparison
+from flwr_robustcomp.strategies.defence.stages.leniency import Leniency
+from flwr_robustcomp.strategies.defence.stages.limits import ArrayLimit, CoordinateLimit
+from flwr_robustcomp.strategies.defence.stages.response import Response
 
 __all__ = [
     "DEFENCE",
@@ -44,6 +38,62 @@ __all__ = [
 Chain = str | Filter | Stage | Sequence[Filter | Stage | str]
 """A defence specification: filters followed by stages, as objects, names or import paths. Strings may be joined by ``+``."""
 
+STAGES: Registry[Any] = Registry.of(
+    {
+        "root-witness": "strategies.root.witness:RootWitness",
+        "norm-limit": "strategies.defence.stages.limits:NormLimit",
+        "array-limit": "strategies.defence.stages.limits:ArrayLimit",
+        "leniency": "strategies.defence.stages.leniency:Leniency",
+        "size-fading": "strategies.defence.stages.size_fading:SizeFading",
+        "lookalikes": "strategies.defence.stages.lookalikes:Lookalikes",
+        "response": "strategies.defence.stages.response:Response",
+        "reputation": "strategies.defence.stages.reputation:Reputation",
+        "input-watch": "strategies.defence.stages.inputs:InputWatch",
+        "coordinate-limit": "strategies.defence.stages.limits:CoordinateLimit",
+        "overreach": "strategies.defence.stages.overreach:Overreach",
+        "catch-up": "strategies.defence.stages.catch_up:CatchUp",
+        "lookalike-screen": "strategies.defence.stages.lookalikes:LookalikeScreen",
+        "input-screen": "strategies.defence.stages.inputs:InputScreen",
+        "comparison": "strategies.defence.stages.comparison:Comparison",
+        "array-clipping": "strategies.defence.stages.limits:ArrayClipping",
+    }
+)
+"""The classes of the built-in stages, by name. A line here lets settings and state dicts name a stage."""
+
+_DEFAULT = (
+    # How long may an update be?
+    "norm-limit",
+    "array-limit",
+    # How much does each node count?
+    "leniency",
+    "size-fading",
+    "lookalikes",
+    "response",
+    "reputation",
+    "input-watch",
+    # What is their sum?
+    "coordinate-limit",
+    "overreach",
+    # How far does the model move?
+    "catch-up",
+)
+
+_STRICT_FORMS = {"lookalikes": "lookalike-screen", "input-watch": "input-screen"}
+
+_STRICT = tuple(_STRICT_FORMS.get(name, name) for name in _DEFAULT if name != "leniency")
+
+DEFENCE = "+".join(_DEFAULT)
+"""The default chain of filters and stages, as names joined by "+"."""
+
+WITNESS = "root-witness"
+"""The stage that weights the nodes by a root."""
+
+RECIPE = "loose-clipping+directions+spectral"
+"""The filters before a rule other than the mean, and of a strategy that filters dense vectors. See `limited_recipe`."""
+
+ROOT_FILTER = "fl-trust"
+"""The filter that takes the place of `RECIPE` if the server has a root."""
+
 
 def default_defence(*, strict: bool = False) -> tuple[Stage, ...]:
     """Return the default stages of `RobustCompressed`. They run after its length screen; `in_running_order` adds two more.
@@ -56,48 +106,13 @@ def default_defence(*, strict: bool = False) -> tuple[Stage, ...]:
     >>> default_defence()[0].name
     'norm-limit'
     """
-    stages = (
-        # How long may an update be?
-        NormLimit(),
-        ArrayLimit(),
-        # How much does each node count?
-        Leniency(),
-        SizeFading(),
-        LookalikeScreen() if strict else Lookalikes(),
-        Response(),
-        Reputation(),
-        InputScreen() if strict else InputWatch(),
-        # What is their sum?
-        CoordinateLimit(),
-        Overreach(),
-        # How far does the model move?
-        CatchUp(),
-    )
-    return tuple(stage for stage in stages if not (strict and isinstance(stage, Leniency)))
-
-
-DEFENCE = "+".join(stage.name for stage in default_defence())
-"""The default chain of filters and stages, as names joined by "+"."""
-
-WITNESS = "root-witness"
-"""The stage that weights the nodes by a root."""
-
-RECIPE = "loose-clipping+directions+spectral"
-"""The filters before a rule other than the mean, and of a strategy that filters dense vectors. See `limited_recipe`."""
-
-ROOT_FILTER = "fl-trust"
-"""The filter that takes the place of `RECIPE` if the server has a root."""
-
-STAGES = ChainMap[str, Any](
-    {stage.name: type(stage) for stage in (*default_defence(), *default_defence(strict=True), Comparison(), ArrayClipping())},
-    Registry.of({WITNESS: "strategies.root.witness:RootWitness"}),
-)
-"""The classes of the built-in stages, by name."""
+    names = _STRICT if strict else _DEFAULT
+    return tuple(STAGES[name]() for name in names)
 
 
 def default_chain(*, sparse: bool, rooted: bool, strict: bool = False) -> str:
     """Return the names of the default stages for sparse or dense updates, with or without a root."""
-    names = [stage.name for stage in default_defence(strict=strict)]
+    names = list(_STRICT if strict else _DEFAULT)
     if sparse:
         names.remove(CoordinateLimit.name)
     return "+".join([WITNESS, *names] if rooted else names)

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 import numpy as np
+import numpy.typing as npt
 from flwr.app import RecordDict
 
-from flwr_robustcomp.compressors import Compressor, Identity
+from flwr_robustcomp.compressors import Compressor, Identity, Payload
 from flwr_robustcomp.compressors.arraywise import Arraywise
 from flwr_robustcomp.compressors.implicit_gram import ImplicitGram
+from flwr_robustcomp.compressors.ops.products import energies_of_runs, runs_of, scale_of
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Beside, Filter, Matrix, Vectors
 from flwr_robustcomp.filters.selection import selection
 from flwr_robustcomp.filters.vectors import Implicit
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.filtering import LONGEST, run_filters
-from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.core.sketch import Runs, choose_runs, misleading, shown
+from flwr_robustcomp.strategies.core.round import Outcome, Round, Runs
 from flwr_robustcomp.strategies.defence.context import Root
 from flwr_robustcomp.strategies.defence.notes import Directions
 from flwr_robustcomp.strategies.defence.stage import Stage
@@ -29,7 +31,75 @@ from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.defence.agreement import Agreement
 
-__all__ = ["FilterChain", "HonestMajority", "Sketch", "SketchedRuns", "agreement_class", "reported_vectors"]
+__all__ = ["FilterChain", "HonestMajority", "Remember", "Sketch", "SketchedRuns", "agreement_class", "reported_vectors"]
+
+Remember = Callable[[Round], Callable[[], Matrix] | None]
+"""Adds a round's updates to the nodes' moving averages, if there are any, and returns a function for their Gram matrix."""
+
+_DEVIATIONS = 5.0
+"""The tolerance, in standard errors, of a squared norm estimated from sampled coordinates. False alarms: 1 in 1.5 million."""
+_HIDDEN = 8.0
+"""An update is dropped if sampled coordinates misestimate its squared norm by more than this factor, beyond sampling error."""
+_TYPICAL = 2.0
+"""If sampled coordinates misestimate the median update's squared norm by more than this factor, all coordinates are used."""
+
+
+@dataclass(frozen=True)
+class NormEstimates:
+    """Unbiased estimates of m updates' squared norms from sampled coordinates, and their standard errors; each shape (m,)."""
+
+    squares: Matrix
+    errors: Matrix
+
+
+def choose_runs(sizes: Sequence[int], size: int | None, seed: int, server_round: int) -> list[Runs] | None:
+    """Sample blocks of consecutive coordinates, about ``size`` coordinates in all, from vectors of lengths ``sizes``.
+
+    Returns the block indices for each vector, or None (use all coordinates) if ``size`` is None or covers them all.
+    """
+    share = 1.0 if size is None else size / sum(sizes)
+    if share >= 1:
+        return None
+    rng = generator(seed, "sketch", round_=server_round)
+    counts = [max(1, round(share * runs_of(d))) for d in sizes]
+    return [np.sort(rng.permutation(runs_of(d))[:count]) for d, count in zip(sizes, counts, strict=True)]
+
+
+def estimate_norms(
+    compressors: Sequence[Compressor], vectors: Sequence[Sequence[Payload]], runs: Sequence[Runs]
+) -> NormEstimates:
+    """Estimate each update's squared norm from sampled coordinates. ``runs`` lists each payload's sampled blocks."""
+    squares, variances = np.zeros(len(vectors)), np.zeros(len(vectors))
+    for i, payloads in enumerate(vectors):
+        for compressor, payload, chosen in zip(compressors, payloads, runs, strict=True):
+            energies = energies_of_runs(compressor.decompress(payload).reshape(-1), chosen)
+            squares[i] += energies.sum() * scale_of(payload.size, chosen)
+            unseen = 1 - chosen.size / runs_of(payload.size)
+            if chosen.size > 1:  # a sum of s out of N, drawn without replacement
+                variances[i] += runs_of(payload.size) ** 2 / chosen.size * unseen * float(energies.var(ddof=1))
+    return NormEstimates(squares, np.sqrt(variances))
+
+
+def misleading(norms: Matrix, estimates: NormEstimates) -> npt.NDArray[np.bool_] | None:
+    """Flag the updates whose exact l2 ``norms`` contradict the ``estimates``, made from sampled coordinates.
+
+    Filters cannot see energy in unsampled coordinates. An update is flagged if its true and estimated squared norms differ by
+    more than a factor of 8, after allowing 5 standard errors. The errors come from the sampled coordinates only, so hidden
+    energy cannot widen them. The factor leaves room for honest updates with uneven arrays. Up to sampling error, an unflagged
+    update is less than three times as long as it appears.
+
+    Returns a mask of shape (m,), or None if the sample is unusable: the median of estimate over truth is outside [1/2, 2].
+    """
+    squares = np.square(norms)
+    nonzero = squares > 0
+    if not nonzero.any():
+        return np.zeros(norms.size, np.bool_)
+    typical = float(np.median(estimates.squares[nonzero] / squares[nonzero]))
+    if not 1 / _TYPICAL <= typical <= _TYPICAL or not math.isfinite(typical):
+        return None
+    room = _DEVIATIONS * estimates.errors
+    return np.asarray((squares > _HIDDEN * (estimates.squares + room)) | (estimates.squares - room > _HIDDEN * squares))
+
 
 _FEW = 128
 """Up to so many replies of `Arraywise`, a Gram matrix costs less than a round's products with it."""
@@ -67,7 +137,7 @@ class Sketch(Stage):
         if runs is None or all(compressor.flat for compressor in compressors) or not round_.updates:
             return survivors.with_note(SketchedRuns(runs)), state
         payloads = [update.payloads for update in round_.updates]
-        hidden = misleading(survivors.updates.norms, shown(compressors, payloads, runs))
+        hidden = misleading(survivors.updates.norms, estimate_norms(compressors, payloads, runs))
         if hidden is None or (hidden.any() and not self.trim):
             return survivors, state
         if weights is not None and weights.trusted[hidden].any():
@@ -95,13 +165,11 @@ class FilterChain(Stage):
     """The stage that runs the configured filters on the updates' norms and inner products.
 
     If a filter needs each node's average cosine with the majority, the state tracks it; ``history`` is that state's class.
-    ``remember`` is a callback that adds a round's updates to each node's moving average of updates. It returns a function that
-    computes the Gram matrix of those averages, or None if the strategy keeps none.
     """
 
     filters: Sequence[Filter] = ()
     root: Root | None = None
-    remember: Callable[[Round], Callable[[], Matrix] | None] | None = None
+    remember: Remember | None = None
     history: type[Agreement] | None = None
 
     name: ClassVar[str] = "filters"
@@ -165,11 +233,11 @@ def agreement_class(filters: Sequence[Filter], compressors: Sequence[Compressor]
     """Return the class that tracks the nodes' agreement, if a filter looks at that."""
     if not any("agreement" in filter_.looks_at for filter_ in filters):
         return None
-    from flwr_robustcomp.strategies.defence import agreement, probation  # noqa: PLC0415 - not for the default
+    from flwr_robustcomp.strategies.defence import agreement  # noqa: PLC0415 - not for the default
 
     if all(isinstance(compressor, Arraywise | Identity) for compressor in compressors):
         return agreement.Agreement
-    return probation.Probation
+    return agreement.Probation
 
 
 def _causes(round_: Round, vectors: Vectors, reduced_by: Mapping[int, str]) -> dict[int, Cause]:
@@ -215,7 +283,9 @@ def _estimated(survivors: Survivors, directions: Directions) -> Vectors:
         return norms * directions.cosines.weighted_sums(weights * norms)
 
     cross = cross_by_witnesses if len(directions.nodes) == len(round_) else gram.cross
-    return Vectors(norms, lambda: gram.block(range(len(round_))), implicit=Implicit(cross, gram.block, _lots(round_, seed)))
+    return Vectors(
+        norms, lambda: gram.block(range(len(round_))), implicit=Implicit(cross, gram.block, _pair_keys(round_, seed))
+    )
 
 
 def _is_large(round_: Round) -> bool:
@@ -229,13 +299,13 @@ def _implicit(round_: Round, norms: Matrix, seed: int) -> Implicit | None:
     if not _is_large(round_) or _has_reported_norms(round_):
         return None
     gram = ImplicitGram([(span.compressor, payloads) for span, payloads in round_.by_span()], norms)
-    return Implicit(gram.cross, gram.block, _lots(round_, seed))
+    return Implicit(gram.cross, gram.block, _pair_keys(round_, seed))
 
 
 def _has_reported_norms(round_: Round) -> bool:
     return any(update.reported_norm is not None for update in round_.updates)
 
 
-def _lots(round_: Round, seed: int) -> Matrix:
+def _pair_keys(round_: Round, seed: int) -> Matrix:
     """Draw the secret numbers that choose the updates whose pairs stand for those of a large round."""
     return generator(seed, "sample of pairs", round_=round_.number).random(len(round_))

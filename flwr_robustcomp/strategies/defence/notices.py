@@ -1,8 +1,8 @@
-"""The log's lines about the settings of a `RobustCompressed`: its summary, and the warnings before a round."""
+"""The defence's lines in the log: the summary of its settings, and the notices that a run prints once."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import fields
 
 from flwr_robustcomp.filters.base import trim_of
@@ -10,38 +10,47 @@ from flwr_robustcomp.filters.weights import weight_budget
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, federation_sizes
 from flwr_robustcomp.strategies.core.memory import Memory
-from flwr_robustcomp.strategies.defence.chain import RunFacts, StageChain
+from flwr_robustcomp.strategies.defence.chain import Defence
+from flwr_robustcomp.strategies.defence.stage import Notice
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["log_settings", "roster_warnings"]
+__all__ = ["log_new", "log_settings", "roster_warnings"]
 
 
-def log_settings(chain: StageChain, facts: RunFacts, memory: Memory | None) -> None:
+def log_new(notices: Iterable[Notice], logged: set[str]) -> None:
+    """Log the first notice on each topic that is not yet among the ``logged`` ones, and add it to them."""
+    for topic, text, level in notices:
+        if topic not in logged:
+            logged.add(topic)
+            LOG.log(level, "%s", text)
+
+
+def log_settings(defence: Defence, memory: Memory | None) -> None:
     """Log the settings, in the tree that Flower's summaries have."""
-    filters = ", then ".join(map(str, chain.filters)) or "none"
-    if chain.stages and not chain.filters:
+    filters = ", then ".join(map(str, defence.filters)) or "none"
+    if defence.stages and not defence.filters:
         filters = "only the stages below"
     screen = "none"
-    if chain.length_screen is not None:
-        screen = f"{chain.length_screen:g} times the median norm"
-        if chain.auto_screen:
+    if defence.length_screen is not None:
+        screen = f"{defence.length_screen:g} times the median norm"
+        if defence.auto_screen:
             screen = f"auto, from {screen}"
     decay = "none"
     if memory is not None:
         decay = f"{memory.keep:g}"
-    sites = facts.roster.sites.values()
+    sites = defence.roster.sites.values()
     trusted = sum(site.trusted for site in sites)
 
-    LOG.info("\t│\t├── Filters: %s | rule: %s", filters, chain.rule.name)
-    for stage in chain.ordered_stages:
+    LOG.info("\t│\t├── Filters: %s | rule: %s", filters, defence.rule.name)
+    for stage in defence.ordered_stages:
         parameters = (f"{field.name}={getattr(stage, field.name)!r}" for field in fields(stage) if field.repr)
         LOG.info("\t│\t├── Stage %s: %s", stage.name, ", ".join(parameters))
-    if chain.default_filters and chain.stages and facts.sparse:
+    if defence.default_filters and defence.stages and defence.is_sparse:
         LOG.info("\t│\t├── Left out: the limit on coordinates, because sparse updates give most coordinates no range")
-    LOG.info("\t│\t├── Length screen: %s | sketch: %s | memory: %s", screen, chain.sketch or "none", decay)
+    LOG.info("\t│\t├── Length screen: %s | sketch: %s | memory: %s", screen, defence.sketch or "none", decay)
     LOG.info(
         "\t│\t├── Weights: %s | nodes in the roster: %d, %d trusted",
-        _weights_in_words(chain.weighting, facts.roster),
+        _weights_in_words(defence.weighting, defence.roster),
         len(sites),
         trusted,
     )
@@ -57,18 +66,21 @@ def _weights_in_words(weighting: str, roster: Roster) -> str:
     return "as reported, as far as others vouch"
 
 
-def roster_warnings(chain: StageChain, facts: RunFacts, sampled: int) -> Iterator[tuple[str, str | None]]:
-    """Yield pairs of a topic and its warning, if any, about a roster that does not fit the connected nodes."""
-    roster = facts.roster
+def roster_warnings(defence: Defence, connected: Sequence[int], sampled: int) -> Iterator[Notice]:
+    """Yield the warnings about a roster that does not fit the connected nodes."""
+    roster = defence.roster
     if not roster.sites:
         return
     from flwr_robustcomp.strategies.nodes import diagnostics  # noqa: PLC0415 - for a roster only
 
-    believed = chain.weighting == "examples"
-    connected = facts.connected
-    yield "unlisted", diagnostics.unlisted_warning(roster, connected, believed=believed)
-    if roster.smallest and not believed and chain.trims and sampled >= FEWEST_DEFENDED:
+    believed = defence.weighting == "examples"
+    unlisted = diagnostics.unlisted_warning(roster, connected, believed=believed)
+    if unlisted is not None:
+        yield Notice("unlisted", unlisted)
+    if roster.smallest and not believed and defence.trims and sampled >= FEWEST_DEFENDED:
         sizes = federation_sizes(connected, roster)
-        attackers = max(trim_of(trim, sampled) for trim in chain.trims)
+        attackers = max(trim_of(trim, sampled) for trim in defence.trims)
         budget = weight_budget(attackers / sampled, sizes.values())
-        yield "uncovered", diagnostics.uncovered_warning(sizes, roster, budget)
+        uncovered = diagnostics.uncovered_warning(sizes, roster, budget)
+        if uncovered is not None:
+            yield Notice("uncovered", uncovered)

@@ -10,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from torch import Tensor
 
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.filters import Filter, Matrix
 from flwr_robustcomp.filters.rules import Mean, Rule
 from flwr_robustcomp.filters.rules.base import surviving_shares
@@ -26,7 +27,14 @@ from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.report import Verdict
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
 
-__all__ = ["Step", "compute_step", "outcome_of", "skipped_round", "with_buffers_and_reports"]
+__all__ = ["Aggregate", "Step", "combine", "compute_step", "outcome_of", "skipped_round", "with_buffers_and_reports"]
+
+
+class Aggregate(NamedTuple):
+    """The survivors' combination, before the server optimiser."""
+
+    vector: Tensor | SumByArray | None  # None for a plain weighted sum, which is later computed array by array
+    rule_shares: Matrix  # (k,): the fraction of each of `Survivors.combinations` that the rule kept
 
 
 class Step(NamedTuple):
@@ -34,52 +42,57 @@ class Step(NamedTuple):
 
     vector: StepVector
     state: StepState  # of the server optimiser
-    rule_shares: Matrix  # (k,): the fraction of each of `Survivors.combinations` that the rule kept
+    rule_shares: Matrix  # as in `Aggregate`
     terms: Callable[[], Mapping[int, Tensor]] | None = None
+    aggregate_norm: float | None = None  # as in `Outcome`
 
 
-def compute_step(
-    survivors: Survivors,
-    rule: Rule,
-    trim: int | float,
-    optimiser: ServerStep,
-    state: StepState,
-    observe: Callable[[Survivors, Tensor | SumByArray | None], None],
-) -> Step:
-    """Combine the survivors by ``rule``, and apply the server optimiser. This may scale their cached sum in place.
-
-    ``observe`` gets the aggregate before the optimiser does, or None for a weighted sum that is not computed yet.
-    """
-    round_ = survivors.round_
+def combine(survivors: Survivors, rule: Rule, trim: int | float, optimiser: ServerStep) -> Aggregate:
+    """Combine the survivors by ``rule``, in the cheapest form that the server ``optimiser`` can take."""
     reference = survivors.filtered.reference
     is_mean = type(rule) is Mean
-    is_plain = type(optimiser) is Plain and reference is None
+    is_plain = _is_plain(survivors, optimiser)
     rule_shares = np.ones(len(survivors.combinations))
     total: Tensor | SumByArray
     if not is_mean and (survivors.is_clipped or LoneArrays in survivors.notes):  # also where the limit cut nothing
         total, rule_shares = ruled_sum(survivors, rule, survivors.budget.left(trim))
     elif survivors.is_clipped:
         total = clipped_sum(survivors).step if is_plain else clipped_sum(survivors).total
-    elif is_mean and is_plain:  # a weighted sum, which can be computed array by array
-        observe(survivors, None)
-        return Step(round_.packed_sum(survivors.weights.tolist(), optimiser.step_size), state, rule_shares)
+    elif is_mean and is_plain:
+        return Aggregate(None, rule_shares)
     else:
-        total, rule_shares = round_.combine(rule, np.asarray(survivors.combinations), survivors.budget.left(trim))
+        total, rule_shares = survivors.round_.combine(rule, np.asarray(survivors.combinations), survivors.budget.left(trim))
 
     if reference is not None:
         total = reference.joined(as_dense(total))
-    observe(survivors, total)
-    if is_plain:
+    return Aggregate(total, rule_shares)
+
+
+def compute_step(survivors: Survivors, aggregate: Aggregate, rule: Rule, optimiser: ServerStep, state: StepState) -> Step:
+    """Apply the server optimiser to the survivors' ``aggregate``. This may scale that, and their cached sum, in place."""
+    round_ = survivors.round_
+    total, rule_shares = aggregate
+    if total is None:
+        return Step(round_.packed_sum(survivors.weights.tolist(), optimiser.step_size), state, rule_shares)
+    if _is_plain(survivors, optimiser):
         terms = None
-        if is_mean:
+        if type(rule) is Mean:
             terms = functools.partial(clipped_terms, survivors, optimiser.step_size)
         if isinstance(total, SumByArray):
             total = replace(total, scale=optimiser.step_size)
         elif optimiser.step_size != 1:
             total.mul_(optimiser.step_size)
         return Step(total, state, rule_shares, terms)
-    vector, state = optimiser.apply(as_dense(total), state, round_.number)
-    return Step(vector, state, rule_shares)
+
+    dense = as_dense(total)
+    aggregate_norm = None if type(optimiser) is Plain else vector_norm(dense, 2)
+    vector, state = optimiser.apply(dense, state, round_.number)
+    return Step(vector, state, rule_shares, aggregate_norm=aggregate_norm)
+
+
+def _is_plain(survivors: Survivors, optimiser: ServerStep) -> bool:
+    """Whether the step is a multiple of the survivors' combination."""
+    return type(optimiser) is Plain and survivors.filtered.reference is None
 
 
 def outcome_of(survivors: Survivors, step: Step, norms: dict[int, float], filters: Sequence[Filter]) -> Outcome:
@@ -110,10 +123,11 @@ def outcome_of(survivors: Survivors, step: Step, norms: dict[int, float], filter
         weakened=survivors.filtered.weakened,
         survived=zeros | survived,
         spread=spread_seen(filters, vectors, attackers_left),
-        buffers=None if reference is None else reference.aside,
+        buffers=None if reference is None else reference.buffers,
         filtered=filtered,
         terms=step.terms,
         has_momentum=survivors.momentum_by_array is not None,
+        aggregate_norm=step.aggregate_norm,
     )
 
 

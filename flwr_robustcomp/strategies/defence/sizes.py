@@ -15,8 +15,7 @@ from flwr_robustcomp.filters.weights import Weights, capped, explained_lengths, 
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.filtering import LONGEST, WeightedUpdates, Weighting, federation_sizes
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
+from flwr_robustcomp.strategies.defence.stage import Stage, ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 

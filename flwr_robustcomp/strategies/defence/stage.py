@@ -1,27 +1,64 @@
-"""`Stage`, the interface of one step of the defence."""
+"""`Stage`, the interface of one step of the defence: its parameters, its state, and how it is run."""
 
 from __future__ import annotations
 
+import copy
 import logging
+import math
+import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, ClassVar, Literal, NamedTuple
+from dataclasses import dataclass, field, fields, replace
+from itertools import compress
+from numbers import Integral, Real
+from pathlib import Path
+from typing import Any, ClassVar, Literal, NamedTuple, TypeVar
 
 import numpy as np
+import numpy.typing as npt
 from flwr.app import Array, ArrayRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.errors import ConfigurationError, WireError, require
+from flwr_robustcomp.construction import ANY_CLASS, constructing, copied
+from flwr_robustcomp.errors import ConfigurationError, WireError, printable, require
 from flwr_robustcomp.filters.base import check_trim
-from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
+from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence.context import RunContext
-from flwr_robustcomp.strategies.defence.parameters import check_tuned, tuned
+from flwr_robustcomp.strategies.defence.notes import ExcusedDrops
 from flwr_robustcomp.strategies.defence.survivors import Survivors
+from flwr_robustcomp.strategies.flower.builtin import is_user_code
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
+from flwr_robustcomp.strategies.report import listed, node_label
+from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["Excuse", "Notice", "Stage", "StepCorrection", "tuned"]
+__all__ = ["Excuse", "Notice", "Stage", "StepCorrection", "check_tuned", "ids_from_bytes", "ids_to_bytes", "run_stage", "tuned"]
+
+Number = TypeVar("Number", int, float)
+
+
+def tuned(default: Number, least: float, most: float = math.inf) -> Number:
+    """Declare a dataclass field as a finite number from ``least`` to ``most``. `check_tuned` enforces that."""
+    return field(default=default, metadata={"tuned": (least, most)})
+
+
+def check_tuned(part: Any, owner: str) -> None:
+    """Raise `ConfigurationError` if a `tuned` field of the dataclass ``part`` is out of range. The message names ``owner``."""
+    for parameter in fields(part):
+        if "tuned" not in parameter.metadata:
+            continue
+        least, most = parameter.metadata["tuned"]
+        value = getattr(part, parameter.name)
+        is_count = parameter.type in (int, "int")
+        is_number = isinstance(value, Integral if is_count else Real) and math.isfinite(value)
+        if most < math.inf:
+            allowed = f"in [{least:g}, {most:g}]"
+        elif is_count:
+            allowed = f"an integer from {least:g}"
+        else:
+            allowed = f"a finite number from {least:g}"
+        require(is_number and least <= value <= most, f"{parameter.name} of {owner!r}", value, allowed)
+
 
 Excuse = Literal["direction", "new site"]
 """A reason for which `LengthScreen` lets an overlong update pass, to be clipped."""
@@ -175,3 +212,103 @@ class Stage(ABC):
             return {name: tensor.numpy() for name, tensor in wire.from_arrays(record).items()}
         except WireError as error:
             raise ConfigurationError(f"{key!r} must hold arrays that can be read: {error}") from error
+
+
+_Test = Callable[[Collection[int]], bool]
+"""Says whether a stage runs without an exception on the updates of these nodes."""
+
+
+def run_stage(stage: Stage, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+    """Run a stage. If it is the user's and raises, drop the replies that cause that; without such replies, raise too."""
+    if not is_user_code(stage):
+        return stage(survivors, state)
+    nodes = survivors.round_.nodes
+
+    def run_on(kept: Collection[int]) -> tuple[Survivors, Any]:
+        rest = survivors.without(set(nodes).difference(kept), stage.name)
+        # The others may be honest. A stage that expected fewer attackers could also skip its faulty code.
+        with constructing(ANY_CLASS):
+            untouched_state = copy.deepcopy(state)
+        return stage.run(replace(rest, budget=survivors.budget), untouched_state)
+
+    def passes(kept: Collection[int]) -> bool:
+        try:
+            run_on(kept)
+        except Exception:  # noqa: BLE001 - the user's code may raise anything
+            return False
+        return True
+
+    try:
+        return stage.run(survivors, copied(state))
+    except SkippedRound:
+        raise
+    except Exception as error:
+        culprits = _culprits(nodes, survivors.expected(stage.trim), passes)
+        if not culprits or _trusted(survivors).intersection(culprits):
+            failure = f"The stage {stage.name!r} failed in round {survivors.round_.number}"
+            if isinstance(error, ConfigurationError):  # a server would take it for a round with too few replies
+                raise RuntimeError(f"{failure}: {error}") from error
+            error.add_note(f"{failure}.")
+            raise
+        _log(error, stage, survivors.round_, culprits)
+    rest, state = run_on(set(nodes).difference(culprits))
+    excused = rest.note(ExcusedDrops) or ExcusedDrops()
+    return rest.with_note(excused.including(culprits)), state
+
+
+def _culprits(nodes: Sequence[int], attackers: int, passes: _Test) -> list[int]:
+    """Return up to ``attackers`` nodes without which a stage passes; none if so few replies do not explain its failure."""
+    if not attackers:
+        return []
+    # One of t + 1 groups has no attacker. A stage that needs larger groups can still pass without one of them.
+    groups = [nodes[start :: attackers + 1] for start in range(attackers + 1)]
+    complements = ([node for node in nodes if node not in group] for group in groups)
+    sound = next(filter(passes, groups), None) or next(filter(passes, complements), None)
+    if sound is None:
+        return []
+
+    kept = list(sound)
+    culprits: list[int] = []
+    untried = [[node for node in nodes if node not in sound]]
+    while untried and len(culprits) <= attackers:
+        group = untried.pop()
+        if passes(kept + group):
+            kept += group
+        elif len(group) == 1:
+            culprits += group
+        else:
+            untried += [group[::2], group[1::2]]
+    count = len(culprits)
+    if not 0 < count <= attackers:
+        return []
+    # If leaving out as many others helps too, the cause is the number of updates.
+    any_would_do = passes(culprits + kept[count:]) and passes(culprits + kept[:-count])
+    return [] if any_would_do else culprits
+
+
+def _trusted(survivors: Survivors) -> set[int]:
+    weights = survivors.updates.weights
+    return set() if weights is None else set(compress(survivors.round_.nodes, weights.trusted))
+
+
+def _log(error: Exception, stage: Stage, round_: Round, culprits: Sequence[int]) -> None:
+    frame = traceback.extract_tb(error.__traceback__, limit=3)[-1]  # below `run_stage` and `Stage.run`
+    LOG.warning(
+        "\t> round %d: the stage %r drops the nodes %s, on whose updates it raised %s at %s:%s",
+        round_.number,
+        stage.name,
+        listed([node_label(node, round_.labels) for node in sorted(culprits)]),
+        printable(f"{type(error).__name__}: {error}", 200),
+        Path(frame.filename).name,
+        frame.lineno,
+    )
+
+
+def ids_to_bytes(nodes: Iterable[int]) -> npt.NDArray[np.uint8]:
+    """Return m node ids as a checkpoint stores them, shape (m, 8)."""
+    return np.array([*nodes], "<u8")[:, None].view(np.uint8)
+
+
+def ids_from_bytes(stored: npt.NDArray[np.uint8]) -> list[int]:
+    """Return the node ids that `ids_to_bytes` stored."""
+    return [int(node) for node in stored.astype(np.uint8).view("<u8").ravel()]

@@ -18,8 +18,7 @@ from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.rules.base import surviving_shares
 from flwr_robustcomp.filters.selection import Selection, selection
 from flwr_robustcomp.filters.weights import capped
-from flwr_robustcomp.strategies.core.budget import Budget
-from flwr_robustcomp.strategies.core.filtering import WeightedUpdates
+from flwr_robustcomp.strategies.core.filtering import Budget, WeightedUpdates
 from flwr_robustcomp.strategies.core.next_model import SumByArray, as_dense
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.terms import Terms

@@ -15,9 +15,8 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates, Stratum, cosines_with_witnesses, draw_blocks
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.defence.unit_updates import unit_updates
 
-__all__ = ["MOST_ENTRIES", "MOST_WITNESSES", "Witnesses"]
+__all__ = ["MOST_ENTRIES", "MOST_WITNESSES", "Witnesses", "unit_updates"]
 
 MOST_WITNESSES = 32
 MOST_ENTRIES = 1 << 20
@@ -93,3 +92,19 @@ class Witnesses:
         same_node = np.equal.outer(np.array(senders, np.uint64), np.array(self.nodes, np.uint64)[self.rows])
         trim = min(math.ceil(self.attackers * len(self.rows) / len(self.nodes)), (len(self.rows) - 1) // 2)
         return Cosines(values, same_node, trim, self.dimension)
+
+
+def unit_updates(survivors: Survivors) -> tuple[list[int], PackedUpdates]:
+    """Return the nodes whose updates have a direction, and these updates as clipped so far, scaled to unit length."""
+    round_ = survivors.round_
+    factors = survivors.factors / np.sqrt(round_.folding.gains)  # or the noise of folded arrays would outweigh the others
+    norms = np.hypot.reduce(round_.array_norms() * factors, axis=1)
+    shortest = math.sqrt(np.finfo(f"f{round_.layout.working_dtype.itemsize}").tiny)
+    compared = (norms > shortest) & (survivors.shares > 0)
+    if survivors.updates.weights is not None:
+        compared &= ~survivors.updates.weights.trusted  # these are often unusual, and would hide an attacker
+    rows = np.flatnonzero(compared)
+    updates = [round_.updates[i] for i in rows.tolist()]
+    payloads = [update.payloads for update in updates]
+    packed = PackedUpdates(round_.layout, round_.spans, payloads, factors[rows] / norms[rows, None])
+    return [update.node_id for update in updates], packed

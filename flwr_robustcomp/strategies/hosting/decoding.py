@@ -14,10 +14,9 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.packing.conversion import COMPLEX
-from flwr_robustcomp.strategies.core.finish import Finish, NextModel
 from flwr_robustcomp.strategies.core.next_model import PackedSum, SumByArray, agreed_ties, as_dense, finite_norm, stepped
-from flwr_robustcomp.strategies.core.order import by_content
-from flwr_robustcomp.strategies.core.round import Outcome, SkippedRound
+from flwr_robustcomp.strategies.core.post_processing import NextModel, PostProcessor
+from flwr_robustcomp.strategies.core.round import Outcome, SkippedRound, by_content
 from flwr_robustcomp.strategies.core.terms import Terms
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.optimisers import Pin
@@ -48,7 +47,7 @@ class AcceptedUpdates:
 
     screened: Screened
     expected: RoundRequest
-    finish: Finish
+    finish: PostProcessor
     sizes: Mapping[int, int]
     step_size: float
     differences: bool = field(default=False, init=False)
@@ -149,7 +148,7 @@ class KeptUpdates(AcceptedUpdates):
         return isinstance(self.outcome.step, PackedSum) or self.outcome.terms is not None
 
     def stepped(self) -> Iterator[tuple[str, Tensor]]:
-        """Yield the compressed arrays of the model after the defence's step, before `Finish`. All reuse one buffer."""
+        """Yield the compressed arrays of the model after the defence's step, before `PostProcessor`. All reuse one buffer."""
         round_ = self.finish.round_
         return stepped(self.finish.start, round_.layout, round_.spans, self.outcome.step, self.step_size)
 
@@ -181,7 +180,7 @@ class KeptUpdates(AcceptedUpdates):
         return stepped(zeros, round_.layout, round_.spans, self.outcome.step, -self.step_size)
 
     def repairs(self, arrays: Iterable[tuple[str, Tensor]]) -> dict[str, Pin]:
-        """Return the entries of a next model that `Finish` would keep from turning negative, by array name."""
+        """Return the entries of a next model that `PostProcessor` would keep from turning negative, by array name."""
         pins = {}
         for name, array in arrays:
             if name not in self.buffers and (repaired := self.finish.in_range(name, array, pruned=True)) is not array:

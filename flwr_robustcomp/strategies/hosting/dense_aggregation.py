@@ -16,8 +16,8 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.core.finish import NextModel
 from flwr_robustcomp.strategies.core.next_model import is_finite_model
+from flwr_robustcomp.strategies.core.post_processing import NextModel
 from flwr_robustcomp.strategies.flower.builtin import (
     flower_class,
     is_optimiser,
@@ -109,7 +109,7 @@ class DenseAggregation:
     def _hand_over(self, decoded: AcceptedUpdates) -> Handed:
         """Prepare the replies, so that Flower's mean or optimiser gives an override a model that is fit to be saved.
 
-        That model has not passed `Finish` yet. So the entries that would need its repair are pinned to their repaired values,
+        That model is not post-processed yet. So the entries that would need its repair are pinned to their repaired values,
         and an optimiser is kept from moving those and the buffers.
         """
         if not isinstance(decoded, KeptUpdates) or not self.host.averages or decoded.differences:
@@ -140,7 +140,7 @@ class DenseAggregation:
         return Hooks(inner, {self.host.method: aggregate})
 
     def _finish(self, handed: Handed, arrays: ArrayRecord) -> NextModel | None:
-        """Post-process the strategy's model (`Finish`), unless its names or shapes changed; None if it is not finite."""
+        """Post-process the strategy's model (`PostProcessor`), unless its names or shapes changed; None if it is not finite."""
         decoded, tensors = handed.decoded, wire.float_tensors(arrays)
         start, defended = decoded.finish.start, decoded if isinstance(decoded, KeptUpdates) and not self.host.private else None
         if tensors.keys() != start.keys() or any(tensors[name].shape != start[name].shape for name in start):

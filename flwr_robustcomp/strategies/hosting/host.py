@@ -15,7 +15,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp import wire
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import in_words, printable, where
-from flwr_robustcomp.strategies.core.finish import NextModel
+from flwr_robustcomp.strategies.core.post_processing import NextModel
 from flwr_robustcomp.strategies.core.round import SkippedRound
 from flwr_robustcomp.strategies.flower.builtin import (
     flower_class,
@@ -200,7 +200,7 @@ class Host:
         """Call ``configure_train`` with the model in NumPy-compatible dtypes; the messages get the original dtypes back."""
         given = widened(arrays)
         if self._restarts_optimiser(server_round) and isinstance(self.core.current_arrays, ArrayRecord):
-            self.core.current_arrays = given  # or FedAvgM would continue from its last result, before `Finish`
+            self.core.current_arrays = given  # or FedAvgM would continue from its last result, before `PostProcessor`
         return narrowed(self._run("configure_train", server_round, given, config, grid), arrays, self._model_key)
 
     @property

@@ -92,7 +92,7 @@ class OldHost(Host):
     def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
         core = self.core
         parameters = parameters_in(arrays)
-        if self._restarts_optimiser(server_round):  # else it would continue from its last result, before `Finish` corrected it
+        if self._restarts_optimiser(server_round):  # else it would continue from its last result, before post-processing
             model = [array.numpy() for array in arrays.values()]
             vars(core).update(
                 {"current_weights": model} if "current_weights" in vars(core) else {"initial_parameters": parameters}

@@ -17,13 +17,13 @@ from flwr_robustcomp.strategies.core.next_model import is_finite_model
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.root.training import Functions, loss_of, statistics, trained_update
 
-__all__ = ["AskedRoot", "asked"]
+__all__ = ["RootReference", "asked"]
 
 _HALVINGS = 4
 """A step that raises the server's (noisy) loss on clean data is halved at most this many times, and then applied anyway."""
 
 
-def asked(root: Functions, round_: Round, filters: Sequence[Filter], longest: float) -> AskedRoot:
+def asked(root: Functions, round_: Round, filters: Sequence[Filter], longest: float) -> RootReference:
     """Train on the server's clean data if the ``filters`` need it; return the validated update and buffers.
 
     ``longest`` is the largest allowed norm of that update. Raises `ConfigurationError` if training or the loss fails.
@@ -45,17 +45,17 @@ def asked(root: Functions, round_: Round, filters: Sequence[Filter], longest: fl
     if "losses" in wanted:
         base_loss = loss_of(root, round_, round_.model)
         require(math.isfinite(base_loss), "loss of the root at the model", base_loss, "finite")
-    return AskedRoot(root, round_, x, buffers if trusted else None)
+    return RootReference(root, round_, x, buffers if trusted else None)
 
 
 @dataclass(frozen=True)
-class AskedRoot:
+class RootReference:
     """One round's result of training on the server's clean data: a reference update, and the uncompressed arrays."""
 
     root: Functions
     round_: Round  # with the updates that filters see
     x: Tensor | None  # the root's update, shape (d,), where a filter asks for it
-    aside: Mapping[str, Tensor] | None  # its values of the uncompressed buffers, where a filter trusts it
+    buffers: Mapping[str, Tensor] | None  # its values of the uncompressed buffers, where a filter trusts it
 
     def beside(self, other: Beside) -> Beside:
         """Return a copy of the filters' extra inputs ``other``, with the server's own update and loss function added."""

@@ -15,7 +15,7 @@ from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.checks import root_filters
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.root.reference import AskedRoot
+    from flwr_robustcomp.strategies.root.reference import RootReference
 
 __all__ = ["RootFunction", "TrustedRoot", "checked_root"]
 
@@ -102,7 +102,7 @@ class TrustedRoot:
         """Whether the ``loss`` or the ``share`` is set. Only filters use them."""
         return self != TrustedRoot(self.train, reply=self.reply)
 
-    def asked(self, round_: Round, filters: Sequence[Filter], longest: float) -> AskedRoot:
+    def asked(self, round_: Round, filters: Sequence[Filter], longest: float) -> RootReference:
         """Train on the clean dataset if the ``filters`` need it; raise `ConfigurationError` if that fails."""
         from flwr_robustcomp.strategies.root.reference import asked  # noqa: PLC0415 - not without a root
 

@@ -22,23 +22,32 @@ from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.early_mean import EarlyMean
 from flwr_robustcomp.filters.weights import Weights
 from flwr_robustcomp.strategies.core.filtering import LONGEST
-from flwr_robustcomp.strategies.core.finish import Finish, NextModel
 from flwr_robustcomp.strategies.core.next_model import stepped
+from flwr_robustcomp.strategies.core.post_processing import NextModel, PostProcessor
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.length_screen import without_overflows
 from flwr_robustcomp.strategies.defence.notes import OutsideScores
 from flwr_robustcomp.strategies.defence.sizes import counted_sizes
-from flwr_robustcomp.strategies.defence.stage import Stage, StepCorrection, tuned
-from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
+from flwr_robustcomp.strategies.defence.stage import Stage, StepCorrection, ids_from_bytes, ids_to_bytes, tuned
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, masked
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffers
 from flwr_robustcomp.strategies.root.judge import Judge
-from flwr_robustcomp.strategies.root.measures import alignments, chance_cosine, cosines_with
 from flwr_robustcomp.strategies.root.statistics import Model, moved_statistics, renewal_rates
-from flwr_robustcomp.strategies.root.testimony import FAVOURED, MIDWAY, Records, Testimony, Trust, middle_third, upper_tercile
+from flwr_robustcomp.strategies.root.testimony import (
+    FAVOURED,
+    MIDWAY,
+    Records,
+    Testimony,
+    Trust,
+    alignments,
+    chance_cosine,
+    cosines_with,
+    middle_third,
+    upper_tercile,
+)
 from flwr_robustcomp.strategies.root.training import trained_update
 from flwr_robustcomp.strategies.root.trusted_root import TrustedRoot
 from flwr_robustcomp.wire.flower import LOG
@@ -252,7 +261,7 @@ class RootWitness(Stage):
         arrays = stepped(round_.model, round_.layout, round_.spans, clipped_sum(planned).total, self.probe * rate)
         del planned
         buffers = {slot.name: round_.model[slot.name] for slot in round_.layout.uncompressed}
-        candidate = Finish(round_, round_.model, survivors.expected(self.trim))(arrays, buffers)
+        candidate = PostProcessor(round_, round_.model, survivors.expected(self.trim))(arrays, buffers)
         if candidate is None:
             return None
         try:

@@ -12,8 +12,8 @@ from torch import Tensor
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.bits.controller import Observed
-from flwr_robustcomp.strategies.core.finish import Finish
 from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
+from flwr_robustcomp.strategies.core.post_processing import PostProcessor
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
 from flwr_robustcomp.strategies.hosting import Combined
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates, sizes_of
@@ -224,7 +224,7 @@ def select(received: Reception, defended: Defended, defence: AggregationPlan) ->
         sizes: dict[int, Any] = {update.node_id: update.metrics[request.weight_key] for update in round_.updates}
         if received.plan.adds_noise:  # which fits equal weights
             sizes = sizes_of(round_.updates, {})
-        return AcceptedUpdates(received.screened, request, Finish(round_, start, trim), sizes, defence.step_size)
+        return AcceptedUpdates(received.screened, request, PostProcessor(round_, start, trim), sizes, defence.step_size)
 
     kept = {node: weight for node, weight in zip(round_.nodes, outcome.weights, strict=True) if weight > 0}
     sizes = sizes_of(round_.updates, outcome.sizes)
@@ -239,7 +239,7 @@ def select(received: Reception, defended: Defended, defence: AggregationPlan) ->
         if defence.believes_sizes and kept and not defence.trim and not defence.trims:
             weights = outcome.weights
         buffers = new_buffers(round_.updates, round_.layout, start, weights)
-    repairs = Finish(round_, start, trim, defence.radius)
+    repairs = PostProcessor(round_, start, trim, defence.radius)
     unanimous = defence.rooted and received.traits.has_rule
     return KeptUpdates(received.screened, request, repairs, sizes, outcome.step_size, outcome, buffers, unanimous)
 

@@ -14,7 +14,7 @@ from flwr.serverapp.strategy import Strategy
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies.bits.controller import BitController
-from flwr_robustcomp.strategies.core.budget import Budget
+from flwr_robustcomp.strategies.core.filtering import Budget
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
 from flwr_robustcomp.strategies.nodes.own_suspects import is_lossy

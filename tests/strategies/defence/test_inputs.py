@@ -14,8 +14,8 @@ from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.strategies import Stage, default_defence
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
-from flwr_robustcomp.strategies.defence import inputs
-from flwr_robustcomp.strategies.defence.inputs import InputScreen, InputWatch
+from flwr_robustcomp.strategies.defence.stages import inputs
+from flwr_robustcomp.strategies.defence.stages.inputs import InputScreen, InputWatch
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from tests.support.defended_runs import Run
 
@@ -195,7 +195,7 @@ def test_the_state_is_bounded_and_forgets_named_nodes_last(monkeypatch):
     aggregate = Aggregator(1, shapes=[SHAPE], strict=True, seed=0)
     for round_, nodes in enumerate(["abcdX"] * 3 + ["efghi", "jklmn"]):
         sample(aggregate, round_, nodes, {"X"}.intersection(nodes))
-    assert aggregate._chain.save(aggregate._states, aggregate._facts)[RECORD]["profiles"].shape == (7, SHAPE[1])
+    assert aggregate._defence.save(aggregate._states, aggregate._context)[RECORD]["profiles"].shape == (7, SHAPE[1])
     assert sample(aggregate, 9, "jklmX", "") == "X"
 
 

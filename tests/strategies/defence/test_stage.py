@@ -122,14 +122,7 @@ def test_a_wrong_result_ends_the_run_and_names_the_stage(call, words):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name",
-    [
-        "catch-up",
-        "array-clipping",
-        *(name for name in STAGES if ".earlier." in STAGES[name].__module__ and not STAGES[name].uses_root),
-    ],
-)
+@pytest.mark.parametrize("name", ["catch-up", "array-clipping"])
 def test_the_built_in_stages_keep_the_contract(name):
     check_stage(STAGES[name](), examples=1)  # every check runs all of the default's stages
 

@@ -32,8 +32,9 @@ def by_name(strategy):
     return {stage.name: stage for stage in strategy.defence.defence_stages}
 
 
-def test_every_current_stage_is_exported_with_an_example():
-    current = {stage for stage in STAGES.values() if ".earlier." not in stage.__module__} - {STAGES["array-clipping"]}
+def test_every_stage_of_a_default_chain_is_exported_with_an_example():
+    current = {type(stage) for strict in (False, True) for stage in default_defence(strict=strict)}
+    current |= {Comparison, STAGES["root-witness"]}
     assert current <= {getattr(public, name) for name in public.__all__}
     assert [stage.name for stage in current if ">>> " not in stage.__doc__] == []
 
@@ -186,7 +187,7 @@ def test_the_norm_bound_holds_without_any_one_stage(removed):
     rng = np.random.default_rng(0)
     for factor in (1.4, 4.9, -4.9, 90.0):
         aggregate = Aggregator(trim=2, momentum=True, stages={removed: False}, seed=0)
-        bound = aggregate._chain.norm_bound(aggregate._facts, 7)
+        bound = aggregate._defence.norm_bound(aggregate._context, 7)
         for _ in range(3):
             updates = 1 + 0.01 * rng.normal(size=(7, 50))
             updates[:2] *= factor

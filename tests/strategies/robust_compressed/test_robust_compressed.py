@@ -34,7 +34,7 @@ XS[4] = 3 * XS[4]
 @pytest.mark.parametrize("name", FILTERS)
 def test_each_filter_is_the_dense_one(name: str, granularity: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     if name == "bucketing":  # buckets are drawn by place
-        monkeypatch.setattr("flwr_robustcomp.strategies.core.order.by_content", lambda updates, private: list(updates))
+        monkeypatch.setattr("flwr_robustcomp.strategies.core.round.by_content", lambda updates, private: list(updates))
     compressor, rule = L1Sign(), FILTERS[name](2)
     rooted = {"root": root_of(XS[0])} if rule.trusts_root else {}
     options = {"step_size": 0.5, **SAMPLING, **options_of([rule]), **rooted}

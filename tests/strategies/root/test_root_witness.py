@@ -14,8 +14,7 @@ from flwr_robustcomp.observers.records.round_record import deployed_record
 from flwr_robustcomp.observers.records.schema import RoundLine
 from flwr_robustcomp.strategies.finding import ROOT
 from flwr_robustcomp.strategies.root import testimony
-from flwr_robustcomp.strategies.root.judge import Judge
-from flwr_robustcomp.strategies.root.majority import MajoritySigns
+from flwr_robustcomp.strategies.root.judge import Judge, MajoritySigns
 from flwr_robustcomp.strategies.root.statistics import moved_statistics, renewal_rates
 from flwr_robustcomp.strategies.root.witness import RootWitness
 from tests.support.effort import effort

@@ -14,8 +14,7 @@ from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.cosines import Cosines
 from flwr_robustcomp.strategies.defence.notes import OutsideScores, RelaxedLimits
-from flwr_robustcomp.strategies.defence.stage import Stage, tuned
-from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
+from flwr_robustcomp.strategies.defence.stage import Stage, ids_from_bytes, ids_to_bytes, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 
 __all__ = ["Reputation"]

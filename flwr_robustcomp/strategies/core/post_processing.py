@@ -21,7 +21,7 @@ from flwr_robustcomp.strategies.core.round import NextModel, Round
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
-__all__ = ["Finish", "NextModel"]
+__all__ = ["NextModel", "PostProcessor"]
 
 _ROUNDING = 1.01
 """The factor by which a projected model can exceed the radius in half precision."""
@@ -30,7 +30,7 @@ _OUTSIDE = "radius = %g shrinks the whole model, whose norm is %.3g"
 
 
 @dataclass(frozen=True)
-class Finish:
+class PostProcessor:
     """Post-processes an aggregated model: l2 projection, and repair of dtypes, and of non-negative and tied arrays.
 
     Attributes

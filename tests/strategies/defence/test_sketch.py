@@ -16,7 +16,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_strategy
 from flwr_robustcomp.strategies import ByzFL, RobustCompressed
-from flwr_robustcomp.strategies.core.sketch import Shown, choose_runs, misleading, shown
+from flwr_robustcomp.strategies.defence.filter_chain import NormEstimates, choose_runs, estimate_norms, misleading
 from tests.compressors.samples import gaussian
 from tests.support.optional import needs_byzfl
 from tests.support.rounds import SAMPLING, answers, moved
@@ -61,7 +61,7 @@ def test_honest_vectors_of_uneven_arrays_are_not_misleading(seed: int, scales: l
     vectors = [[compressor.compress(x, rng)] for x in xs]
     runs = choose_runs([D], SIZE, seed, 1)
     assert runs is not None
-    hidden = misleading(np.array([compressor.norm(v[0]) for v in vectors]), shown([compressor], vectors, runs))
+    hidden = misleading(np.array([compressor.norm(v[0]) for v in vectors]), estimate_norms([compressor], vectors, runs))
     assert hidden is None or not hidden.any()
 
 
@@ -72,7 +72,7 @@ def test_a_sketch_estimates_squared_lengths_and_its_own_error() -> None:
     for seed in range(400):
         runs = choose_runs([D], SIZE, seed, 1)
         assert runs is not None
-        seen = shown([compressor], vectors, runs)
+        seen = estimate_norms([compressor], vectors, runs)
         estimates.append(seen.squares[0])
         errors.append(seen.errors[0])
     assert np.mean(estimates) == pytest.approx(float(x.square().sum()), rel=0.02)
@@ -81,11 +81,11 @@ def test_a_sketch_estimates_squared_lengths_and_its_own_error() -> None:
 
 def test_a_sketch_that_shows_nobody_as_they_are_is_not_used() -> None:
     norms = np.ones(5)
-    assert misleading(norms, Shown(np.full(5, 0.1), np.zeros(5))) is None
-    assert misleading(norms, Shown(np.full(5, 10.0), np.zeros(5))) is None
-    judged = misleading(np.array([1, 1, 1, 1, 1e10]), Shown(np.ones(5), np.zeros(5)))
+    assert misleading(norms, NormEstimates(np.full(5, 0.1), np.zeros(5))) is None
+    assert misleading(norms, NormEstimates(np.full(5, 10.0), np.zeros(5))) is None
+    judged = misleading(np.array([1, 1, 1, 1, 1e10]), NormEstimates(np.ones(5), np.zeros(5)))
     assert judged is not None and judged.tolist() == [False] * 4 + [True]
-    assert misleading(np.zeros(3), Shown(np.zeros(3), np.zeros(3))) is not None  # nothing to hide
+    assert misleading(np.zeros(3), NormEstimates(np.zeros(3), np.zeros(3))) is not None  # nothing to hide
 
 
 def test_spikes_that_a_sketch_misses_are_filtered_by_all_coordinates() -> None:

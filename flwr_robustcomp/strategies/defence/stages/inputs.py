@@ -17,10 +17,9 @@ from flwr_robustcomp.filters.input_profiles import ROWS, Profiles, has_inputs_fi
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.defence.stage import Notice, Stage, tuned
-from flwr_robustcomp.strategies.defence.state import ids_from_bytes, ids_to_bytes
+from flwr_robustcomp.strategies.defence.stage import Notice, Stage, ids_from_bytes, ids_to_bytes, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.defence.unit_updates import unit_updates
+from flwr_robustcomp.strategies.defence.witnesses import unit_updates
 from flwr_robustcomp.strategies.nodes.symptoms import OTHER_INPUTS, Evidence, Symptom
 
 __all__ = ["InputScreen", "InputWatch", "watched_in"]

@@ -16,8 +16,8 @@ from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, 
 from flwr_robustcomp import Checkpointed, Identity, RobustCompressed, configured_mod, configured_strategy
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.stages import Stage
-from flwr_robustcomp.strategies.core.block_sample import BlockSample
 from flwr_robustcomp.strategies.core.next_model import PackedSum
+from flwr_robustcomp.strategies.defence.deviation import BlockSample
 from flwr_robustcomp.strategies.nodes import deviation
 from tests.support import old_apps
 from tests.support.effort import effort
@@ -275,7 +275,7 @@ def test_sampled_and_late_nodes_count_as_they_are_accepted(case, dense, every_ro
 
 def test_measuring_changes_no_model(monkeypatch):
     measured = Federation(fit, strategy={"seed": 0}).run(LARGE, 2)
-    monkeypatch.setattr("flwr_robustcomp.strategies.defence.trail.Trail.end", lambda *_: None)
+    monkeypatch.setattr("flwr_robustcomp.strategies.defence.deviation.DeviationTracker.result", lambda *_: None)
     np.testing.assert_equal(Federation(fit, strategy={"seed": 0}).run(LARGE, 2), measured)
 
 
