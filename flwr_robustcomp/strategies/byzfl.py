@@ -23,7 +23,7 @@ from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.length import FACTOR
 from flwr_robustcomp.randomness import secret_seed, seeded_torch
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
-from flwr_robustcomp.strategies.core.filtering import checked_length_screen, longest_left, stopped_by_length
+from flwr_robustcomp.strategies.core.filtering import checked_length_screen, largest_kept_norm, overlong_norms
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.server_step import check_step_size, check_vectors
 from flwr_robustcomp.wire.flower import LOG
@@ -167,7 +167,7 @@ class ByzFL(CompressedStrategy):
         """Drop the updates whose norm is far above the median, decompress the rest, and apply ByzFL's rules."""
         norms = dict(zip(round_.nodes, round_.norms(), strict=True))
         trim = round_.to_trim(self.trim)
-        stopped = stopped_by_length(norms, trim, self.length_screen, _LONGEST)
+        stopped = overlong_norms(norms, trim, self.length_screen, _LONGEST)
         left = round_.without(stopped)
         try:
             require(len(left) > 0, "updates left by the length screen", 0, "at least 1")
@@ -177,7 +177,7 @@ class ByzFL(CompressedStrategy):
             raise SkippedRound(f"ByzFL's {self._names()}: {why}", norms=norms, trimmed=stopped) from error
         weights = [0.0 if node in stopped else 1.0 / len(left) for node in round_.nodes]
         state = {} if centre is None else {"centre": centre}
-        return Outcome(mean.mul(self.step_size), weights, norms=norms, threshold=longest_left(norms, stopped), state=state)
+        return Outcome(mean.mul(self.step_size), weights, norms=norms, threshold=largest_kept_norm(norms, stopped), state=state)
 
     def _apply(self, rows: Tensor, f: int, server_round: int, centre: Tensor | None) -> tuple[Tensor, Tensor | None]:
         """Aggregate the updates ``rows``, shape (m, d), of which ``f`` may be Byzantine. The rules may overwrite them.

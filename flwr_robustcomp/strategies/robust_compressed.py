@@ -27,7 +27,7 @@ from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.rules import RULES, Mean, Rule
 from flwr_robustcomp.roster import RosterSource, load_roster
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
-from flwr_robustcomp.strategies.core.filtering import Weighting, check_served
+from flwr_robustcomp.strategies.core.filtering import Weighting, check_rule_fits_packing
 from flwr_robustcomp.strategies.core.memory import Memory, checked_memory, memory_in
 from flwr_robustcomp.strategies.core.next_model import SumByArray
 from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
@@ -162,6 +162,7 @@ class RobustCompressed(CompressedStrategy):
     weighting: Weighting
     length_screen: float | None
     sketch: int | None
+    _last_defence: Defence  # read it through `_defence`
     _states: Mapping[str, Any] = {}  # of the stages, by name
     _before_round: tuple[int, States] | None = None  # the latest round, and the states before it
 
@@ -226,7 +227,7 @@ class RobustCompressed(CompressedStrategy):
         self._defence = settings.build(self._context(), filters, weighting, length_screen)
         checked_root(root, self.filters, self._defence.root_stage)
         self.memory = checked_memory(memory, self.filters)
-        check_served(self.rule, self.packing, trim, dense=self.sees_dense)
+        check_rule_fits_packing(self.rule, self.packing, trim, dense=self.sees_dense)
         check_filters(self.filters, self.shows())
         if self.weighting != "equal" or any(site.trusted or site.examples for site in self.roster.sites.values()):
             require(isinstance(self.rule, Mean), "rule", self.rule.name, "mean where nodes are weighted or trusted")

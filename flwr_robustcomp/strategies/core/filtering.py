@@ -33,14 +33,14 @@ __all__ = [
     "Budget",
     "WeightedUpdates",
     "Weighting",
-    "check_leaves",
-    "check_served",
+    "check_rule_fits_nodes",
+    "check_rule_fits_packing",
     "checked_length_screen",
     "distances",
     "federation_sizes",
-    "longest_left",
+    "largest_kept_norm",
+    "overlong_norms",
     "run_filters",
-    "stopped_by_length",
     "verdicts",
 ]
 
@@ -141,7 +141,7 @@ def checked_length_screen(factor: float | None) -> float | None:
     return factor or None
 
 
-def stopped_by_length(norms: dict[int, float], trim: int, factor: float | None, longest: float) -> dict[int, float]:
+def overlong_norms(norms: dict[int, float], trim: int, factor: float | None, longest: float) -> dict[int, float]:
     """Return the l2 norms, by node id, of the updates that are dropped for being too long.
 
     A norm fails if it exceeds the overflow limit ``longest``, or ``factor`` times the median (`filters.Length`, with ``trim``
@@ -154,12 +154,12 @@ def stopped_by_length(norms: dict[int, float], trim: int, factor: float | None, 
     return {node: norm for (node, norm), out in zip(norms.items(), stopped, strict=True) if out}
 
 
-def longest_left(norms: Mapping[int, float], stopped: Collection[int]) -> float | None:
+def largest_kept_norm(norms: Mapping[int, float], stopped: Collection[int]) -> float | None:
     """Return the largest norm among the nodes that were not dropped (``stopped``); None if none or all were dropped.
 
     Examples
     --------
-    >>> longest_left({1: 2.0, 2: 3.0, 3: 40.0}, stopped=[3])
+    >>> largest_kept_norm({1: 2.0, 2: 3.0, 3: 40.0}, stopped=[3])
     3.0
     """
     return max((norm for node, norm in norms.items() if node not in stopped), default=None) if stopped else None
@@ -293,7 +293,7 @@ _MANY = 1000
 """A large dummy number of nodes, used to test whether a rule trims anything at the configured Byzantine fraction."""
 
 
-def check_served(rule: Rule, packing: Packing, trim: int | float, *, dense: bool = False) -> None:
+def check_rule_fits_packing(rule: Rule, packing: Packing, trim: int | float, *, dense: bool = False) -> None:
     """Raise `ConfigurationError` for a coordinate-wise rule with a sparse compressor; warn if such a rule trims nothing.
 
     With ``dense``, the rule sees dense vectors, so any compressor is allowed. ``trim`` is the expected number of attackers.
@@ -306,7 +306,7 @@ def check_served(rule: Rule, packing: Packing, trim: int | float, *, dense: bool
         _warn(rule.name, trim)
 
 
-def check_leaves(rule: Rule, trim: int, nodes: int) -> None:
+def check_rule_fits_nodes(rule: Rule, trim: int, nodes: int) -> None:
     """Raise `ConfigurationError` if a coordinate-wise rule gets fewer than 2 * trim + 1 updates."""
     if rule.by_coordinate and nodes < 2 * trim + 1:
         raise ConfigurationError(f"{rule.name!r} with trim {trim} needs at least {2 * trim + 1} updates, got {nodes}")

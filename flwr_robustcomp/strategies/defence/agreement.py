@@ -14,7 +14,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Matrix, Opposition, Vectors
 from flwr_robustcomp.filters.vectors import agreement_of
 
-__all__ = ["RECORD", "SUDDEN", "Agreement", "Probation"]
+__all__ = ["RECORD", "Agreement", "Probation"]
 
 RECORD = "robustcomp.agreement"
 """Name of the checkpoint record that stores each node's average cosine similarity with the majority (`Agreement`)."""
@@ -28,7 +28,7 @@ _DISCOUNT = 1 / 3
 This is lenient to honest non-IID nodes, whose updates begin to oppose each other near the optimum.
 """
 
-SUDDEN = 5.0
+_SUDDEN = 5.0
 """A node's average cosine with the majority is reset if one round's cosine is this many standard deviations too low."""
 
 _UNKNOWN = (0.0, 0.0, False)
@@ -58,7 +58,7 @@ class Agreement(BaseModel, frozen=True):
         past = self.nodes if round_ > self.last_round else {}
         faded = {node: (mean, _KEEP * weight, agreed) for node, (mean, weight, agreed) in past.items() if weight > _NEGLIGIBLE}
         cosines = np.clip(agreement_of(vectors, trim), -1, 1)
-        opposing = Opposition(deviations=SUDDEN).excess(cosines, trim, dimension) > 0
+        opposing = Opposition(deviations=_SUDDEN).excess(cosines, trim, dimension) > 0
         typical = statistics.median([faded[node][0] for node in nodes if node in faded] or [0.0])
         for node, cosine, opposes in zip(nodes, cosines.tolist(), opposing, strict=True):
             mean, weight, agreed = faded.get(node, _UNKNOWN)
@@ -129,7 +129,7 @@ class Probation(Agreement, frozen=True):
         ids = np.array(nodes, object)
         cosines = np.clip(agreement_of(vectors, trim), -1, 1)
         agreed_in = {node: last for node, last in past.agreed_in.items() if round_ - last <= _RECENT}
-        turned = agreed_in.keys() & set(ids[Opposition(deviations=SUDDEN).excess(cosines, trim, dimension) > 0])
+        turned = agreed_in.keys() & set(ids[Opposition(deviations=_SUDDEN).excess(cosines, trim, dimension) > 0])
         agreed_in = {node: last for node, last in agreed_in.items() if node not in turned}
         agreed_in |= dict.fromkeys(ids[2 * cosines > np.median(cosines)] if np.median(cosines) > 0 else (), round_)
         kept = {node: entry for node, entry in past.nodes.items() if node not in turned}

@@ -24,7 +24,7 @@ from flwr_robustcomp.strategies.core.filtering import (
     FEWEST_DEFENDED,
     WeightedUpdates,
     Weighting,
-    check_leaves,
+    check_rule_fits_nodes,
     checked_length_screen,
 )
 from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round, SkippedRound, in_content_order, in_node_order
@@ -291,7 +291,7 @@ class Defence:
     def _check_enough_left(self, survivors: Survivors) -> None:
         any_left = len(survivors.round_) > 0 and len(survivors.combinations) > 0
         require(any_left, "updates left by the stages", 0, "at least 1")
-        check_leaves(self.rule, survivors.budget.left(self.trim), len(survivors.round_))
+        check_rule_fits_nodes(self.rule, survivors.budget.left(self.trim), len(survivors.round_))
 
     def _completed(self, context: RunContext, attackers: int = 0) -> RunContext:
         """Return the holder's context with the fields that follow from the settings."""

@@ -11,7 +11,7 @@ from flwr_robustcomp.filters.chains import fitted, own_budgets, walk
 from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.filters.vectors import specimen
 from flwr_robustcomp.randomness import secret_seed
-from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, check_leaves
+from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, check_rule_fits_nodes
 
 __all__ = ["check_filters", "check_round_size", "checked_seed", "root_filters"]
 
@@ -57,6 +57,6 @@ def check_round_size(filters: Sequence[Filter], rule: Rule, trim: int | float, n
             if not checked[i].trim:  # a fraction that was fitted down to zero defends nothing
                 checked[i] = configured
     rows = walk(checked, specimen(nodes), [False] * len(checked), lean=True).rows
-    check_leaves(rule, trim_of(trim, nodes), nodes)
+    check_rule_fits_nodes(rule, trim_of(trim, nodes), nodes)
     rule_is_idle = rule.by_coordinate and len(rows) == 1 < nodes
     require(not rule_is_idle, "rule", rule.name, "mean behind filters that leave a single vector")

@@ -15,7 +15,7 @@ from flwr_robustcomp.filters import Filter, Matrix
 from flwr_robustcomp.filters.rules import Mean, Rule
 from flwr_robustcomp.filters.rules.base import surviving_shares
 from flwr_robustcomp.filters.spread import spread_seen
-from flwr_robustcomp.strategies.core.filtering import distances, longest_left, verdicts
+from flwr_robustcomp.strategies.core.filtering import distances, largest_kept_norm, verdicts
 from flwr_robustcomp.strategies.core.next_model import StepVector, SumByArray, as_dense
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence.filter_chain import reported_vectors
@@ -118,7 +118,7 @@ def outcome_of(survivors: Survivors, step: Step, norms: dict[int, float], filter
         step.vector,
         list(weights.values()),
         norms=norms,
-        threshold=longest_left(norms, dropped_as_wholes),
+        threshold=largest_kept_norm(norms, dropped_as_wholes),
         state=step.state,
         weakened=survivors.filtered.weakened,
         survived=zeros | survived,

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors.packing.spans import decompress_spans
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.strategies.core.filtering import check_served
+from flwr_robustcomp.strategies.core.filtering import check_rule_fits_packing
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.research.node_vectors import NodeVectors
@@ -65,7 +65,7 @@ class NodeMomentum(NodeVectors):
         one_mask = all(getattr(compressor, "shared", False) for compressor in self.packing.compressors if compressor.sparse)
         kept = most_absent > 0 or self.fraction_train == 1
         # A momentum of few updates is as sparse as they are. With a mask for all nodes, zeros are at least at the same places.
-        check_served(self.rule, self.packing, self.trim, dense=beta > 0 and one_mask and kept)
+        check_rule_fits_packing(self.rule, self.packing, self.trim, dense=beta > 0 and one_mask and kept)
         self.beta = beta
         self.absent_vote = most_absent > 0
         allowed = "equal unless most_absent is 0, because absent nodes report no size: declare sizes in a roster"

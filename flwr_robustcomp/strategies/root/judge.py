@@ -16,7 +16,7 @@ from flwr_robustcomp.filters.cosines import robust_deviation
 from flwr_robustcomp.strategies.defence.stage import check_tuned, tuned
 from flwr_robustcomp.strategies.root.testimony import BARRED, FAVOURED, MIDWAY, Records, Testimony, Trust, upper_tercile
 
-__all__ = ["Judge"]
+__all__ = ["Judge", "MajoritySigns"]
 
 _AGREEMENT_FACTOR = 2.0
 """Similar data explain an alignment of up to the square of this multiple of the best third's agreement with the root."""
