@@ -31,7 +31,19 @@ from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.defence.agreement import Agreement
 
-__all__ = ["FilterChain", "HonestMajority", "Remember", "Sketch", "SketchedRuns", "agreement_class", "reported_vectors"]
+__all__ = [
+    "FilterChain",
+    "HonestMajority",
+    "NormEstimates",
+    "Remember",
+    "Sketch",
+    "SketchedRuns",
+    "agreement_class",
+    "choose_runs",
+    "estimate_norms",
+    "misleading",
+    "reported_vectors",
+]
 
 Remember = Callable[[Round], Callable[[], Matrix] | None]
 """Adds a round's updates to the nodes' moving averages, if there are any, and returns a function for their Gram matrix."""

@@ -33,7 +33,7 @@ _LARGEST = 1e15
 """Larger values count as zero, so that sums of squares stay finite in float32."""
 
 
-class CoordinateSample(NamedTuple):
+class _CoordinateSample(NamedTuple):
     """n coordinates of a model. Inner products of the values that it reads are in proportion to those of their arrays."""
 
     places: Integers  # (n,): ascending, in the concatenation of the compressed arrays
@@ -172,7 +172,7 @@ class _NodePasts(NamedTuple):
 
 class _State(NamedTuple):
     round_: int
-    sample: CoordinateSample
+    sample: _CoordinateSample
     pasts: _NodePasts
     deviation: float = 0.0  # of a response, by chance; 0 until it is measured
 
@@ -302,7 +302,7 @@ class Response(Stage):
         shapes: dict[str, tuple[int, ...]] = dict.fromkeys(("replies", "debts", "norms", "responses"), (m,))
         shapes |= {"nodes": (m, 8), "updates": (m, n), "models": (m, n), "places": (n,), "scales": (n,)}
         self.finite(arrays, signed=("updates", "models", "responses"), round=(), deviation=(), **shapes)
-        sample = CoordinateSample(np.sort(arrays["places"].astype(np.int64)), arrays["scales"])
+        sample = _CoordinateSample(np.sort(arrays["places"].astype(np.int64)), arrays["scales"])
         nodes = np.array(ids_from_bytes(arrays["nodes"]), np.uint64)
         pasts = _NodePasts(nodes, *(arrays[name] for name in _NodePasts._fields[1:]))
         return _State(int(arrays["round"]), sample, pasts, float(arrays["deviation"]))
@@ -345,11 +345,11 @@ def _sample_size(nodes: int) -> int:
 
 
 def _begun(round_: Round, rng: np.random.Generator) -> _State:
-    sample = CoordinateSample.draw(round_, _sample_size(len(round_)), rng)
+    sample = _CoordinateSample.draw(round_, _sample_size(len(round_)), rng)
     return _State(0, sample, _NodePasts.of_new(np.zeros(0, np.uint64), len(sample.places)))
 
 
-def _within_memory(state: _State, nodes: int, rng: np.random.Generator) -> tuple[CoordinateSample, _NodePasts]:
+def _within_memory(state: _State, nodes: int, rng: np.random.Generator) -> tuple[_CoordinateSample, _NodePasts]:
     """Thin the sample out at random, so that the means of so many nodes fit."""
     sample = state.sample
     pasts = state.pasts
