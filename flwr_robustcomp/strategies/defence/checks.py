@@ -1,4 +1,4 @@
-"""Checks that the settings of a `StageChain` can work. Each raises `ConfigurationError`."""
+"""Checks that the settings of a `Defence` can work. Each raises `ConfigurationError`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from flwr_robustcomp.filters.base import fitted, own_budgets, trim_of, walk
 from flwr_robustcomp.filters.rules import Rule
 from flwr_robustcomp.filters.vectors import specimen
 from flwr_robustcomp.randomness import secret_seed
-from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, check_leaves
+from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, check_rule_fits_nodes
 
 __all__ = ["check_filters", "check_round_size", "checked_seed", "root_filters"]
 
@@ -56,6 +56,6 @@ def check_round_size(filters: Sequence[Filter], rule: Rule, trim: int | float, n
             if not checked[i].trim:  # a fraction that was fitted down to zero defends nothing
                 checked[i] = configured
     rows = walk(checked, specimen(nodes), [False] * len(checked), lean=True).rows
-    check_leaves(rule, trim_of(trim, nodes), nodes)
+    check_rule_fits_nodes(rule, trim_of(trim, nodes), nodes)
     rule_is_idle = rule.by_coordinate and len(rows) == 1 < nodes
     require(not rule_is_idle, "rule", rule.name, "mean behind filters that leave a single vector")
