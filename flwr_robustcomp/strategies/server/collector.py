@@ -18,6 +18,7 @@ from flwr_robustcomp.flower.grids import grids_in, is_simulated
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing, Sent
 from flwr_robustcomp.strategies.flower.dense_replies import mark_packed
+from flwr_robustcomp.strategies.flower.private import PRIVATE
 from flwr_robustcomp.strategies.replies.evaluation import EvaluationReceiver
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals
@@ -154,7 +155,7 @@ class Collector:
         """
         now = self._now
         is_shared = self._whole or now.listed or now.unsent or self._reader(now.kind) is not None
-        if is_shared or (to_loop and not _is_our_start()):
+        if is_shared or _is_private_start() or (to_loop and not _is_our_start()):
             return [reply for replies in self.read(stream) for reply in replies]
         if to_loop:
             now.withheld = stream
@@ -211,6 +212,12 @@ class Collector:
             if done.kind == "train":
                 self._slow, self._training_pace = done.busy, stream.pace_took
         return done
+
+
+def _is_private_start() -> bool:
+    """Whether Flower's ``start`` is running for a privacy wrapper, which may read the replies before it passes them on."""
+    _, strategy = next(callers("flwr", {"start"}), ("", None))
+    return isinstance(strategy, PRIVATE)
 
 
 def _is_our_start() -> bool:

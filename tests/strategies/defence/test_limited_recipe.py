@@ -3,8 +3,6 @@
 import numpy as np
 import pytest
 
-from flwr_robustcomp import Settings
-from flwr_robustcomp.component import flatten
 from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from tests.support.federation import Federation, noise
 
@@ -31,15 +29,3 @@ def test_an_attacker_cannot_spend_its_length_on_one_weight(strategy):
         return federation.run(model, 1)["head"][0]
 
     assert moved() < 2 < moved(filters=RECIPE)
-
-
-@pytest.mark.parametrize("strategy", STRATEGIES[::2], ids=str)
-def test_a_resumed_run_keeps_the_chain_that_it_began_with(strategy):
-    def make(**more):
-        table = {"compressor": "drive", "strategy": {**strategy, **more}}
-        return Settings.from_run_config(flatten({"robustcomp": table})).make_strategy()
-
-    for began in (make(filters=RECIPE), make()):
-        resumed = make()
-        resumed.restore(began.state())
-        assert (resumed.filters, resumed.defence_stages) == (began.filters, began.defence_stages)

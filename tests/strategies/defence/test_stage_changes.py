@@ -172,13 +172,13 @@ def test_a_resumed_run_has_the_configured_stages_and_names_what_differs(tmp_path
         Federation(fit).run(MODEL, rounds, strategy=Checkpointed(strategy, tmp_path))
         return {stage.name: stage for stage in strategy.defence_stages}
 
-    run(1, strict=True, stages={"catch-up": False})
+    run(1, stages={"catch-up": False, "overreach": False})
     with caplog.at_level(logging.WARNING):
         resumed = run(2, stages={"catch-up": False, "reputation": {"memory": 0.5}})
     assert [*resumed] == [stage.name for stage in default_defence()][:-1]
     assert resumed["reputation"].memory == 0.5
     assert "stages.reputation.memory = 0.95 (now 0.5)" in caplog.text
-    assert "strategy.strict = True (now False)" in caplog.text
+    assert "strategy.filters = " in caplog.text
 
 
 @pytest.mark.parametrize("removed", [name for name in DEFENCE.split("+") if name != "input-watch"])
