@@ -34,7 +34,7 @@ from flwr_robustcomp.strategies.flower.private import PRIVATE
 from flwr_robustcomp.strategies.flower.stateful import has_foreign_moments, stateful
 from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
 from flwr_robustcomp.strategies.nodes.history import RunHistory
-from flwr_robustcomp.strategies.nodes.sampling import Need, ask_remaining
+from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, ask_remaining
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.observer import MetricNames
 from flwr_robustcomp.strategies.protected import server_of
@@ -394,7 +394,7 @@ class Checkpointed(Strategy):
         with self._sampling():
             if self._exclusion and self._history is None and not self._checked:
                 core = layers_of(self.strategy)[-1]
-                need = Need(type(core).__name__, functools.partial(check_nodes, core))
+                need = MinimumNodes(type(core).__name__, functools.partial(check_nodes, core))
                 messages = ask_remaining(sample, [need], grid, self._exclusion)
                 self._checked = bool(messages)
             else:

@@ -28,7 +28,7 @@ from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import tensors_in
-from flwr_robustcomp.strategies.nodes.sampling import Need, Sampler, gather_nodes
+from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, Sampler, gather_nodes
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.checks import shown
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
@@ -255,25 +255,25 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         """
         result = self._server.aggregate_train(self._round_plan(server_round), replies, self._defend)
         report = result.report
-        screened = result.screened
+        validated = result.validated
         if result.arrays is None or result.outcome is None:
-            metrics = self.history.publish(replace(report, kept=(), skipped=report.skipped or ""), screened)
+            metrics = self.history.publish(replace(report, kept=(), skipped=report.skipped or ""), validated)
             return None, MetricRecord({**result.metrics, **metrics}) if result.metrics else metrics
         self.carried = result.outcome.state  # a skipped round keeps the previous state
         if result.metrics is not None:
-            return result.arrays, MetricRecord({**result.metrics, **self.history.publish(report, screened)})
-        return result.arrays, self._publish(report, screened)
+            return result.arrays, MetricRecord({**result.metrics, **self.history.publish(report, validated)})
+        return result.arrays, self._publish(report, validated)
 
     def _defend(self, round_: Round) -> Outcome:
         return self.aggregate(round_, self.handed())
 
-    def _publish(self, report: RoundReport, screened: ValidatedReplies) -> MetricRecord:
+    def _publish(self, report: RoundReport, validated: ValidatedReplies) -> MetricRecord:
         """Log and store a successful round's report, and call ``on_round``; return the client and report metrics."""
-        round_metrics = self.history.publish(report, screened)
+        round_metrics = self.history.publish(report, validated)
         if self.train_metrics_aggr_fn is median_metrics:
-            metrics = medians([update.metrics for update in screened.accepted], self.weighted_by_key)
+            metrics = medians([update.metrics for update in validated.accepted], self.weighted_by_key)
         else:
-            contents = contents_as_sent([*screened.accepted, *screened.abstentions], self.receiver.expected)
+            contents = contents_as_sent([*validated.accepted, *validated.abstentions], self.receiver.expected)
             bound = self._server.metric_bound
             metrics = aggregate_metrics(
                 self.train_metrics_aggr_fn, contents, self.weighted_by_key, "train_metrics_aggr_fn", bound
@@ -312,7 +312,12 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return RoundPlan(server_round, type(self).__name__, reads_padding=True, trim=self.trim, radius=self._projection_radius)
 
     def _ask_to_train(
-        self, server_round: int, arrays: ArrayRecord, grid: Grid, sample: Callable[[Grid], Iterable[Message]], need: Need
+        self,
+        server_round: int,
+        arrays: ArrayRecord,
+        grid: Grid,
+        sample: Callable[[Grid], Iterable[Message]],
+        need: MinimumNodes,
     ) -> list[Message]:
         check_wrapped(self)
         sampler = Sampler(type(self).__name__, self, lambda view: self.told(sample(view)), need)
@@ -334,7 +339,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         """Return the training messages unchanged. Subclasses override this hook to add data for the nodes."""
         return messages
 
-    def _need(self) -> Need:
+    def _need(self) -> MinimumNodes:
         """Return a check that a node count suffices for the expected attackers, even if the slowest are not waited for."""
 
         def check(strategy: CompressedStrategy, nodes: int) -> None:
@@ -366,7 +371,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
         subject = f"trim = {self.trim}" if self.trim else type(self).__name__
         waited = f" with arrivals.surplus = {self.arrivals.surplus}" if self.arrivals.surplus else ""
-        return Need(subject + waited, lambda nodes: check(self, nodes), largest_trim, check_remaining=check_remaining)
+        return MinimumNodes(subject + waited, lambda nodes: check(self, nodes), largest_trim, check_remaining=check_remaining)
 
     def with_trim(self, trim: int) -> Self:
         """Return a shallow copy that expects ``trim`` Byzantine nodes: for checking node counts, not for running rounds."""

@@ -18,7 +18,7 @@ from flwr_robustcomp.strategies.flower.builtin import check_hostable, check_para
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.hosting import Host
-from flwr_robustcomp.strategies.nodes.sampling import Need, Sampler
+from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, Sampler
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
@@ -156,7 +156,7 @@ class Decompressed(StandsFor, PackedStrategy):
         host = self._host
         options: Any = SimpleNamespace(**{"fraction_train": 1.0, "configrecord_key": "config", **host.sampling()})
         draw = functools.partial(host.train_messages, server_round, arrays, config)
-        sampler = Sampler(type(self).__name__, options, draw, Need(type(host.core).__name__, self.check_nodes))
+        sampler = Sampler(type(self).__name__, options, draw, MinimumNodes(type(host.core).__name__, self.check_nodes))
         return self._server.configure_train(self._round_plan(server_round), arrays, grid, sampler)
 
     def _round_plan(self, server_round: int) -> RoundPlan:
@@ -165,7 +165,7 @@ class Decompressed(StandsFor, PackedStrategy):
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Validate and decompress the replies, and let the inner strategy aggregate them."""
         result = self._server.aggregate_train(self._round_plan(server_round), replies, None)
-        return result.arrays, MetricRecord({**(result.metrics or {}), **self.history.publish(result.report, result.screened)})
+        return result.arrays, MetricRecord({**(result.metrics or {}), **self.history.publish(result.report, result.validated)})
 
     def configure_evaluate(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
         """Let the inner strategy build the evaluation messages, and record which nodes it sampled."""

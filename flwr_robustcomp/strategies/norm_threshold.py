@@ -23,7 +23,7 @@ from flwr_robustcomp.strategies.core.filtering import Weighting, verdicts
 from flwr_robustcomp.strategies.core.guarantee import guarantee_line
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, in_content_order, in_node_order
 from flwr_robustcomp.strategies.flower.private import enclosing_wrapper
-from flwr_robustcomp.strategies.nodes.sampling import Need
+from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes
 from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server_step import check_step_size
@@ -125,7 +125,7 @@ class NormThreshold(CompressedStrategy):
         plan = super()._round_plan(server_round)
         return replace(plan, believes_sizes=self.weighting == "examples", quorum=self._private_quorum())
 
-    def _need(self) -> Need:
+    def _need(self) -> MinimumNodes:
         need = super()._need()
         quorum = self._private_quorum()
         if not quorum:
@@ -136,7 +136,7 @@ class NormThreshold(CompressedStrategy):
             replies = self.arrivals.enough(nodes)
             require(replies >= quorum, "replies", replies, f"at least {quorum} for the privacy guarantee")
 
-        return Need(f"The privacy wrapper's num_sampled_clients with trim = {self.trim}", check)
+        return MinimumNodes(f"The privacy wrapper's num_sampled_clients with trim = {self.trim}", check)
 
     def check_nodes(self, nodes: int) -> None:
         """Raise `ConfigurationError` unless ``nodes`` exceeds twice the number of updates to drop."""

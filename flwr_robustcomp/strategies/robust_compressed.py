@@ -38,7 +38,7 @@ from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.default import DEFENCE, RECIPE, Chain, default_chain
 from flwr_robustcomp.strategies.defence.notices import log_new, log_settings, roster_warnings
 from flwr_robustcomp.strategies.defence.stage import Notice, Stage
-from flwr_robustcomp.strategies.nodes.sampling import Need
+from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes
 from flwr_robustcomp.strategies.root.trusted_root import RootFunction, TrustedRoot, checked_root
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server_step import Adam, Plain, ServerStep
@@ -353,7 +353,7 @@ class RobustCompressed(CompressedStrategy):
             removable_stages=tuple(defence.removable),
         )
 
-    def _need(self) -> Need:
+    def _need(self) -> MinimumNodes:
         return replace(super()._need(), wanted=_WANTED_NODES if self._defence.trims else 0)
 
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:

@@ -194,17 +194,17 @@ def never_zero(w: Tensor, step: Tensor) -> Tensor:
     return moved
 
 
-def leave_out(screened: ValidatedReplies, strategy: Strategy) -> None:
+def leave_out(validated: ValidatedReplies, strategy: Strategy) -> None:
     """Reject, in place, accepted replies whose metrics would make a Flower strategy raise or compute NaN.
 
     This checks the loss that q-FedAvg needs, and the "was clipped" flag of client-side adaptive clipping.
     """
     layers = layers_of(strategy)
-    for update in list(screened.accepted):
+    for update in list(validated.accepted):
         why = _fault(update, layers)
         if why is not None:
-            screened.accepted.remove(update)
-            screened.rejected.append(Rejection(update.node_id, Reason.METRICS, why))
+            validated.accepted.remove(update)
+            validated.rejected.append(Rejection(update.node_id, Reason.METRICS, why))
 
 
 def _fault(update: Update, layers: Sequence[Strategy]) -> str | None:

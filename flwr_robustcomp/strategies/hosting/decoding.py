@@ -45,7 +45,7 @@ class AcceptedUpdates:
     ``clipped`` is set if Flower's differential privacy clipping will read the replies.
     """
 
-    screened: ValidatedReplies
+    validated: ValidatedReplies
     expected: RoundRequest
     finish: PostProcessor
     sizes: Mapping[int, int]
@@ -56,7 +56,7 @@ class AcceptedUpdates:
     @property
     def updates(self) -> list[Update]:
         """The updates to aggregate, in aggregation order."""
-        return self.screened.accepted
+        return self.validated.accepted
 
     def mean(self) -> NextModel:
         """Return the next model, computed from the compressed updates. Only the subclass `KeptUpdates` implements this."""
@@ -65,7 +65,7 @@ class AcceptedUpdates:
     @property
     def replied(self) -> list[Update]:
         """All valid replies, also those that abstain."""
-        return [*self.screened.accepted, *self.screened.abstentions]
+        return [*self.validated.accepted, *self.validated.abstentions]
 
     def as_sent(self, *, bare: bool) -> list[RecordDict]:
         """Return the contents of all valid replies as the nodes sent them; with ``bare``, only the metrics."""
@@ -140,7 +140,7 @@ class KeptUpdates(AcceptedUpdates):
     @property
     def updates(self) -> list[Update]:
         """The kept updates, in an order that does not depend on node ids."""
-        return by_content([update for update in self.screened.accepted if update.node_id in self._kept])
+        return by_content([update for update in self.validated.accepted if update.node_id in self._kept])
 
     @property
     def has_terms(self) -> bool:
@@ -161,7 +161,7 @@ class KeptUpdates(AcceptedUpdates):
     @property
     def is_mean_of_replies(self) -> bool:
         """Whether the step is all that the decoded replies add to one model: none is a placeholder, or was rejected later."""
-        is_complete = self._kept <= {update.node_id for update in self.screened.accepted}
+        is_complete = self._kept <= {update.node_id for update in self.validated.accepted}
         return is_complete and not (self.expected.personal or self.finish.round_.private)
 
     def mean_of_replies(self) -> Iterator[tuple[str, Tensor]]:

@@ -60,7 +60,7 @@ class DenseAggregation:
         decoded.differences, decoded.clipped = self._hands_differences(), is_clipped(self.host.strategy)
         if isinstance(decoded, KeptUpdates):
             self._check_defence(decoded)
-        screened, labels, retries = decoded.screened, False, 0 if self.host.private else _RETRIES
+        validated, labels, retries = decoded.validated, False, 0 if self.host.private else _RETRIES
         while True:
             suspect = self._outliers(decoded, trim)
             clipped = [outlier for outlier in suspect if labels or not outlier.label]
@@ -78,8 +78,8 @@ class DenseAggregation:
                 self._raise_if_own(combined.raised, decoded)
                 return combined
             why = combined.skipped
-            reject(screened, {node: f"its records differ from most, it {how}, and {why}" for node, how in odd.items()})
-            if (shortfall := decoded.finish.round_.policy.shortfall(len(screened.accepted), screened.voters)) is not None:
+            reject(validated, {node: f"its records differ from most, it {how}, and {why}" for node, how in odd.items()})
+            if (shortfall := decoded.finish.round_.policy.shortfall(len(validated.accepted), validated.voters)) is not None:
                 return Combined(skipped=shortfall, quorum=False, counted=False)
             labels, retries = not odd or retries == 1, retries - 1
 
@@ -184,7 +184,7 @@ class DenseAggregation:
 
         There are none unless the strategy could weight updates by them: QFedAvg by its loss, or user code by any value.
         """
-        core, accepted = self.host.core, decoded.screened.accepted
+        core, accepted = self.host.core, decoded.validated.accepted
         # QFedAvg weights by the power q of the loss, and divides by the power q - 1. This factor changes either by 2 at most.
         weights = {core.train_loss_key: 2 ** (1 / max(1, core.q))} if isinstance(core, QFedAvg) else {}
         if not trim or not (weights or self.host.has_own_code):

@@ -99,7 +99,7 @@ class Handed:
 
     @functools.cached_property
     def _accepted_messages(self) -> dict[int, Message]:
-        return {update.node_id: update.message for update in self.decoded.screened.accepted}
+        return {update.node_id: update.message for update in self.decoded.validated.accepted}
 
     def _placeholder(self, node: int) -> Message:
         """Return the reply of a node without a kept update: the unchanged model, with the node's metrics if it sent any."""
@@ -217,7 +217,7 @@ class Handed:
     @functools.cached_property
     def _typical(self) -> tuple[str, dict[str, Any]]:
         """The most common name of the replies' metric record, and the median of each metric."""
-        accepted = self.decoded.screened.accepted
+        accepted = self.decoded.validated.accepted
         typical = medians([update.metrics for update in accepted], self.decoded.expected.weight_key)
         metrics = {name: value for name, value in typical.items() if not name.startswith(RESERVED)}
         if NORM_BIT in metrics:
@@ -228,7 +228,7 @@ class Handed:
     def errors(self) -> list[Message]:
         """Return a Flower error reply for each rejected node, unless it already has a placeholder reply (for privacy)."""
         requests = self.decoded.expected.requests
-        rejections = {rejection.node_id: rejection for rejection in self.decoded.screened.rejected}
+        rejections = {rejection.node_id: rejection for rejection in self.decoded.validated.rejected}
         return [
             error_reply(requests[node], Error(UNKNOWN_ERROR, f"rejected ({rejection.reason}): {rejection.detail}"))
             for node, rejection in rejections.items()
@@ -237,7 +237,7 @@ class Handed:
 
     def correct(self, outliers: Iterable[Outlier]) -> None:
         """Clip or remove outlying metric and config values in place. Each outlier's ``index`` selects an accepted update."""
-        accepted = self.decoded.screened.accepted
+        accepted = self.decoded.validated.accepted
         for outlier in outliers:
             node = accepted[outlier.index].node_id
             if node not in self.replies:
@@ -258,17 +258,17 @@ class Handed:
         those nodes are returned; otherwise all are, even those that the defence dropped. If the strategy edited any metrics,
         ``contents`` are returned as they are. Nodes with zero examples are always added. ``bare`` omits the models.
         """
-        screened = self.decoded.screened
+        validated = self.decoded.validated
         expected = self.decoded.expected
         node_of = {id(_metrics(reply.content)): node for node, reply in self.replies.items()}
         given = {node_of.get(id(metrics)): metrics for metrics in map(_metrics, contents)}
         was_edited = any(node is None or dict(metrics) != self._metrics[node] for node, metrics in given.items())
         if was_edited:
-            return [*contents, *contents_as_sent(screened.abstentions, expected)]
-        updates = screened.accepted
+            return [*contents, *contents_as_sent(validated.abstentions, expected)]
+        updates = validated.accepted
         if len(given) != len(self.replies):
             updates = [update for update in updates if update.node_id in given]
-        return contents_as_sent([*updates, *screened.abstentions], expected, bare=bare)
+        return contents_as_sent([*updates, *validated.abstentions], expected, bare=bare)
 
     def note_aggregate(self) -> None:
         """Remember what Flower's own code has made of replies that hold updates. Call this from its metrics function.

@@ -219,26 +219,26 @@ class Host:
         """Return the evaluation messages that the app's strategy builds."""
         return narrowed(self._run("configure_evaluate", server_round, widened(arrays), config, grid), arrays, self._model_key)
 
-    def screen(self, screened: ValidatedReplies, expected: RoundRequest, trim: int, *, warn: bool) -> None:
+    def screen(self, validated: ValidatedReplies, expected: RoundRequest, trim: int, *, warn: bool) -> None:
         """Reject replies whose metrics would break the app's strategy, and clip outlying non-model arrays, in place.
 
         Clipping assumes ``trim`` attackers. With ``warn``, log if clients seem to send updates where weights are expected.
         """
-        leave_out(screened, self.strategy)
+        leave_out(validated, self.strategy)
         if warn and not self.differences and (self.wrapper or self.has_own_code):
             from flwr_robustcomp.strategies.flower.reply_advice import warn_of_updates  # noqa: PLC0415 - for own code
 
-            warn_of_updates(screened.accepted, expected, self.wrapper)
+            warn_of_updates(validated.accepted, expected, self.wrapper)
         if trim and self.has_own_code and not self.private:
             from flwr_robustcomp.strategies.hosting.attachments import clip_further_arrays  # noqa: PLC0415 - for own code
 
-            contents = [private_copy(update.message.content) for update in screened.accepted]
+            contents = [private_copy(update.message.content) for update in validated.accepted]
             changed, faulty = clip_further_arrays(contents, trim)
-            screened.accepted = [
+            validated.accepted = [
                 replace(update, message=with_content(update.message, content))
-                for update, content in zip(screened.accepted, contents, strict=True)
+                for update, content in zip(validated.accepted, contents, strict=True)
             ]
-            reject(screened, {screened.accepted[index].node_id: why for index, why in faulty.items()})
+            reject(validated, {validated.accepted[index].node_id: why for index, why in faulty.items()})
             self.warn_once("further records", changed)
 
     def attempt(self, combine: Callable[[], Combined], *, may_retry: bool = False) -> Combined:
@@ -332,7 +332,7 @@ class Host:
     def optimise(self, optimiser: Any, defended: KeptUpdates) -> ArrayRecord:
         """Let a stock optimiser take its step, on a single reply that holds the defence's mean."""
         content = RecordDict({"arrays": defended.unfinished_mean(), "metrics": MetricRecord({optimiser.weighted_by_key: 1})})
-        reply = with_content(defended.screened.accepted[0].message, content)
+        reply = with_content(defended.validated.accepted[0].message, content)
         hooks: dict[str, Callable[..., Any]] = {"train_metrics_aggr_fn": lambda *_: None}
         if has_check():
             hooks[CHECK] = lambda replies, **_: (replies, [])
@@ -437,7 +437,7 @@ def attributes_of(strategy: object) -> dict[str, Any]:
     return {name: value.copy() if isinstance(value, ArrayRecord) else value for name, value in vars(strategy).items()}
 
 
-def reject(screened: ValidatedReplies, reasons: Mapping[int, str]) -> None:
+def reject(validated: ValidatedReplies, reasons: Mapping[int, str]) -> None:
     """Reject accepted replies for their records, in place. ``reasons`` is keyed by node id."""
-    screened.rejected += [Rejection(node, Reason.RECORDS, why) for node, why in reasons.items()]
-    screened.accepted = [update for update in screened.accepted if update.node_id not in reasons]
+    validated.rejected += [Rejection(node, Reason.RECORDS, why) for node, why in reasons.items()]
+    validated.accepted = [update for update in validated.accepted if update.node_id not in reasons]

@@ -154,22 +154,22 @@ class RunHistory:
 
     # -- a training round ----------------------------------------------------------------------------------------------------
 
-    def publish(self, report: RoundReport, screened: ValidatedReplies) -> MetricRecord:
+    def publish(self, report: RoundReport, validated: ValidatedReplies) -> MetricRecord:
         """Complete a report; log it, store it, pass it to ``on_round``, and return it as metrics."""
-        report = replace(_with_replies(report, screened, self.nodes), rolled_back=self.rolled_back, run=self.run)
+        report = replace(_with_replies(report, validated, self.nodes), rolled_back=self.rolled_back, run=self.run)
         self.rolled_back = None
-        report = self.monitor.judge(report, screened)
-        if report.quorum or screened.asked or screened.late or not self.sampling.connected:
+        report = self.monitor.judge(report, validated)
+        if report.quorum or validated.asked or validated.late or not self.sampling.connected:
             report.log(self.reports[-1] if self.reports else None)
             self.patience.count(report)
         else:  # the strategy only evaluates in this round, which says nothing about the nodes' training
             report = replace(report, skipped="no node was asked to train", quorum=True)
-        self.releases.judge(report.round_, screened, self.ledger.names)
-        accepted = [update.node_id for update in screened.accepted] + list(screened.abstained)
-        self.ledger.enter(report.round_, screened.asked, accepted, screened.rejected)
+        self.releases.judge(report.round_, validated, self.ledger.names)
+        accepted = [update.node_id for update in validated.accepted] + list(validated.abstained)
+        self.ledger.enter(report.round_, validated.asked, accepted, validated.rejected)
         if report.rejected:
             LOG.warning("\t> rejected so far: %s", self.ledger.total())
-        self.patience.look_for_common_fault(report, screened, self.sampling.connected)
+        self.patience.look_for_common_fault(report, validated, self.sampling.connected)
 
         self.reports.append(report)
         if not report.skipped:
@@ -265,25 +265,25 @@ class RunHistory:
         self._ended_at = None
 
 
-def _with_replies(report: RoundReport, screened: ValidatedReplies, nodes: NodeDirectory) -> RoundReport:
+def _with_replies(report: RoundReport, validated: ValidatedReplies, nodes: NodeDirectory) -> RoundReport:
     """Return a report with who has replied, when, and what was rejected."""
-    listed = sorted({*screened.asked, *screened.late, *screened.overdue})
+    listed = sorted({*validated.asked, *validated.late, *validated.overdue})
     report = replace(
         report,
-        rejected=tuple(screened.rejected),
-        bytes_received=screened.bytes_received,
-        dropped_metrics=screened.dropped_metrics,
-        waited=screened.waited,
-        late=screened.late,
-        stand_ins=tuple(screened.staleness),
-        staleness=screened.staleness,
-        overdue=screened.overdue,
-        abstained=tuple(sorted(screened.abstained)),
-        examples={update.node_id: update.weight for update in screened.accepted if update.weight},
+        rejected=tuple(validated.rejected),
+        bytes_received=validated.bytes_received,
+        dropped_metrics=validated.dropped_metrics,
+        waited=validated.waited,
+        late=validated.late,
+        stand_ins=tuple(validated.staleness),
+        staleness=validated.staleness,
+        overdue=validated.overdue,
+        abstained=tuple(sorted(validated.abstained)),
+        examples={update.node_id: update.weight for update in validated.accepted if update.weight},
         names={node: nodes.names[node] for node in listed if node in nodes.names},
         partitions={node: nodes.partitions[node] for node in listed if node in nodes.partitions},
     )
-    timing = screened.timing
+    timing = validated.timing
     if timing is None:
         return report
     seconds = {"replies": timing.read_at - timing.asked_at, "aggregation": time.monotonic() - timing.read_at}

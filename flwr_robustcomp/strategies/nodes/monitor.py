@@ -86,12 +86,12 @@ class Monitor:
         self.own_suspects.removable = plan.removable_stages
         self.own_suspects.lossy = lossy
 
-    def judge(self, report: RoundReport, screened: ValidatedReplies) -> RoundReport:
+    def judge(self, report: RoundReport, validated: ValidatedReplies) -> RoundReport:
         """Return the report with its findings, warnings and alarm, and begin the next round's evidence."""
         if report.step is not None:
             report = replace(report, alarm=self.steps.judge(report.step))
         evidence = self.evidence
-        evidence.examine(report, screened, uses_root=self._plan.root_sets_weights)
+        evidence.examine(report, validated, uses_root=self._plan.root_sets_weights)
         self.evidence = Evidence(evidence.peak)
         self.changes.update(report.round_, evidence)
         sizes = report.examples.values()

@@ -38,15 +38,15 @@ class Patience:
         self._without_quorum = 0 if report.quorum else self._without_quorum + 1
         self._last = report
 
-    def look_for_common_fault(self, report: RoundReport, screened: ValidatedReplies, connected: int) -> None:
+    def look_for_common_fault(self, report: RoundReport, validated: ValidatedReplies, connected: int) -> None:
         """Until a first reply is accepted, note if all of the ``connected`` nodes have failed in the same way."""
-        if screened.accepted or screened.abstained:
+        if validated.accepted or validated.abstained:
             self.proven = True
         if self.proven:
             return
         from flwr_robustcomp.strategies.nodes.diagnostics import common_fault  # noqa: PLC0415 - not for a quiet run
 
-        fault = common_fault(report.rejected, screened.asked, connected)
+        fault = common_fault(report.rejected, validated.asked, connected)
         if fault is not None:
             LOG.error("\t> round %d: %s", report.round_, fault)
             if self._rounds is not None:

@@ -60,17 +60,17 @@ class Releases:
         """Note which nodes ``messages`` ask for their version of this package, after any edits by the user's strategy."""
         self._asked = {message.metadata.dst_node_id for message in messages if wire.release.is_asked(message.content)}
 
-    def judge(self, server_round: int, screened: ValidatedReplies, names: Mapping[int, str]) -> None:
+    def judge(self, server_round: int, validated: ValidatedReplies, names: Mapping[int, str]) -> None:
         """Warn of nodes that run an older release of this package. After a warning in round t, stay silent until round 2 t."""
         asked = self._asked - self._known
         self._asked = set()
         self._tries.update(asked)
-        replied = {update.node_id for update in (*screened.accepted, *screened.abstentions) if update.payloads}
-        answered = asked & replied - screened.staleness.keys()
-        unreadable = asked & {rejection.node_id for rejection in screened.rejected if rejection.reason is Reason.WIRE}
+        replied = {update.node_id for update in (*validated.accepted, *validated.abstentions) if update.payloads}
+        answered = asked & replied - validated.staleness.keys()
+        unreadable = asked & {rejection.node_id for rejection in validated.rejected if rejection.reason is Reason.WIRE}
         self._known |= answered
-        self._too_old = (self._too_old - answered) | (asked & screened.too_old)
-        self._unnamed |= (answered | unreadable) & screened.older - self._named
+        self._too_old = (self._too_old - answered) | (asked & validated.too_old)
+        self._unnamed |= (answered | unreadable) & validated.older - self._named
         if self._unnamed and not self._named_in <= server_round < 2 * self._named_in:
             labels = listed([node_label(node, names) for node in sorted(self._unnamed)], most=100)
             LOG.warning(_OLDER, __version__, labels, wire.release.OLDEST)

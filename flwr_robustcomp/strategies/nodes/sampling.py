@@ -24,7 +24,7 @@ from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.grids import PassingGrid
 
 __all__ = [
-    "Need",
+    "MinimumNodes",
     "Sample",
     "Sampler",
     "Sampling",
@@ -63,7 +63,7 @@ class SamplingView(PassingGrid):
 
 
 @dataclass(frozen=True)
-class Need:
+class MinimumNodes:
     """The minimum number of nodes per round that a setting (trim, quorum) requires. ``check(n)`` raises if n is too few."""
 
     subject: str  # the setting, for messages: "trim = 1"
@@ -80,7 +80,7 @@ class Sampler:
     strategy: str  # its name, for messages
     options: FedAvg  # or anything else with its sampling options and record keys
     draw: Callable[[Grid], Iterable[Message]]  # samples among the nodes that a Grid lists, and builds their messages
-    need: Need
+    need: MinimumNodes
 
 
 @dataclass(frozen=True)
@@ -88,7 +88,7 @@ class Sample:
     """The ``size`` of a round's sample, which includes the nodes that are left out, and the ``needs`` that it must meet."""
 
     size: int
-    needs: Sequence[Need]
+    needs: Sequence[MinimumNodes]
 
     def shortage(self, exclusion: Exclusion, connected: Collection[int], *, at_best: bool = False) -> str | None:
         """Return why a usual round cannot move the model without the nodes that are left out; None if it can.
@@ -145,7 +145,7 @@ class Sampling:
         self.resting = 0
         view = SamplingView(grid, functools.partial(self._available, server_round, sampler.options, sampler.need))
         draw = functools.partial(self._draw, server_round, sampler.draw, view)
-        needs = (sampler.need, Need(f"policy.quorum = {self._policy.quorum}", self._check_quorum))
+        needs = (sampler.need, MinimumNodes(f"policy.quorum = {self._policy.quorum}", self._check_quorum))
         if exclusion and self.last_sample is None:
             messages = ask_remaining(draw, needs, grid, exclusion)
         elif is_first:
@@ -160,7 +160,7 @@ class Sampling:
         """Whether the latest sample, of ``asked`` nodes, lacks some that are neither offline nor in quarantine."""
         return asked + self.resting < self.connected
 
-    def _available(self, server_round: int, sampling: FedAvg, need: Need, nodes: Iterable[int]) -> list[int]:
+    def _available(self, server_round: int, sampling: FedAvg, need: MinimumNodes, nodes: Iterable[int]) -> list[int]:
         """Return the nodes that may be sampled: normally those outside quarantine.
 
         All ``nodes`` are returned if too few would remain, or if the smaller sample would let the defence trim fewer updates.
@@ -210,7 +210,9 @@ _SEARCHED = 64
 """Number of larger sample sizes to try when too few nodes are sampled, so that the error message can suggest a valid size."""
 
 
-def ask_enough(sample: Callable[[], Iterable[Message]], needs: Sequence[Need], grid: Grid, sampling: FedAvg) -> list[Message]:
+def ask_enough(
+    sample: Callable[[], Iterable[Message]], needs: Sequence[MinimumNodes], grid: Grid, sampling: FedAvg
+) -> list[Message]:
     """Return the first round's messages once enough nodes are sampled; else raise `ConfigurationError` with advice.
 
     While ``sample`` draws fewer nodes than the settings require (``needs``), this waits for more and resamples. It gives up
@@ -234,7 +236,7 @@ def ask_enough(sample: Callable[[], Iterable[Message]], needs: Sequence[Need], g
 
 
 def ask_remaining(
-    sample: Callable[[], Iterable[Message]], needs: Sequence[Need], grid: Grid, exclusion: Exclusion
+    sample: Callable[[], Iterable[Message]], needs: Sequence[MinimumNodes], grid: Grid, exclusion: Exclusion
 ) -> list[Message]:
     """Like `ask_enough`, for the first round after a start that leaves nodes out. The messages include those to such nodes."""
     while True:
@@ -259,7 +261,7 @@ def sample_size(sampling: FedAvg, nodes: int) -> int:
     return max(int(nodes * sampling.fraction_train), sampling.min_train_nodes)
 
 
-def gather_nodes(need: Need, grid: Grid, sampling: FedAvg) -> None:
+def gather_nodes(need: MinimumNodes, grid: Grid, sampling: FedAvg) -> None:
     """Wait for enough nodes to connect for the sample to meet ``need``, without sampling; give up if no more nodes join."""
     least = max(sampling.min_available_nodes, sampling.min_train_nodes)
     if len(list(grid.get_node_ids())) < least:
@@ -272,7 +274,7 @@ def gather_nodes(need: Need, grid: Grid, sampling: FedAvg) -> None:
             return
 
 
-def _wait_for_more(need: Need, grid: Grid, connected: int, sampled: int) -> bool:
+def _wait_for_more(need: MinimumNodes, grid: Grid, connected: int, sampled: int) -> bool:
     """Wait for another node if the sample is smaller than needed or wanted; return whether one has joined."""
     unmet = _unmet([need], sampled)
     if unmet is not None:
@@ -281,7 +283,7 @@ def _wait_for_more(need: Need, grid: Grid, connected: int, sampled: int) -> bool
     return sampled < need.wanted and _somebody_joins(grid, connected, _FEW, _BRIEF_LOOKS)
 
 
-def _unmet(needs: Sequence[Need], nodes: int) -> tuple[Need, str] | None:
+def _unmet(needs: Sequence[MinimumNodes], nodes: int) -> tuple[MinimumNodes, str] | None:
     for need in needs:
         try:
             require(nodes > 0, "nodes", nodes, "at least 1")
@@ -302,7 +304,7 @@ def _somebody_joins(grid: Grid, connected: int, why: str, looks: int) -> bool:
     return False
 
 
-def _refusal(need: Need, why: str, needs: Sequence[Need], asked: int, connected: int, sampling: FedAvg) -> str:
+def _refusal(need: MinimumNodes, why: str, needs: Sequence[MinimumNodes], asked: int, connected: int, sampling: FedAvg) -> str:
     needed = next((n for n in range(asked + 1, asked + 1 + _SEARCHED) if _unmet(needs, n) is None), None)
     advice = []
     smaller = need.trim(asked) if asked else None

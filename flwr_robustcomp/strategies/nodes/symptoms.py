@@ -154,7 +154,7 @@ class Evidence:
         elif opposed:
             self.symptoms[ROOT] = Symptom("root opposed")
 
-    def examine(self, report: RoundReport, screened: ValidatedReplies, *, uses_root: bool = False) -> None:
+    def examine(self, report: RoundReport, validated: ValidatedReplies, *, uses_root: bool = False) -> None:
         """Complete the ``symptoms``, in O(m log m) for m replies. ``uses_root`` says that clean examples set the weights."""
         nodes = report.norms or report.kept
         self.fresh = [node for node in nodes if node not in report.staleness or node in report.overdue]
@@ -162,7 +162,7 @@ class Evidence:
             self.fresh.append(ROOT)
         if statistics.median(self.agreement.values() or [0]) >= AGREEING:  # so the model is not yet trained
             self.new_sites = ()
-        of_updates = self._compare_updates(report, {**report.norms, **screened.norms, **screened.full_norms}, uses_root)
+        of_updates = self._compare_updates(report, {**report.norms, **validated.norms, **validated.full_norms}, uses_root)
         last_to_first = reversed([*self.silenced.items()])  # so that a layer's weights are named, and not its bias
         lone = {node: Symptom("lone array", array=name) for name, trainers in last_to_first for node in trainers}
         huge = {node: symptom for node, symptom in of_updates.items() if symptom.kind == "huge"}
@@ -175,10 +175,10 @@ class Evidence:
         if len(nodes) == 2:  # neither has a majority
             gravest |= {node: symptom._replace(kind="pair") for node, symptom in gravest.items() if symptom.kind in FAR_OUT}
         self.symptoms = {node: gravest[node] for node in self.fresh if node in gravest}
-        if not screened.accepted:  # if all diverge, the app is at fault
+        if not validated.accepted:  # if all diverge, the app is at fault
             return
         for rejection in report.rejected:
-            if "NaN" in rejection.detail and rejection.node_id in screened.asked:
+            if "NaN" in rejection.detail and rejection.node_id in validated.asked:
                 self.symptoms[rejection.node_id] = Symptom("diverged")
 
     def _compare_updates(self, report: RoundReport, norm_of: Mapping[int, float], uses_root: bool) -> dict[int, Symptom]:

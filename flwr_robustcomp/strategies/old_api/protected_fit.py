@@ -164,8 +164,8 @@ class OldHost(Host):
             return {}
         if chosen is None:
             sent = self._sent()
-            screened = decoded.screened
-            updates = (*screened.accepted, *screened.abstentions)
+            validated = decoded.validated
+            updates = (*validated.accepted, *validated.abstentions)
             chosen = [(sent[u.node_id].num_examples, metrics_of(u.message.content, sent[u.node_id])) for u in updates]
         return _summed_up(function, chosen, _FIT_METRICS, self.metric_bound)
 
@@ -180,7 +180,7 @@ class OldHost(Host):
         """Return Flower's failures and one for each rejected result; none under differential privacy, where all nodes count."""
         sent = self._sent()
         faults = [
-            WireError(f"node {r.node_id} ({r.reason}): {r.detail}") for r in decoded.screened.rejected if r.node_id in sent
+            WireError(f"node {r.node_id} ({r.reason}): {r.detail}") for r in decoded.validated.rejected if r.node_id in sent
         ]
         return [] if self.private else [*self.old_call.failures, *faults]
 

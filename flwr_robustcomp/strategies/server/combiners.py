@@ -26,7 +26,7 @@ class Combiner(Protocol):
     def describe(self, plan: RoundPlan) -> RoundPlan:
         """Return the plan with this combiner's properties, as they are now."""
 
-    def prepare(self, screened: ValidatedReplies, plan: RoundPlan, trim: int) -> bool:
+    def prepare(self, validated: ValidatedReplies, plan: RoundPlan, trim: int) -> bool:
         """Fit the replies to this combiner, in place, before the defence; return whether the nodes replace some arrays."""
 
     def combine(self, updates: AcceptedUpdates, trim: int) -> Combined:
@@ -40,7 +40,7 @@ class PackedMean:
         """Return the plan, whose defaults are those of a plain mean."""
         return plan
 
-    def prepare(self, screened: ValidatedReplies, plan: RoundPlan, trim: int) -> bool:
+    def prepare(self, validated: ValidatedReplies, plan: RoundPlan, trim: int) -> bool:
         """Leave the replies as they are."""
         return False
 
@@ -77,15 +77,15 @@ class AppStrategy:
             reads_updates=not host.stays_packed,
         )
 
-    def prepare(self, screened: ValidatedReplies, plan: RoundPlan, trim: int) -> bool:
+    def prepare(self, validated: ValidatedReplies, plan: RoundPlan, trim: int) -> bool:
         """Reject the replies that would break the strategy. Zero padding moves the start of the step, past the stages."""
         receiver = self.transport.receiver
         is_first_round = not self.transport.history.reports
-        self.host.screen(screened, receiver.expected, trim, warn=is_first_round and plan.step_size == 1)
+        self.host.screen(validated, receiver.expected, trim, warn=is_first_round and plan.step_size == 1)
         arrays_replaced = False
         if self.host.may_sum and plan.step_size == 1 and not plan.private:
-            arrays_replaced = receiver.rebase(screened, self.transport.outgoing.model_of)
-        receiver.pad(screened, trim)
+            arrays_replaced = receiver.rebase(validated, self.transport.outgoing.model_of)
+        receiver.pad(validated, trim)
         return arrays_replaced
 
     def combine(self, updates: AcceptedUpdates, trim: int) -> Combined:

@@ -31,7 +31,7 @@ class Replies(NamedTuple):
 
     plan: RoundPlan
     request: RoundRequest
-    screened: ValidatedReplies
+    validated: ValidatedReplies
     trim: int  # how many of the accepted updates may be Byzantine
     bits: Observed
     report: RoundReport  # with the round's traffic
@@ -42,7 +42,7 @@ class RoundResult:
     """A training round's report, new model (``arrays``; None if skipped), and the ``metrics`` of the app's strategy, if any."""
 
     report: RoundReport
-    screened: ValidatedReplies
+    validated: ValidatedReplies
     arrays: ArrayRecord | None = None
     metrics: Mapping[str, Any] | None = None
     outcome: Outcome | None = None
@@ -61,25 +61,25 @@ class Skip(Exception):
 
 def admit(replies: Replies, transport: Transport) -> Round:
     """Return the defence's input, if the replies meet the quorum and may move the model."""
-    screened = replies.screened
+    validated = replies.validated
     request = replies.request
-    shortfall = transport.policy.shortfall(len(screened.accepted), screened.voters)
+    shortfall = transport.policy.shortfall(len(validated.accepted), validated.voters)
     if shortfall is not None:
         raise Skip(replies.report, shortfall, quorum=False)
-    if len(screened.accepted) < replies.plan.quorum:
-        why = f"the noise for privacy needs {replies.plan.quorum} replies, and {len(screened.accepted)} were accepted"
+    if len(validated.accepted) < replies.plan.quorum:
+        why = f"the noise for privacy needs {replies.plan.quorum} replies, and {len(validated.accepted)} were accepted"
         raise Skip(replies.report, why, quorum=False)
     if replies.bits.overshoots:  # before the defence and the app's strategy, which would remember the round
         raise Skip(replies.report, "the step overshoots at so few bits")
 
-    asked = {*screened.asked, *screened.late}
+    asked = {*validated.asked, *validated.late}
     if replies.plan.adds_noise:  # every node that was asked counts, if only with a zero update
-        missing = len(asked) - len(screened.accepted)
+        missing = len(asked) - len(validated.accepted)
         absent = 0
     else:
-        missing = screened.missing if transport.arrivals.cuts else 0
-        malformed = {rejection.node_id for rejection in screened.rejected if rejection.reason not in NO_GARBAGE}
-        silent = asked - malformed - {update.node_id for update in screened.accepted}
+        missing = validated.missing if transport.arrivals.cuts else 0
+        malformed = {rejection.node_id for rejection in validated.rejected if rejection.reason not in NO_GARBAGE}
+        silent = asked - malformed - {update.node_id for update in validated.accepted}
         absent = max(0, len(silent) - missing) + transport.history.sampling.resting
     known_norms = {}
     if request.sort_order is not None:
@@ -90,17 +90,17 @@ def admit(replies: Replies, transport: Transport) -> Round:
         request.layout,
         request.spans,
         transport.receiver.model,
-        screened.accepted,
-        screened.rejected,
+        validated.accepted,
+        validated.rejected,
         transport.policy,
         left_out=transport.history.nodes.exclusion.count,
         missing=missing,
         absent=absent,
         known_norms=known_norms,
-        asked=len(asked) - len(screened.abstentions),
+        asked=len(asked) - len(validated.abstentions),
         private=replies.plan.has_wrapper,
-        full_norms=screened.full_norms,
-        stand_ins=frozenset(screened.staleness),
+        full_norms=validated.full_norms,
+        stand_ins=frozenset(validated.staleness),
         needs_terms=replies.plan.reads_updates,
         labels=transport.history.ledger.names,
     )
@@ -108,14 +108,14 @@ def admit(replies: Replies, transport: Transport) -> Round:
 
 def _norms(replies: Replies, order: float) -> dict[int, float]:
     """Return the norm of every update. Under differential privacy buffers count too, as they reach the mean as they are."""
-    screened = replies.screened
+    validated = replies.validated
     request = replies.request
     norms = {}
-    for update in screened.accepted:
+    for update in validated.accepted:
         node = update.node_id
-        norms[node] = screened.norms.get(node) or request.of(node).norm(update, order)
+        norms[node] = validated.norms.get(node) or request.of(node).norm(update, order)
     if replies.plan.adds_noise:
-        for update in screened.accepted:
+        for update in validated.accepted:
             buffers = update.buffers | update.exact
             norms[update.node_id] = math.hypot(norms[update.node_id], _distance(buffers, request.model))
     return norms
@@ -186,7 +186,7 @@ def select(replies: Replies, round_: Round, outcome: Outcome | None) -> Accepted
         sizes: dict[int, Any] = {update.node_id: update.metrics[request.weight_key] for update in round_.updates}
         if replies.plan.adds_noise:  # which fits equal weights
             sizes = sizes_of(round_.updates, {})
-        return AcceptedUpdates(replies.screened, request, PostProcessor(round_, start, trim), sizes, plan.step_size)
+        return AcceptedUpdates(replies.validated, request, PostProcessor(round_, start, trim), sizes, plan.step_size)
 
     kept = {node: weight for node, weight in zip(round_.nodes, outcome.weights, strict=True) if weight > 0}
     sizes = sizes_of(round_.updates, outcome.sizes)
@@ -203,19 +203,19 @@ def select(replies: Replies, round_: Round, outcome: Outcome | None) -> Accepted
         buffers = new_buffers(round_.updates, round_.layout, start, weights)
     repairs = PostProcessor(round_, start, trim, plan.radius)
     unanimous = plan.root_sets_weights and plan.has_rule
-    return KeptUpdates(replies.screened, request, repairs, sizes, outcome.step_size, outcome, buffers, unanimous)
+    return KeptUpdates(replies.validated, request, repairs, sizes, outcome.step_size, outcome, buffers, unanimous)
 
 
 def finish(replies: Replies, report: RoundReport, outcome: Outcome | None, combined: Combined) -> RoundResult:
     """Return the round's result, after any corrections that the stages make to the next model."""
-    screened = replies.screened
+    validated = replies.validated
     counted = set()
     if combined.counted:
-        counted = {update.node_id for update in screened.accepted} - screened.spent  # a host may have rejected some more
+        counted = {update.node_id for update in validated.accepted} - validated.spent  # a host may have rejected some more
     report = replace(report, kept=tuple(node for node in report.kept if node in counted))
     model = combined.model
     if model is None:
         raise Skip(report, combined.skipped, quorum=combined.quorum, metrics=combined.metrics)
     if outcome is not None and outcome.after_step is not None:
         model = outcome.after_step(model)
-    return RoundResult(replace(report, step=model.step), screened, model.arrays, combined.metrics, outcome)
+    return RoundResult(replace(report, step=model.step), validated, model.arrays, combined.metrics, outcome)

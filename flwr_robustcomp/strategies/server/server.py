@@ -136,7 +136,7 @@ class Server:
                 outcome = None if defence is None else defence(round_)
             report = report_defence(replies, round_, outcome)
             if outcome is not None:
-                norms = {**outcome.norms, **replies.screened.norms}
+                norms = {**outcome.norms, **replies.validated.norms}
                 monitor.evidence.moves = measure_moves(round_, norms, outcome.weights, followed=monitor.changes.directions)
 
             updates = select(replies, round_, outcome)
@@ -146,33 +146,33 @@ class Server:
             self._note_gain(updates, combined.model, aggregate_norm)
             result = finish(replies, report, outcome, combined)
         except Skip as skip:
-            result = RoundResult(skip.report, replies.screened, metrics=skip.metrics)
+            result = RoundResult(skip.report, replies.validated, metrics=skip.metrics)
         self.metric_bound.log("aggregate_train")
         self._compare_variances(replies, result.arrays)
-        self.transport.settle(replies.screened)
+        self.transport.settle(replies.validated)
         return result
 
     def _receive(self, server_round: int, messages: Iterable[Message]) -> Replies:
         """Validate the replies as they come, fit them to the combiner, and show them to the controller of the bits."""
         transport = self.transport
         plan = self.plan
-        screened = transport.receive(messages)
-        trim = min(trim_of(plan.trim, screened.voters), _largest_minority(len(screened.accepted)))
-        arrays_replaced = self.combiner.prepare(screened, plan, trim)
+        validated = transport.receive(messages)
+        trim = min(trim_of(plan.trim, validated.voters), _largest_minority(len(validated.accepted)))
+        arrays_replaced = self.combiner.prepare(validated, plan, trim)
         request = transport.receiver.expected
         self._one_model = not (arrays_replaced or request.personal)
 
-        most_expected = max(trim_of(each, screened.voters) for each in plan.trims)
-        self._bound_metrics([*screened.accepted, *screened.abstentions], most_expected, len(request.nodes))
+        most_expected = max(trim_of(each, validated.voters) for each in plan.trims)
+        self._bound_metrics([*validated.accepted, *validated.abstentions], most_expected, len(request.nodes))
         signals = Signals(
             adaptive_optimiser=plan.has_adaptive_optimiser,
             arrays_replaced=arrays_replaced,
-            attackers=min(most_expected, _largest_minority(screened.voters)),
+            attackers=min(most_expected, _largest_minority(validated.voters)),
         )
-        observed = self.bits.observe_replies(plan, screened, request, signals)
+        observed = self.bits.observe_replies(plan, validated, request, signals)
         if arrays_replaced:  # an earlier update cannot be rebased, as the model that its node received is gone
             transport.suspend_stand_ins("the nodes replace some of the model's arrays")
-        return Replies(plan, request, screened, trim, observed, transport.report_traffic(server_round))
+        return Replies(plan, request, validated, trim, observed, transport.report_traffic(server_round))
 
     def _bound_metrics(self, replies: Sequence[Update | Evaluation], attackers: int, asked: int) -> None:
         """Set the bound on the means of these replies' metrics."""
@@ -224,11 +224,11 @@ class Server:
 
     def _compare_variances(self, replies: Replies, arrays: ArrayRecord | None) -> None:
         """Let the monitor compare the running variances, unless noise for privacy would hide them."""
-        if not replies.screened.accepted or self.plan.private:
+        if not replies.validated.accepted or self.plan.private:
             return
         if arrays is not None and replies.request.layout.app_dtypes:
             arrays = wire.to_arrays(wire.float_tensors(arrays))
-        self.transport.history.monitor.evidence.compare_variances(replies.screened.accepted, replies.request.model, arrays)
+        self.transport.history.monitor.evidence.compare_variances(replies.validated.accepted, replies.request.model, arrays)
 
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message], sum_up: Callable[[int, Sequence[Evaluation]], MetricRecord]

@@ -200,29 +200,29 @@ class Transport:
     def receive(self, replies: Iterable[Message]) -> ValidatedReplies:
         """Validate the training replies as they come, and add any stand-ins. Nodes listed with zero examples are set aside."""
         self.receiver.names = self.history.ledger.names
-        screened = self.receiver.screen(self._collect(replies), self.arrivals)
+        validated = self.receiver.screen(self._collect(replies), self.arrivals)
         collected = self.close_stream()
-        screened.came = {node: collected.arrived.get(node, read_at) for node, read_at in screened.came.items()}
-        screened.timing = Timing(self.receiver.asked_at, time.monotonic(), screened.came)
+        validated.came = {node: collected.arrived.get(node, read_at) for node, read_at in validated.came.items()}
+        validated.timing = Timing(self.receiver.asked_at, time.monotonic(), validated.came)
         if self.arrivals.cuts:
-            screened.waited = screened.timing.read_at - screened.timing.asked_at
+            validated.waited = validated.timing.read_at - validated.timing.asked_at
         if self._collector is not None:
-            screened.overdue = self._collector.overdue.came()
+            validated.overdue = self._collector.overdue.came()
         if self._stand_ins is not None:
-            self._stand_ins.fill(screened, collected.busy)
-        self._leave_out(screened)
-        screened.abstentions += [update for update in screened.accepted if self.history.nodes.abstains(update.node_id)]
-        screened.accepted = [update for update in screened.accepted if not self.history.nodes.abstains(update.node_id)]
-        return screened
+            self._stand_ins.fill(validated, collected.busy)
+        self._leave_out(validated)
+        validated.abstentions += [update for update in validated.accepted if self.history.nodes.abstains(update.node_id)]
+        validated.accepted = [update for update in validated.accepted if not self.history.nodes.abstains(update.node_id)]
+        return validated
 
-    def _leave_out(self, screened: ValidatedReplies) -> None:
+    def _leave_out(self, validated: ValidatedReplies) -> None:
         """Let the left-out nodes that had to be asked abstain, in place, whether their replies are valid, faulty or missing."""
         if not self.history.nodes.exclusion:
             return
-        left_out = screened.left_out = {node for node in screened.asked if node in self.history.nodes.exclusion}
-        screened.accepted = [update for update in screened.accepted if update.node_id not in left_out]
-        screened.abstentions = [update for update in screened.abstentions if update.node_id not in left_out]
-        screened.rejected = [rejection for rejection in screened.rejected if rejection.node_id not in left_out]
+        left_out = validated.left_out = {node for node in validated.asked if node in self.history.nodes.exclusion}
+        validated.accepted = [update for update in validated.accepted if update.node_id not in left_out]
+        validated.abstentions = [update for update in validated.abstentions if update.node_id not in left_out]
+        validated.rejected = [rejection for rejection in validated.rejected if rejection.node_id not in left_out]
 
     @property
     def _stand_ins(self) -> StaleUpdates | None:
@@ -230,10 +230,10 @@ class Transport:
             return None
         return self._collector.stand_ins
 
-    def settle(self, screened: ValidatedReplies) -> None:
+    def settle(self, validated: ValidatedReplies) -> None:
         """End a training round. An update that was rejected, at whatever stage, does not stand in later."""
         if self._stand_ins is not None:
-            self._stand_ins.forget(rejection.node_id for rejection in screened.rejected)
+            self._stand_ins.forget(rejection.node_id for rejection in validated.rejected)
 
     def suspend_stand_ins(self, why: str) -> None:
         """Let no update so far stand in for a late node."""

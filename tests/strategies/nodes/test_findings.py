@@ -82,7 +82,7 @@ def test_a_site_whose_training_diverges_is_named_although_its_replies_are_reject
 def test_findings_change_no_weight(seed, monkeypatch):
     sites = Sites(dict(enumerate(BUGS.values())), sizes=(80,) * 15, sampled=7, rounds=effort(3, 8), seed=seed)
     watched, _ = sites.run()
-    monkeypatch.setattr(Monitor, "judge", lambda monitor, report, screened: report)
+    monkeypatch.setattr(Monitor, "judge", lambda monitor, report, validated: report)
     blind, _ = sites.run()
     assert changes(watched) and not changes(blind)
     assert [(r.step, r.survived) for r in watched.reports] == [(r.step, r.survived) for r in blind.reports]

@@ -182,8 +182,8 @@ def test_an_error_beside_a_reply_is_a_duplicate():
     strategy = _strategy("norm-threshold")
     message = ask(strategy, 9)[0]
     replies = [answer(message, XS[0], L1Sign()), Message(Error(0, "failed"), reply_to=message)]
-    screened = validate(replies, strategy.receiver.expected)
-    assert not screened.accepted and [rejection.reason for rejection in screened.rejected] == [Reason.DUPLICATE]
+    validated = validate(replies, strategy.receiver.expected)
+    assert not validated.accepted and [rejection.reason for rejection in validated.rejected] == [Reason.DUPLICATE]
 
 
 def test_a_reply_can_tie_only_arrays_that_are_equal_in_the_model():
