@@ -99,6 +99,13 @@ class AppVariables:
         return RecordDict({"saved": ConfigRecord(dict(saved)), "lost": ConfigRecord(dict(lost)), "arrays": ArrayRecord(arrays)})
 
     @staticmethod
+    def check(state: RecordDict) -> None:
+        """Raise ValueError unless these records are empty, or have the form of `state`."""
+        kinds = {name: type(record) for name, record in state.items()}
+        if kinds and kinds != {"saved": ConfigRecord, "lost": ConfigRecord, "arrays": ArrayRecord}:
+            raise ValueError("the app's variables must have the records 'saved', 'lost' and 'arrays'")
+
+    @staticmethod
     def names_in(state: RecordDict) -> set[str]:
         """Return the names of the variables in the result of `state`."""
         return {*state.get("saved", ()), *state.get("lost", ())}

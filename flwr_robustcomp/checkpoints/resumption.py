@@ -12,6 +12,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.checkpoints.app_variables import AppVariables
 from flwr_robustcomp.checkpoints.fields import damaged
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE, Entry, read_history
 from flwr_robustcomp.checkpoints.recovery import advising_rollback, read_latest
@@ -146,6 +147,7 @@ def find_resumption(path: Path, *, run: str, initial: ArrayRecord, num_rounds: i
     try:
         model = _model(snapshot)
         restored_sampler(snapshot.random)
+        AppVariables.check(snapshot.records.get("variables", RecordDict()))
     except ValueError as error:
         raise damaged(path, error) from error
     _require_same(path, "run", run, snapshot.run)
