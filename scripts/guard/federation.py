@@ -15,7 +15,7 @@ from flwr.server import ServerApp, ServerAppComponents, ServerConfig
 from flwr.server.strategy import FedAvg as OldFedAvg
 from flwr.serverapp.strategy import FedAvg
 
-from flwr_robustcomp import Checkpointed, configured_mod, configured_strategy
+from flwr_robustcomp import Checkpointed, Settings, configured_mod, configured_strategy
 from flwr_robustcomp.simulations import ClockedGrid, InProcessGrid, run_server_app
 from scripts.guard.task import NODES, State, Task
 from scripts.guard.trace import Trace
@@ -63,6 +63,7 @@ def federate(
     mods: tuple[Any, ...] = (),
     seconds: Callable[[int, int], float] | None = None,
     checkpoints: str | None = None,
+    alone: bool = False,
     **options: Any,
 ) -> Run:
     """Train under the manual's two lines.
@@ -79,6 +80,8 @@ def federate(
         The delay of each reply on a virtual clock, as for `ClockedGrid`.
     checkpoints : str, optional
         The folder of `Checkpointed`.
+    alone : bool
+        Whether the settings' own strategy runs, without one of the app's.
     **options
         For `configured_strategy`.
     """
@@ -99,7 +102,10 @@ def federate(
     grid = InProcessGrid(app, NODES, run_config=run_config)
     if seconds is not None:
         grid = ClockedGrid(grid, seconds)
-    configured = configured_strategy(strategy or FedAvg(), run_config, **options)
+    if alone:
+        configured = Settings.from_run_config(run_config).make_strategy(**options)
+    else:
+        configured = configured_strategy(strategy or FedAvg(), run_config, **options)
     outermost = configured if checkpoints is None else Checkpointed(configured, checkpoints)
     result = outermost.start(grid, task.first_model(), num_rounds=rounds, evaluate_fn=trace.add_model)
     for number, metrics in result.train_metrics_clientapp.items():

@@ -68,6 +68,25 @@ def default(trace: Trace) -> None:
     _expect(run.reports[-1].bytes_sent_ahead, "the model's change travels with the evaluation")
 
 
+def packed_mean(trace: Trace) -> None:
+    run = federate(trace, Task(attack="scaling"), alone=True)
+    _expect_training(run)
+    _expect(_trimmed(run) >= set(ATTACKERS), "the attackers are trimmed")
+
+
+def paper(trace: Trace) -> None:
+    settings = {"compressor": "l1-sign", "error_feedback": True, "strategy.name": "norm-threshold", "strategy.trim": 2}
+    run = federate(trace, Task(attack="scaling"), settings=settings, alone=True)
+    _expect_training(run)
+    _expect(_trimmed(run) >= set(ATTACKERS) and _bits(run) < 2, "the longest of the signs' updates are trimmed")
+
+
+def decompressed(trace: Trace) -> None:
+    run = federate(trace, Task(), settings={"strategy": "fed-median"}, alone=True)
+    _expect_training(run)
+    _expect(not any(report.norms for report in run.reports), "no defence runs")
+
+
 def label_skew(trace: Trace) -> None:
     run = federate(trace, Task(skew=0.9), rounds=2 * ROUNDS)
     _expect_training(run)
@@ -226,6 +245,9 @@ ROWS: dict[str, Callable[[Trace], None]] = {
     row.__name__.replace("_", "-"): row
     for row in (
         default,
+        packed_mean,
+        paper,
+        decompressed,
         label_skew,
         auto_bits,
         sampling,

@@ -15,8 +15,8 @@ HERE = Path(__file__).parent
 
 LATEST = RELEASES[-1]
 
-GONE = (".requantised", ".writer_of", ".conclude", ".check_shapes", "Sign.check_shape")
-"""The former hooks that the latest release still called. For the signs, only `check_shapes` led to `check_shape`."""
+GONE = (".sparing", ".requantised", ".writer_of", ".conclude", ".check_shapes", "Sign.check_shape")
+"""Methods outside the manual that the latest release still called. For the signs, only `check_shapes` led to `check_shape`."""
 
 BYPASSED = ("Arraywise.accumulate", "L1Sign.accumulate", "L1Sign.columns")
 """A rule other than the plain mean gets decoded updates once arrays are clipped, and these tests subclass the mean too."""

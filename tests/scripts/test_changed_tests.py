@@ -40,7 +40,7 @@ def test_a_file_leads_to_its_tests(file, tests):
         ("strategies/defence/chain.py", "strategies/defence"),
         ("strategies/norm_threshold.py", "strategies/norm_threshold"),
         ("strategies/bits/controller.py", "strategies/bits"),
-        ("compressors/arraywise/folding.py", "compressors"),
+        ("compressors/arraywise/folding.py", "compressors/arraywise"),
         ("compressors/arraywise/folding.py", "strategies/bits/test_auto_bits.py"),
     ],
 )

@@ -37,8 +37,8 @@ class PackedMean:
     """Subtracts the defence's aggregate from the model, and decodes no single update."""
 
     def describe(self, plan: RoundPlan) -> RoundPlan:
-        """Return the plan, whose defaults are those of a plain mean."""
-        return plan
+        """Return the plan without padding, which only an app's strategy undoes. Its other defaults are a plain mean's."""
+        return replace(plan, reads_padding=False)
 
     def prepare(self, validated: ValidatedReplies, plan: RoundPlan, trim: int) -> bool:
         """Leave the replies as they are."""
