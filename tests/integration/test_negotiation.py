@@ -171,11 +171,22 @@ def test_a_malformed_payload_rejects_its_sender_alone(damage):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("begun_with", [{}, {"compressor": "drive"}], ids=str)
-def test_a_checkpoint_resumes_in_the_forms_that_it_began_with(begun_with, tmp_path):
-    for rounds, table in ((2, begun_with), (3, {}), (5, {})):
+@pytest.mark.parametrize("table", [{}, {"compressor": "drive"}], ids=str)
+def test_a_run_that_stops_twice_ends_with_the_same_model(table, tmp_path):
+    for rounds in (2, 3, 5):
         final = Federation(**table).run(rounds=rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
-    np.testing.assert_array_equal(final["w"], Federation(**begun_with).run(rounds=5)["w"])
+    np.testing.assert_array_equal(final["w"], Federation(**table).run(rounds=5)["w"])
+
+
+def test_a_run_that_began_with_another_compressor_goes_on_with_the_default(tmp_path):
+    Federation(compressor="drive").run(rounds=2, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
+    resumed = Federation()
+    resumed.run(rounds=4, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
+    assert isinstance(resumed.strategy.packing.compressor, Arraywise)
+    assert [(report.round_, report.rejected, report.skipped) for report in resumed.strategy.reports] == [
+        (3, (), None),
+        (4, (), None),
+    ]
 
 
 @pytest.mark.parametrize(
