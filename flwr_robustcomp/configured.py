@@ -175,7 +175,7 @@ def _wrap_in_defence(strategy: Any, settings: Settings, options: Mapping[str, An
     else:
         protected = Protected(strategy, defence, differences=settings.reply == "update")
     check_wrapped(defence)
-    protected._host.replaced = replaced
+    protected._adapter.replaced = replaced
     vars(protected)["_params"] = settings.strategy.params
     return protected  # type: ignore[no-any-return]
 

@@ -32,7 +32,7 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
-from flwr_robustcomp.strategies.nodes.patience import Patience
+from flwr_robustcomp.strategies.monitoring.patience import Patience
 
 Fields = dict[str, Any]
 

@@ -27,8 +27,8 @@ from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
 from flwr_robustcomp.strategies import RobustCompressed, RoundReport
-from flwr_robustcomp.strategies.nodes.monitor import Monitor
-from flwr_robustcomp.strategies.nodes.symptoms import Evidence
+from flwr_robustcomp.strategies.monitoring.monitor import Monitor
+from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 
 FAULTS = {
     "input-scale": "input scale",

@@ -11,7 +11,7 @@ from typing import Any
 
 from benchmarks.accuracy.federations import BACKDOORED, Cell, prepare, run_quickly, scenario_of
 from benchmarks.pretrained.apps import append_run, read_runs
-from flwr_robustcomp.strategies.nodes.symptoms import OTHER_INPUTS
+from flwr_robustcomp.strategies.monitoring.symptoms import OTHER_INPUTS
 
 ATTACKS = ("wide-backdoor", "centre-backdoor", "none")
 ATTACKED_ROUNDS = 10

@@ -40,7 +40,7 @@ from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
 from flwr_robustcomp.simulations.scenario.setup import knowledge_of
-from flwr_robustcomp.strategies.nodes.symptoms import OTHER_INPUTS
+from flwr_robustcomp.strategies.monitoring.symptoms import OTHER_INPUTS
 
 Evaluate = Callable[[int, ArrayRecord], Any]
 Train = Callable[[Message, Context], Message]

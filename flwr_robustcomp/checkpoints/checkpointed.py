@@ -32,8 +32,8 @@ from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.flower.builtin import check_nodes, is_user_code, layers_of
 from flwr_robustcomp.strategies.flower.private import PRIVATE
 from flwr_robustcomp.strategies.flower.stateful import has_foreign_moments, stateful
-from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
-from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.strategies.monitoring.history import RunHistory
+from flwr_robustcomp.strategies.nodes.directory import Exclusion
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, ask_remaining
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.observer import MetricNames

@@ -25,7 +25,7 @@ from flwr_robustcomp.checkpoints.spending import carry_spending, ledger_path
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.roster import node_key
-from flwr_robustcomp.strategies.nodes.exclusion import KnownNodes
+from flwr_robustcomp.strategies.nodes.directory import KnownNodes
 from flwr_robustcomp.strategies.report import listed
 from flwr_robustcomp.wire.flower import LOG
 

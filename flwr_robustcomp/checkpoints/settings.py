@@ -44,7 +44,7 @@ def settings_of(strategy: Strategy) -> dict[str, Any]:
             settings["filters"] = {stage.name: _as_json(stage) for stage in filters}
             settings["stages"] = {stage.name: _parameters_of(stage) for stage in held.get("defence_stages", ())}
         if isinstance(layer, PackedStrategy):
-            settings |= _as_json(layer.packing) | {"downlink": _as_json(layer.outgoing.downlink)}
+            settings |= _as_json(layer.packing) | {"downlink": _as_json(layer.downlink_encoder.downlink)}
         settings["strategy"] |= options
     return settings
 

@@ -101,13 +101,13 @@ class Trained:
         slots = self.exchange.layout.compressed
         return {slot.name: slot for slot in slots if slot.name in self.arrays and self._has_moved(slot)}
 
-    def spared(self, bits: int = 2) -> set[str]:
+    def uncompressed(self, bits: int = 2) -> set[str]:
         """Return the names of the arrays to send unquantised: small ones, and those that the noise of ``bits`` could ruin."""
         slots = self.exchange.layout.compressed
         moved = self.moved
         shapes = {slot.name: slot.sides for slot in slots}
-        spared = unquantised_arrays(shapes, moved, lambda name: is_fragile(*self._values(moved[name]), bits))
-        return spared | replaced_arrays((name, *self._values(slot)) for name, slot in moved.items())
+        uncompressed = unquantised_arrays(shapes, moved, lambda name: is_fragile(*self._values(moved[name]), bits))
+        return uncompressed | replaced_arrays((name, *self._values(slot)) for name, slot in moved.items())
 
     def prepare(self, spans: Sequence[Span], *, feedback: bool) -> Sequence[Span]:
         """Return ``spans``, the separately compressed slices of the update, with their compressors adapted to this reply.
@@ -115,15 +115,15 @@ class Trained:
         Only `Arraywise` compressors change: they learn which arrays to send unquantised, and whether error ``feedback`` is on.
         """
         widths = {span.compressor.planes for span in spans if isinstance(span.compressor, Arraywise)}
-        spared_by_bits = {bits: self.spared(bits) for bits in widths}
+        uncompressed_by_bits = {bits: self.uncompressed(bits) for bits in widths}
 
         def prepared(span: Span) -> Span:
             if not isinstance(span.compressor, Arraywise):
                 return span
             names = [slot.name for slot in self.exchange.layout.compressed] if span.name is None else [span.name]
-            spared = spared_by_bits[span.compressor.planes]
+            uncompressed = uncompressed_by_bits[span.compressor.planes]
             compressor = span.compressor.for_feedback() if feedback else span.compressor
-            return replace(span, compressor=compressor.with_exact(i for i, name in enumerate(names) if name in spared))
+            return replace(span, compressor=compressor.with_exact(i for i, name in enumerate(names) if name in uncompressed))
 
         return [prepared(span) for span in spans]
 

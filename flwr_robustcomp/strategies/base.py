@@ -25,7 +25,7 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.flower.builtin import check_nodes
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
-from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
+from flwr_robustcomp.strategies.flower.guards import aggregate_metrics
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import tensors_in
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, Sampler, gather_nodes
@@ -38,6 +38,7 @@ from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, of_transport
+from flwr_robustcomp.strategies.server.server import Aggregate, StagedDefence
 from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.server_step import check_vectors
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
@@ -101,18 +102,18 @@ def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) ->
 
     @functools.wraps(configure)
     def configure_and_track(self: CompressedStrategy, /, *args: Any, **options: Any) -> Iterable[Message]:
-        if self.outgoing.paused:  # called through super()
+        if self.downlink_encoder.paused:  # called through super()
             return configure(self, *args, **options)
         given = (*args, *options.values())
         server_round = next(value for value in given if isinstance(value, int))
         arrays = next((value for value in given if isinstance(value, ArrayRecord)), ArrayRecord())
         grid: Any = next((value for value in given if hasattr(value, "get_node_ids")), None)
         self._sampled = False
-        self.outgoing.paused = True
+        self.downlink_encoder.paused = True
         try:
             messages = list(configure(self, *args, **options))
         finally:
-            self.outgoing.paused = False
+            self.downlink_encoder.paused = False
         if not training:
             return self._server.configure_evaluate(arrays, grid, lambda: messages)
         if not self._sampled:
@@ -245,7 +246,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def summary(self) -> None:
         """Log the sampling options and record keys. Does nothing if this strategy is the defence for an app's own strategy."""
-        if self._server.host is None:
+        if self._server.adapter is None:
             super().summary()
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
@@ -253,7 +254,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
         Returns the new model, projected if ``radius`` is set (None if the round is skipped), and client and report metrics.
         """
-        result = self._server.aggregate_train(self._round_plan(server_round), replies, self._defend)
+        result = self._server.aggregate_train(self._round_plan(server_round), replies, self._round_defence())
         report = result.report
         validated = result.validated
         if result.arrays is None or result.outcome is None:
@@ -264,8 +265,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             return result.arrays, MetricRecord({**result.metrics, **self.history.publish(report, validated)})
         return result.arrays, self._publish(report, validated)
 
-    def _defend(self, round_: Round) -> Outcome:
-        return self.aggregate(round_, self.handed())
+    def _round_defence(self) -> StagedDefence | Aggregate:
+        return lambda round_: self.aggregate(round_, self._copy_carried())
 
     def _publish(self, report: RoundReport, validated: ValidatedReplies) -> MetricRecord:
         """Log and store a successful round's report, and call ``on_round``; return the client and report metrics."""
@@ -297,15 +298,15 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             After ``policy.patience`` consecutive rounds without a quorum.
         """
         config.update(self._train_config)
-        host = self._server.host
+        adapter = self._server.adapter
         need = self._need()
         self._sampled = True
-        if host is not None:
-            vars(self).update(host.sampling())
+        if adapter is not None:
+            vars(self).update(adapter.sampling())
             if server_round == 1:
                 gather_nodes(need, grid, self)
                 need = replace(need, wanted=0)
-        configure = super().configure_train if host is None else host.train_messages
+        configure = super().configure_train if adapter is None else adapter.train_messages
         return self._ask_to_train(server_round, arrays, grid, functools.partial(configure, server_round, arrays, config), need)
 
     def _round_plan(self, server_round: int) -> RoundPlan:
@@ -327,9 +328,9 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def _check_shapes(self) -> None:
         expected = self.receiver.expected
-        host = self._server.host
+        adapter = self._server.adapter
         if any(request.layout != expected.layout for request in expected.personal.values()):
-            sender = type(self if host is None else host.strategy).__name__
+            sender = type(self if adapter is None else adapter.strategy).__name__
             raise ConfigurationError(
                 f"{sender} sends models of different shapes, whose updates cannot be compared: "
                 f"derive it from FedAvg and use Decompressed({sender}(), compressor=...)"
@@ -358,9 +359,9 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             return None
 
         def check_remaining(nodes: int, left_out: int) -> None:
-            host = self._server.host
-            if host is not None and not host.replaced:
-                check_nodes(host.core, nodes)
+            adapter = self._server.adapter
+            if adapter is not None and not adapter.replaced:
+                check_nodes(adapter.core, nodes)
             counts = [trim for trim in self._round_plan(0).trims if isinstance(trim, int)]
             try:
                 check(self, nodes)
@@ -387,7 +388,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         ConfigurationError
             If all training nodes failed for the same reason, and no reply was ever accepted.
         """
-        configure = super().configure_evaluate if self._server.host is None else self._server.host.evaluate_messages
+        configure = super().configure_evaluate if self._server.adapter is None else self._server.adapter.evaluate_messages
         return self._server.configure_evaluate(arrays, grid, lambda: configure(server_round, arrays, config, grid))
 
     def _summed_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
@@ -401,13 +402,13 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     # -- checkpoints -------------------------------------------------------------------------------------------------------
 
-    def handed(self) -> dict[str, Tensor]:
+    def _copy_carried(self) -> dict[str, Tensor]:
         """Copy the state vectors (such as momentum) for `aggregate`, so that a skipped round cannot alter the originals."""
         return {name: vector.clone() for name, vector in self.carried.items()}
 
     def state(self) -> RecordDict:
         """Return the checkpoint state: each node's rejection counts, the vectors kept between rounds, and the seed."""
-        state = RecordDict({**self._server.state(), self.state_record: wire.to_arrays(dict(self.carried))})
+        state = RecordDict({**self._server.save(), self.state_record: wire.to_arrays(dict(self.carried))})
         if self.seed is not None:
             state[self.seed_record] = ConfigRecord({"seed": self.seed})
         return state
@@ -417,7 +418,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         carried = tensors_in(state, self.state_record)
         seed = self._seed_in(state)
         self.check_carried(carried)
-        self._server.restore(state)
+        self._server.resume_from(state)
         self.carried = carried
         self.seed = seed
 

@@ -17,13 +17,13 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.flower.builtin import check_hostable, check_parameters, layers_of
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
-from flwr_robustcomp.strategies.hosting import Host
+from flwr_robustcomp.strategies.hosting import StrategyAdapter
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, Sampler
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
-from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, StandsFor, start_inside
+from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy, RunsWrappedLoop
 from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
@@ -33,7 +33,7 @@ from flwr_robustcomp.wire.flower import LOG
 __all__ = ["Decompressed"]
 
 
-class Decompressed(StandsFor, PackedStrategy):
+class Decompressed(RunsWrappedLoop, PackedStrategy):
     """Wrap a Flower strategy so that it works with compressed updates, which are validated and decompressed for it.
 
     The inner strategy receives an ordinary dense reply, w_t - gamma Q(x), for each valid compressed update Q(x). Here w_t is
@@ -112,32 +112,36 @@ class Decompressed(StandsFor, PackedStrategy):
         packing = Packing.of(compressor, granularity, uncompressed)
         receiver = UpdateReceiver(packing, weight_key=core.weighted_by_key, arrays_key=core.arrayrecord_key)
         transport = Transport(receiver, on_round=on_round, policy=policy, downlink=downlink, arrivals=arrivals)
-        self._host_in(transport, Host(strategy, transport.history.ledger, wrapper="Decompressed"), step_size, reply)
+        self._wrap(transport, StrategyAdapter(strategy, transport.history.ledger, wrapper="Decompressed"), step_size, reply)
 
-    def _host_in(self, transport: Transport, host: Host, step_size: float, reply: str) -> None:
+    def _wrap(self, transport: Transport, adapter: StrategyAdapter, step_size: float, reply: str) -> None:
         check_step_size(step_size)
         require(reply in ("weights", "update"), "reply", reply, "one of weights, update")
-        self.step_size, host.differences, transport.receiver.weight_required = step_size, reply == "update", True
+        self.step_size, adapter.differences, transport.receiver.weight_required = step_size, reply == "update", True
         self._serve(transport)
-        self._serve_app(host)
+        self._serve_app(adapter)
         check_wrapped(self)
-        self.strategy = host.strategy
-        self._host = host  # last: from now on, other attributes are the strategy's
+        self.strategy = adapter.strategy
+        self._adapter = adapter  # last: from now on, other attributes are the strategy's
+
+    @property
+    def _packed(self) -> PackedStrategy:
+        return self
 
     def start(self, grid: Grid, initial_arrays: ArrayRecord, *args: Any, **kwargs: Any) -> Result:
         """Run the training, through the inner strategy's ``start`` if it overrides that method."""
         if type(self.strategy).start is Strategy.start and "start" not in vars(self.strategy):
-            return super().start(grid, initial_arrays, *args, **kwargs)
-        return start_inside(self, self, self.strategy, grid, initial_arrays, *args, **kwargs)
+            return PackedStrategy.start(self, grid, initial_arrays, *args, **kwargs)
+        return super().start(grid, initial_arrays, *args, **kwargs)
 
     def state(self) -> RecordDict:
         """Return the checkpoint state: the inner strategy's records, and each node's rejection counts."""
-        return RecordDict({**stateful(self.strategy).state(), **self._server.state()})
+        return RecordDict({**stateful(self.strategy).state(), **self._server.save()})
 
     def restore(self, state: RecordDict) -> None:
         """Resume from a checkpoint made by `state`; raise `ConfigurationError` if it lacks valid rejection counts."""
         stateful(self.strategy).restore(state)
-        self._server.restore(state)
+        self._server.resume_from(state)
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless the checkpoint state is valid for the inner strategy and this model."""
@@ -153,10 +157,10 @@ class Decompressed(StandsFor, PackedStrategy):
         """Let the inner strategy sample from the nodes that are not in quarantine; record the model and the sampled nodes."""
         check_wrapped(self)
         config.update(self._train_config)
-        host = self._host
-        options: Any = SimpleNamespace(**{"fraction_train": 1.0, "configrecord_key": "config", **host.sampling()})
-        draw = functools.partial(host.train_messages, server_round, arrays, config)
-        sampler = Sampler(type(self).__name__, options, draw, MinimumNodes(type(host.core).__name__, self.check_nodes))
+        adapter = self._adapter
+        options: Any = SimpleNamespace(**{"fraction_train": 1.0, "configrecord_key": "config", **adapter.sampling()})
+        draw = functools.partial(adapter.train_messages, server_round, arrays, config)
+        sampler = Sampler(type(self).__name__, options, draw, MinimumNodes(type(adapter.core).__name__, self.check_nodes))
         return self._server.configure_train(self._round_plan(server_round), arrays, grid, sampler)
 
     def _round_plan(self, server_round: int) -> RoundPlan:
@@ -169,5 +173,5 @@ class Decompressed(StandsFor, PackedStrategy):
 
     def configure_evaluate(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
         """Let the inner strategy build the evaluation messages, and record which nodes it sampled."""
-        sample = functools.partial(self._host.evaluate_messages, server_round, arrays, config, grid)
+        sample = functools.partial(self._adapter.evaluate_messages, server_round, arrays, config, grid)
         return self._server.configure_evaluate(arrays, grid, sample)

@@ -7,33 +7,33 @@ from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
-from flwr.serverapp.strategy import FedAvg, Result, Strategy
+from flwr.serverapp.strategy import FedAvg, Strategy
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.flower.builtin import carried_by, has_rule, layers_of
 from flwr_robustcomp.strategies.flower.private import is_private
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
-from flwr_robustcomp.strategies.hosting import Host
-from flwr_robustcomp.strategies.server.packed_strategy import StandsFor, start_inside
+from flwr_robustcomp.strategies.hosting import StrategyAdapter
+from flwr_robustcomp.strategies.server.packed_strategy import RunsWrappedLoop, StrategyProxy
 
 __all__ = ["Facade", "Protected", "server_of"]
 
 
-class Facade(StandsFor):
+class Facade(StrategyProxy):
     """A proxy for the app's strategy. Attributes that the strategy lacks are looked up on the Byzantine defence."""
 
     defence: CompressedStrategy
 
-    def _stand_for(self, host: Host, defence: CompressedStrategy) -> None:
-        """Make this object a proxy for the app's strategy (``host.strategy``), with ``defence`` filtering its replies."""
-        defence._serve_app(host)
-        vars(self).update(strategy=host.strategy, defence=defence, _host=host)
+    def _wrap(self, adapter: StrategyAdapter, defence: CompressedStrategy) -> None:
+        """Make this object a proxy for the app's strategy (``adapter.strategy``), with ``defence`` filtering its replies."""
+        defence._serve_app(adapter)
+        vars(self).update(strategy=adapter.strategy, defence=defence, _adapter=adapter)
 
     def _adopt(self, strategy: Any) -> None:
         """Refuse a strategy if the defence was chosen for the former one, or if it would be chosen for this one."""
         layers = [*layers_of(self.strategy), *(layers_of(strategy) if hasattr(strategy, "__dict__") else ())]
-        fitted = self._host.replaced or any(is_private(layer) or has_rule(layer) for layer in layers)
+        fitted = self._adapter.replaced or any(is_private(layer) or has_rule(layer) for layer in layers)
         allowed = "passed to configured_strategy where a robust rule, a privacy wrapper or a replaced step shapes the defence"
         require(strategy is self.strategy or not fitted, "strategy", type(strategy).__name__, allowed)
         super()._adopt(strategy)
@@ -44,7 +44,7 @@ class Facade(StandsFor):
         return self.strategy
 
 
-class Protected(Facade, FedAvg):
+class Protected(Facade, RunsWrappedLoop, FedAvg):
     """Wrap the app's strategy in a Byzantine defence, so that it aggregates only filtered and clipped updates.
 
     The defence receives, validates and filters the replies. The strategy's ``aggregate_train`` then gets the kept replies, with
@@ -62,11 +62,11 @@ class Protected(Facade, FedAvg):
     """
 
     def __init__(self, strategy: Strategy, defence: CompressedStrategy, *, differences: bool = False) -> None:
-        self._stand_for(Host(strategy, defence.ledger, differences=differences), defence)
+        self._wrap(StrategyAdapter(strategy, defence.ledger, differences=differences), defence)
 
-    def start(self, *args: Any, **options: Any) -> Result:
-        """Run the app strategy's ``start``, with this object's configure and aggregate methods."""
-        return start_inside(self, self.defence, self.strategy, *args, **options)
+    @property
+    def _packed(self) -> CompressedStrategy:
+        return self.defence
 
     def summary(self) -> None:
         """Log the settings of the app's strategy and of the defence."""
@@ -77,34 +77,34 @@ class Protected(Facade, FedAvg):
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid, *args: Any, **options: Any
     ) -> Iterable[Message]:
         """Return the app strategy's training messages, with the model compressed for sending."""
-        with self._host.passing(args, options):
+        with self._adapter.passing(args, options):
             return self.defence.configure_train(server_round, arrays, config, grid)
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message], *args: Any, **options: Any
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Run the defence on the replies, and let the app's strategy aggregate the kept updates."""
-        with self._host.passing(args, options):
+        with self._adapter.passing(args, options):
             return self.defence.aggregate_train(server_round, replies)
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid, *args: Any, **options: Any
     ) -> Iterable[Message]:
         """Return the app strategy's evaluation messages, with the model compressed for sending."""
-        with self._host.passing(args, options):
+        with self._adapter.passing(args, options):
             return self.defence.configure_evaluate(server_round, arrays, config, grid)
 
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message], *args: Any, **options: Any
     ) -> MetricRecord | None:
         """Validate the evaluation replies, and let the app's strategy aggregate their metrics."""
-        with self._host.passing(args, options):
+        with self._adapter.passing(args, options):
             return self.defence.aggregate_evaluate(server_round, replies)
 
     @property
     def optimiser_attributes(self) -> tuple[str, ...]:
         """The attributes in which the app's strategy keeps the moments of Flower's optimiser, if that takes the steps."""
-        return () if self._host.replaced else carried_by(self.strategy)
+        return () if self._adapter.replaced else carried_by(self.strategy)
 
     def state(self) -> RecordDict:
         """Return the checkpoint state of the app's strategy and of the defence."""

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from logging import INFO
-from typing import Any, ClassVar, Literal, Self, Unpack, get_args
+from typing import ClassVar, Literal, Self, Unpack, get_args
 
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
@@ -22,25 +21,25 @@ from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.construction import constructed, replaced
 from flwr_robustcomp.errors import require, require_one_of
-from flwr_robustcomp.filters import FILTERS, Filter, Matrix
+from flwr_robustcomp.filters import FILTERS, Filter
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.rules import RULES, Mean, Rule
 from flwr_robustcomp.roster import RosterSource, load_roster
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.filtering import Weighting, check_rule_fits_packing
-from flwr_robustcomp.strategies.core.memory import Memory, checked_memory, memory_in
+from flwr_robustcomp.strategies.core.memory import SEED_RECORD, Memory, checked_memory, memory_in
 from flwr_robustcomp.strategies.core.next_model import SumByArray
-from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
-from flwr_robustcomp.strategies.defence.chain import Correction, Defence, DefenceResult, States
+from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.defence.chain import Defence
 from flwr_robustcomp.strategies.defence.changes import StageChanges
 from flwr_robustcomp.strategies.defence.checks import check_filters, check_round_size, checked_seed
-from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.default import DEFENCE, RECIPE, Chain, default_chain
-from flwr_robustcomp.strategies.defence.notices import log_new, log_settings, roster_warnings
-from flwr_robustcomp.strategies.defence.stage import Notice, Stage
+from flwr_robustcomp.strategies.defence.notices import log_settings, roster_warnings
+from flwr_robustcomp.strategies.defence.stage import Notice, Stage, log_new
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes
 from flwr_robustcomp.strategies.root.trusted_root import RootFunction, TrustedRoot, checked_root
 from flwr_robustcomp.strategies.round_plan import RoundPlan
+from flwr_robustcomp.strategies.server.server import Aggregate, StagedDefence, StageStates
 from flwr_robustcomp.strategies.server_step import Adam, Plain, ServerStep
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.grids import resolved_on
@@ -50,8 +49,11 @@ __all__ = ["DEFENCE", "RECIPE", "RobustCompressed", "default_filters"]
 _WANTED_NODES = 5
 """The first round waits briefly for this many nodes to connect, so that early Byzantine nodes are not a majority."""
 
+_STRICT_RECORD = "robustcomp.strict"
+
 _DEFENCE_SETTINGS = {
-    **{name: name for name in ("trim", "strict", "filters", "rule", "weighting", "length_screen", "sketch", "roster")},
+    **{name: name for name in ("trim", "strict", "filters", "rule", "weighting", "length_screen", "sketch")},
+    **{name: name for name in ("roster", "seed", "root", "memory")},
     "defence_stages": "stages",
     "step": "optimiser",
 }
@@ -162,12 +164,9 @@ class RobustCompressed(CompressedStrategy):
     length_screen: float | None
     sketch: int | None
     _last_defence: Defence  # read it through `_defence`
-    _states: Mapping[str, Any] = {}  # of the stages, by name
-    _before_round: tuple[int, States] | None = None  # the latest round, and the states before it
 
     state_record: ClassVar[str] = "robustcomp.step"
-    seed_record: ClassVar[str] = "robustcomp.sketch"
-    memory_record: ClassVar[str] = "robustcomp.memory"
+    seed_record: ClassVar[str] = SEED_RECORD
     sees_dense: ClassVar[bool] = False
     """Whether the filters and the rule work on dense vectors, even if the updates are sparse."""
     _sees_arrays: ClassVar[bool] = True
@@ -206,7 +205,6 @@ class RobustCompressed(CompressedStrategy):
         self.step = Plain(step_size) if step is None else step
         self.root = TrustedRoot.of(root)
         self.roster = self.history.nodes.roster = load_roster(roster)
-        self._warned: set[str] = set()
         self._connected: list[int] = []
 
         if not isinstance(rule, Rule):
@@ -222,8 +220,10 @@ class RobustCompressed(CompressedStrategy):
             roster=self.roster,
             sees_dense=self.sees_dense,
             sees_arrays=self._sees_arrays,
+            seed=self.seed,
+            root=self.root,
         )
-        self._defence = settings.build(self._context(), filters, weighting, length_screen)
+        self._defence = settings.build(filters, weighting, length_screen)
         checked_root(root, self.filters, self._defence.root_stage)
         self.memory = checked_memory(memory, self.filters)
         check_rule_fits_packing(self.rule, self.packing, trim, dense=self.sees_dense)
@@ -236,6 +236,7 @@ class RobustCompressed(CompressedStrategy):
         """The defence, made anew if an attribute has changed. A user may change them between rounds."""
         settings = {name: getattr(self, attribute) for attribute, name in _DEFENCE_SETTINGS.items()}
         settings["packing"] = self.packing
+        settings["may_sample"] = bool(self.fraction_train < 1)
         if any(value is not getattr(self._last_defence, name) for name, value in settings.items()):
             self._last_defence = replace(self._last_defence, **settings)
         return self._last_defence
@@ -245,12 +246,6 @@ class RobustCompressed(CompressedStrategy):
         self._last_defence = defence
         for attribute, name in _DEFENCE_SETTINGS.items():
             setattr(self, attribute, getattr(defence, name))
-
-    def _context(self) -> RunContext:
-        sampled = self._server.plan.sampled
-        if sampled is None:
-            sampled = self.fraction_train < 1
-        return RunContext(seed=self.seed, plain_steps=self._server.takes_plain_steps, sampled=sampled, root=self.root)
 
     def shows(self) -> tuple[str, ...]:
         """Return the names of the extra inputs that this strategy can give its filters.
@@ -292,7 +287,7 @@ class RobustCompressed(CompressedStrategy):
         Raises `ConfigurationError` if the filters need more replies.
         """
         self.check_nodes(nodes)
-        return self._defence.norm_bound(self._context(), nodes)
+        return self._defence.norm_bound(self._server.described(self._server.plan), nodes)
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
         """Return a log level and a message that says which guarantee holds for this run, as no published theorem applies.
@@ -314,7 +309,7 @@ class RobustCompressed(CompressedStrategy):
         """Log the configuration."""
         LOG.info("\t├──> RobustCompressed settings:")
         LOG.info("\t│\t├── Compressor: %s", self._compression)
-        log_settings(self._defence, self.memory)
+        log_settings(self._defence)
         LOG.info("\t│\t└── Step: %s | radius: %s", self.step, self._projection_radius)
         super().summary()
 
@@ -323,7 +318,6 @@ class RobustCompressed(CompressedStrategy):
 
         Warns once if a node is not listed, and once if a node holds more weight than the defence can outvote.
         """
-        self._before_round = None
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.roster = resolved_on(self.roster, grid)
         self.history.nodes.set_roster(self.roster)
@@ -333,8 +327,8 @@ class RobustCompressed(CompressedStrategy):
         defence = self._defence
         if defence.root_stage and self.root and self.root.has_filter_options:
             unused = f'{defence.root_stage} ignores the loss and the share of the root: filters = "fl-trust" uses them'
-            log_new([Notice("unused", unused)], self._warned)
-        log_new(roster_warnings(defence, self._connected, len(messages)), self._warned)
+            log_new([Notice("unused", unused)], self._server.logged)
+        log_new(roster_warnings(defence, self._connected, len(messages)), self._server.logged)
         return messages
 
     def _round_plan(self, server_round: int) -> RoundPlan:
@@ -344,6 +338,7 @@ class RobustCompressed(CompressedStrategy):
             stage_trims=defence.trims,
             believes_sizes=defence.weighting != "equal",
             learning_rate=self.step.step_size,
+            connected=self._connected,
             strict=defence.is_strict,
             adaptive_step=isinstance(self.step, Adam),
             reads_padding=self.root is None,  # padding bypasses the stages where a majority agrees on it
@@ -358,110 +353,45 @@ class RobustCompressed(CompressedStrategy):
 
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         """Run the defence stages on the updates, aggregate the survivors, and compute the server step."""
-        run_defence = self._prepare_run(round_, state)
-        outcome = self._accept(round_.number, run_defence())
+        outcome = self._server.defend(round_, self._defence, state)
         if isinstance(outcome.step, SumByArray):
             return replace(outcome, step=outcome.step.dense())
         return outcome
 
-    def _defend(self, round_: Round) -> Outcome:
-        """Leave the step as a `SumByArray`, which only the server reads, unless `aggregate` is overridden."""
+    def _round_defence(self) -> StagedDefence | Aggregate:
+        """Let the server run the stages, unless `aggregate` is overridden. The step then needs no dense vector."""
         if getattr(self.aggregate, "__func__", None) is not _OWN_AGGREGATE:
-            return super()._defend(round_)
-        run_defence = self._prepare_run(round_, self.handed())
-        return self._accept(round_.number, run_defence())
-
-    def _prepare_run(self, round_: Round, moments: Mapping[str, Tensor]) -> Callable[[], DefenceResult]:
-        """Return `Defence.run` with its arguments for a round."""
-        tally = None
-        if not self._server.plan.private and not self.sees_dense:  # the deviation would reveal the mean without its noise
-            tally = self.history.monitor.deviation
-        host = self._server.host
-        if host is not None and not host.decodes_replies:  # if it does after all, the defence sums the updates again
-            round_ = replace(round_, needs_terms=False)
-        return functools.partial(
-            self._defence.run,
-            round_,
-            self._context(),
-            self._states_before(round_.number),
-            moments,
-            self.history.monitor.evidence,
-            connected=self._connected,
-            remember=self.remember,
-            tally=tally,
-        )
-
-    def _accept(self, server_round: int, result: DefenceResult) -> Outcome:
-        """Keep the states and measurements of a round, and log its notices. Return its outcome, or raise why it has none."""
-        self._before_round = (server_round, self._states_before(server_round))
-        self._states = result.states
-        self.history.monitor.evidence = result.evidence
-        outcome = result.outcome
-        if not isinstance(outcome, Outcome):
-            raise outcome
-        log_new(result.notices, self._warned)
-        if result.deviation is not None:
-            self.history.monitor.deviation.propose(*result.deviation)
-        last_stage = next((stage.name for stage in self.defence_stages if stage.runs_last), None)
-        if outcome.has_momentum and last_stage is not None:
-            self.history.monitor.own_suspects.momentum = (server_round, last_stage)
-        if result.correct is None:
-            return outcome
-        return replace(outcome, after_step=functools.partial(self._after_step, result.correct, result.states))
-
-    def _after_step(self, correct: Correction, states: States, model: NextModel) -> NextModel:
-        """Return the model as the stages correct it, and keep their new states."""
-        model, corrected_states = correct(model, states)
-        if self._states is states:  # otherwise the round was aggregated again, and the later states count
-            self._states = corrected_states
-        return model
-
-    def _states_before(self, server_round: int) -> States:
-        """Return the stages' states before a round, so that one that is aggregated twice counts once."""
-        if server_round == 1:
-            return {}
-        if self._before_round is not None and self._before_round[0] == server_round:
-            return self._before_round[1]
-        return self._states
-
-    def remember(self, round_: Round) -> Callable[[], Matrix] | None:
-        """Add the round's updates to the nodes' histories (moving averages of their sketched updates).
-
-        Returns a function that computes the histories' Gram matrix, or None if the strategy keeps no histories.
-        """
-        if self.memory is None:
-            return None
-        memory = self.memory = self.memory.after_round(round_, self.seed)
-        return lambda: memory.gram(round_.nodes)
+            return super()._round_defence()
+        return StagedDefence(self._defence, self._copy_carried())
 
     # -- checkpoints -------------------------------------------------------------------------------------------------------
 
     def state(self) -> RecordDict:
         """Return the checkpoint state. It includes each defence stage's state and any per-node averages of updates."""
         state = super().state()
-        state.update(self._defence.save(self._states, self._context()))
-        if self.memory is not None:
-            state[self.memory_record] = wire.to_arrays(self.memory.state())
+        state.update(self._defence.save(self._server.stage_states.latest))
+        if self._defence.is_strict:
+            state[_STRICT_RECORD] = ConfigRecord()
         return state
 
     def restore(self, state: RecordDict) -> None:
         """Resume from a checkpoint. A stage, or the nodes' moving averages, start anew if it has no state of them."""
-        memory = memory_in(state, self.memory_record, self.seed_record, self.memory)
-        defence = self._defence.resumed(state, self._context())
-        states = defence.load_states(state, self._context())  # first, because a damaged checkpoint must change nothing
+        defence = self._defence_for(state)
+        states = defence.load(state)  # first, because a damaged checkpoint must change nothing
         super().restore(state)
         if defence.strict and not self.strict:
             LOG.warning("The checkpoint's run is strict, and stays so until filters lists other stages")
-        self._defence = defence
-        self._states = states
-        self._before_round = None
-        self.memory = memory
+        self._defence = replace(defence, seed=self.seed)
+        self._server.stage_states = StageStates(states)
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless the checkpoint state is valid for this strategy and model."""
+        memory_in(state, self.memory, self.packing.layout(wire.shared_tensors(model)).dim)
         super().check_state(state, model)
-        self._defence.resumed(state, self._context()).load_states(state, self._context())
-        memory_in(state, self.memory_record, self.seed_record, self.memory, self.packing.layout(wire.shared_tensors(model)).dim)
+        self._defence_for(state).load(state)
+
+    def _defence_for(self, state: RecordDict) -> Defence:
+        return self._defence.made_strict() if _STRICT_RECORD in state else self._defence
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
         """Validate the server optimiser's state from a checkpoint, such as momentum or Adam's moments."""

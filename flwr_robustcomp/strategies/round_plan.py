@@ -10,9 +10,9 @@ __all__ = ["RoundPlan"]
 
 @dataclass(frozen=True)
 class RoundPlan:
-    """What is settled about a round, apart from its replies. The parts of the `Server` only read it.
+    """The description of a round. The parts of the `Server` only read it.
 
-    The strategy states its own part, and the server adds those of the combiner, the sample and the Grid.
+    The strategy states its own part, and the server adds those of the combiner, the sample, the Grid and the replies.
     """
 
     number: int = 0
@@ -31,6 +31,7 @@ class RoundPlan:
     root_sets_weights: bool = False  # whether a stage weights the nodes by clean examples; a filter that reads them does not
     step_size: float = 1.0  # the factor on the updates, where no defence runs
     learning_rate: float = 1.0  # the factor on the mean update that the defence has already put into its step
+    connected: Sequence[int] = ()  # all connected nodes, if a roster or uncapped sizes make their weights matter
 
     # From the strategy, for the advice in the log
     uncapped_sizes: bool = False  # whether the cap on reported sizes is lifted
@@ -38,7 +39,7 @@ class RoundPlan:
     removable_stages: Collection[str] = ()  # those that the value false removes, without a conflict with other settings
 
     # From the combiner; the defaults are those of a plain mean
-    takes_plain_steps: bool = True  # whether the model follows the mean, without an optimiser or a step of the app's
+    follows_mean: bool = True  # whether the model does, without an optimiser or a step of the app's
     has_optimiser: bool = False
     has_adaptive_optimiser: bool = False
     may_lengthen_steps: bool = False  # whether an optimiser or the app's code can take the model beyond the mean
@@ -56,6 +57,15 @@ class RoundPlan:
     training: int = 0  # how many trainings came before this one on the same nodes
     resumed: bool = False  # whether this run took over an earlier run's training
     branch: str = ""  # see `wire.offer.BRANCH`
+    asynchronous: bool = False
+
+    # From the latest replies
+    one_model: bool = True  # whether the nodes all trained the same weights, and replaced none
+
+    @property
+    def takes_plain_steps(self) -> bool:
+        """Whether one model follows the mean of fresh updates, as under FedAvg."""
+        return self.follows_mean and self.one_model and not self.asynchronous
 
     @property
     def has_wrapper(self) -> bool:
@@ -84,4 +94,5 @@ class RoundPlan:
             root_sets_weights=later.root_sets_weights,
             step_size=later.step_size,
             learning_rate=later.learning_rate,
+            connected=later.connected,
         )

@@ -151,4 +151,5 @@ def federate_in_old_api(trace: Trace, task: Task) -> Run:
 
 
 def _run_config(settings: dict[str, Any]) -> dict[str, Any]:
-    return {f"robustcomp.{key}": value for key, value in {"strategy.seed": 0, **settings}.items()}
+    seed = {} if "strategy.name" in settings else {"strategy.seed": 0}  # only the default strategy draws
+    return {f"robustcomp.{key}": value for key, value in {**seed, **settings}.items()}

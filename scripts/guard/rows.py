@@ -82,7 +82,7 @@ def paper(trace: Trace) -> None:
 
 
 def decompressed(trace: Trace) -> None:
-    run = federate(trace, Task(), settings={"strategy": "fed-median"}, alone=True)
+    run = federate(trace, Task(), settings={"strategy.name": "fed-median"}, alone=True)
     _expect_training(run)
     _expect(not any(report.norms for report in run.reports), "no defence runs")
 

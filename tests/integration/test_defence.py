@@ -36,7 +36,7 @@ def run_with_sampled_attackers(table):
 def test_sampled_attackers_are_dropped_and_the_history_stays_small(table):
     federation, sampled = run_with_sampled_attackers(table)
     assert any(sampled) and all(out == there for out, there in zip(dropped(federation), sampled, strict=True) if len(there) < 2)
-    assert len(Agreement.restored(federation.strategy.state()).nodes) < 80
+    assert len(Agreement.load(federation.strategy.state()).nodes) < 80
 
 
 @pytest.mark.slow

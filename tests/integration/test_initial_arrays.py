@@ -130,7 +130,7 @@ def test_a_restarted_node_gets_the_changes_while_they_are_smaller_than_the_model
     federation.run(start, 32)
     forms = [federation.wire["train", *key][-1][0]["robustcomp.downlink"]["form"] for key in ((4, 0), (8, 1))]
     assert forms == ["replica", "quantised"] and federation.bytes_down("train", 4, 0) < 4.2 * dense / 16
-    assert array_bytes(federation.strategy.outgoing.state()["robustcomp.downlink.changes"]) < dense
+    assert array_bytes(federation.strategy.downlink_encoder.save()["robustcomp.downlink.changes"]) < dense
 
 
 @pytest.mark.parametrize("exact", [False, True])
@@ -153,7 +153,9 @@ def test_a_late_node_gets_the_dense_model_if_it_lacks_a_huge_first_one(file, exa
     assert all(len(report.kept) == 3 for report in huge.strategy.reports)
     assert array_bytes(huge.wire["train", 3, 0][-1][0]) == DENSE
     assert downloaded(huge, 1) == downloaded(usual, 1)
-    kept, usually_kept = (array_bytes(each.strategy.outgoing.state()["robustcomp.downlink.changes"]) for each in (huge, usual))
+    kept, usually_kept = (
+        array_bytes(each.strategy.downlink_encoder.save()["robustcomp.downlink.changes"]) for each in (huge, usual)
+    )
     assert kept < usually_kept - DENSE / 4
 
 

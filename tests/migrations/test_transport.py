@@ -62,8 +62,8 @@ def test_every_field_of_the_downlink_is_saved_again(name, tmp_path):
     for path in paths:
         before, state = as_stored(path)["strategy"], read_snapshot(path).records["strategy"]
         ring = NegotiatedDeltaBuffer(negotiated_replica()) if CHECKSUMS in before else DeltaBuffer(Downlink())
-        ring.restore(state)
-        after = {**ring.state(), **Nodes.restored(state).state()}
+        ring = ring.load(state)
+        after = {**ring.save(), **Nodes.load(state).save()}
         for key in (key for key in before if key.startswith("robustcomp.downlink.")):
             for field, value in before[key].items():
                 if isinstance(value, Array):
@@ -82,10 +82,10 @@ def test_the_fields_that_no_frozen_checkpoint_fills_arrive():
     state = RecordDict({NODES: ConfigRecord(nodes | {"older": [7], "rounded_for": [8], "unfolded": [7]})})
     state[CHECKSUMS] = ConfigRecord(checksums | {"keeps_up": False, "coded_at": 3, "folded_at": 3})
     upgrade_transport({"strategy": state}, {})
-    assert dict(Nodes.restored(state).state()[NODES]) == nodes | {"format": 2, "needs_dense": [7], "rounded_for": [8]}
+    assert dict(Nodes.load(state).save()[NODES]) == nodes | {"format": 2, "needs_dense": [7], "rounded_for": [8]}
     ring = NegotiatedDeltaBuffer(negotiated_replica())
-    ring.restore(state)
-    assert dict(ring.state()[CHECKSUMS]) == checksums | {"format": 2}
+    ring = ring.load(state)
+    assert dict(ring.save()[CHECKSUMS]) == checksums | {"format": 2}
 
 
 def test_a_crc_still_tells_which_arrays_have_changed():
@@ -126,7 +126,7 @@ def test_a_truncated_folded_payload_is_refused(below_one_bit, size):
 def test_a_node_that_is_behind_gets_the_very_replica_from_converted_changes(below_one_bit):
     assert as_stored(below_one_bit)["strategy"][CHANGES]["3:tall"].stype == ARRAYWISE_2
     ring = NegotiatedDeltaBuffer(negotiated_replica())
-    ring.restore(read_snapshot(below_one_bit).records["strategy"])
+    ring = ring.load(read_snapshot(below_one_bit).records["strategy"])
     initial = ArrayRecord({name: Array(np.zeros(shape, np.float32)) for name, shape in folded.SHAPES.items()})
     node = RecordDict({ARRAYS: initial, HELD: ConfigRecord({**ring.at(1).record(), "format": 1})})
     header = Header.between("arrays", ring.at(1), ring.held)
@@ -150,4 +150,4 @@ def test_the_bits_keep_their_limit_and_the_share_that_was_undone(below_one_bit):
     assert set(before) == {"most_folds", "undone", "folded", "folds", "phase", "step"}  # the last three end here
     before.update(most_folds=4, undone=0.125)
     upgrade_transport(records, read_snapshot(below_one_bit).settings)
-    assert BitRate.restored(records["strategy"]) == BitRate(most_folds=4, undone_shares={"tall": 0.125, "wide": 0.125})
+    assert BitRate.load(records["strategy"]) == BitRate(most_folds=4, undone_shares={"tall": 0.125, "wide": 0.125})

@@ -52,9 +52,9 @@ def play_packed(scenario: Scenario, batched: bool, robbed: Collection[int] = ())
         for round_ in range(1, 5):
             asked = training_messages(scenario, grid, round_)[: 5 if round_ == 2 else None]
             model = asked[0].content.array_records["arrays"]
-            answered = list(grid.send_and_receive(strategy.outgoing.pack(model, asked, grid)))
+            answered = list(grid.send_and_receive(strategy.downlink_encoder.pack(model, asked, grid)))
             replies.append(snapshot(answered))
-            list(strategy.outgoing.collect(answered))  # read as it is iterated over
+            list(strategy.downlink_encoder.collect(answered))  # read as it is iterated over
             for partition in robbed if round_ == 1 else ():
                 del contexts[partition].state[HELD]
     states = [[(key, key == RUN or record_values(record)) for key, record in context.state.items()] for context in contexts]

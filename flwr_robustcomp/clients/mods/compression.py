@@ -364,9 +364,9 @@ def _moves_zeros(compressor: Compressor) -> bool:
 def _encode_without_torch(trained: Trained, compressor: Arraywise) -> Array:
     """Compress the update to the same bytes as `CompressionMod.pack`, a few arrays at a time, and without the slow torch."""
     layout = trained.exchange.layout
-    spared = trained.spared(compressor.planes)
+    uncompressed = trained.uncompressed(compressor.planes)
     numbers = {slot.name: number for number, slot in enumerate(layout.compressed)}
-    compressor = compressor.for_shapes(layout.shapes).with_exact(numbers[name] for name in spared)
+    compressor = compressor.for_shapes(layout.shapes).with_exact(numbers[name] for name in uncompressed)
 
     def read(arrays: range) -> Floats:
         slots = layout.compressed[arrays.start : arrays.stop]

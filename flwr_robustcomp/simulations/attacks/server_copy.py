@@ -24,8 +24,8 @@ from flwr_robustcomp.strategies.downlink.encoder import Sent
 from flwr_robustcomp.strategies.downlink.forms import ModelForms
 from flwr_robustcomp.strategies.flower.builtin import layers_of
 from flwr_robustcomp.strategies.flower.variables import Variables
-from flwr_robustcomp.strategies.hosting import Host
-from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.strategies.hosting import StrategyAdapter
+from flwr_robustcomp.strategies.monitoring.history import RunHistory
 from flwr_robustcomp.strategies.observer import Observer
 from flwr_robustcomp.strategies.replies.validation import RoundRequest
 from flwr_robustcomp.strategies.report import RoundReport
@@ -125,7 +125,7 @@ class _Frozen(pickle.Pickler):
             changes: dict[str, object] = {"_collector": _Collector(part)}
         elif isinstance(part, RunHistory):
             changes = {"on_round": None}
-        elif isinstance(part, Host):
+        elif isinstance(part, StrategyAdapter):
             changes = {}
         else:
             return NotImplemented
@@ -180,12 +180,12 @@ class _Collector:
     """The `Collector` of a copy. The nodes without a reply count as busy, so their earlier updates stand in."""
 
     def __init__(self, transport: Transport) -> None:
-        self._transport, self.stand_ins, self.overdue = transport, transport._stand_ins, Overdue()
+        self._transport, self.stale_updates, self.overdue = transport, transport._stale_updates, Overdue()
         self._replied: set[int] = set()
 
     def collect(self, replies: Sequence[Message]) -> Iterable[Message]:
         self._replied = {reply.metadata.src_node_id for reply in replies}
-        return self._transport.outgoing.collect(replies)
+        return self._transport.downlink_encoder.collect(replies)
 
     def close(self) -> Collected:
         return Collected(busy=set(self._transport.receiver.expected.nodes - self._replied))

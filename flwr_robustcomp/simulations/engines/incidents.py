@@ -24,7 +24,7 @@ _REFUSALS = ("NaN or inf", "its budget is spent")
 
 _FRAMEWORK = (Path(__file__).parents[2], Path(inspect.getfile(ClientApp)).parents[1])
 
-_ROUTINE = ("strategies/report.py", "strategies/nodes/*.py", "strategies/streaming/*.py", "strategies/norm_threshold.py")
+_ROUTINE = [f"strategies/{files}.py" for files in ("report", "monitoring/*", "nodes/*", "streaming/*", "norm_threshold")]
 """The files that log what the round records have, such as findings, alarms and late replies, or what the theory covers."""
 
 

@@ -221,7 +221,7 @@ def knowledge_of(strategy: CompressedStrategy | Decompressed, nodes: int) -> dic
     return {
         "trim": trim,
         "norm_order": norm_order,
-        "model_of": strategy.outgoing.contents.model_of,
+        "model_of": strategy.downlink_encoder.contents.model_of,
         "estimate_of": strategy.estimate_of,
         "roster": getattr(strategy, "roster", None),
     }

@@ -44,16 +44,16 @@ from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence.chain import Defence, States
 from flwr_robustcomp.strategies.defence.changes import StageChanges
 from flwr_robustcomp.strategies.defence.checks import check_filters, checked_seed
-from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.default import Chain, default_defence
-from flwr_robustcomp.strategies.defence.notices import log_new
+from flwr_robustcomp.strategies.defence.stage import log_new
 from flwr_robustcomp.strategies.defence.stages.catch_up import CatchUp
 from flwr_robustcomp.strategies.defence.stages.inputs import InputWatch
-from flwr_robustcomp.strategies.nodes.symptoms import Evidence
+from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.report import Reason, Rejection
 from flwr_robustcomp.strategies.root.trusted_root import checked_root
+from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.plain import from_plain, to_plain
 
@@ -141,9 +141,8 @@ class Aggregator:
             require(not strict, "strict", strict, "left out beside filters, which can list the strict stages")
         self.weights: dict[Hashable, float] = {}
         check_trim(plain(trim))
-        self._context = RunContext(seed=checked_seed(plain(seed)), plain_steps=True)
         self._logged: set[str] = set()  # the topics of the notices so far
-        self._defence = Defence(_DENSE, plain(trim), stage_changes=stages).build(self._context, filters)
+        self._defence = Defence(_DENSE, plain(trim), stage_changes=stages, seed=checked_seed(plain(seed))).build(filters)
         checked_root(None, self._defence.filters, self._defence.root_stage)
         check_filters(self._defence.filters, ["signs"])
         self._states: States = {}
@@ -227,7 +226,7 @@ class Aggregator:
         return {
             "version": _VERSION,
             "trim": defence.trim,
-            "seed": self._context.seed,
+            "seed": defence.seed,
             "shapes": self._shapes,
             "filters": [describe(filter_) for filter_ in defence.filters],
             "stages": [describe(stage) for stage in defence.stages],
@@ -244,8 +243,8 @@ class Aggregator:
             "model": self._model,
             "last_result": self._last_result,
             "has_seen_models": self._has_seen_models,
-            "states": to_plain(defence.save_states(self._states, self._context)),
-            "model_states": to_plain(defence.save_states(self._model_states, self._context)),
+            "states": to_plain(defence.save(self._states)),
+            "model_states": to_plain(defence.save(self._model_states)),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -274,13 +273,13 @@ class Aggregator:
         missing = sorted(Aggregator().state_dict().keys() - state.keys())
         require(not missing, "the keys that the state dict lacks", missing, "none")
 
-        context = RunContext(seed=state["seed"], plain_steps=True)
         unchanged_stages = None
         if state["unchanged_stages"] is not None:
             unchanged_stages = tuple(map(rebuild, state["unchanged_stages"]))
         defence = Defence(
             _DENSE,
             state["trim"],
+            seed=state["seed"],
             filters=tuple(map(rebuild, state["filters"])),
             stages=tuple(map(rebuild, state["stages"])),
             weighting=state["weighting"],
@@ -289,11 +288,10 @@ class Aggregator:
             auto_screen=True,
             unchanged_stages=unchanged_stages,
         )
-        states = defence.load_states(from_plain(state["states"]), context)
-        model_states = defence.load_states(from_plain(state["model_states"]), context)
+        states = defence.load(from_plain(state["states"]))
+        model_states = defence.load(from_plain(state["model_states"]))
         form = None if state["form"] is None else Form.from_dict(state["form"])
 
-        self._context = context
         self._logged = set(state["logged"])
         self._defence = defence
         self._states = states
@@ -360,13 +358,13 @@ class Aggregator:
         reader = UpdateReader(start, whole=whole, detects_statistics=whole and form.kind != "flat vector")
         round_ = self._round(reader, inputs, [ids[node] for node in senders])
         states = self._states if last_model is None else self._model_states
-        context = replace(self._context, sampled=len(given) < len(ids))
-        outcome, states = self._aggregate(round_, context, states)
+        plan = RoundPlan(round_.number, sampled=len(given) < len(ids))
+        outcome, states = self._aggregate(round_, plan, states)
         step = as_dense(outcome.step)
         position = round_.layout.flatten(start) - step
         if last_model is not None and any(outcome.weights):
             accepted = [arrays for i, arrays in inputs.arrays.items() if ids[senders[i]] in round_.nodes]
-            position = self._bounded_as_update(position, accepted, round_, context)
+            position = self._bounded_as_update(position, accepted, round_, plan)
         arrays = round_.layout.join(position if whole else step, outcome.buffers or {})
         result = form.write(arrays, like)
 
@@ -390,13 +388,13 @@ class Aggregator:
             self._last_result = {name: array.clone() for name, array in arrays.items()}  # a buffer may be a node's own
         return result
 
-    def _aggregate(self, round_: Round, context: RunContext, states: States) -> tuple[Outcome, States]:
+    def _aggregate(self, round_: Round, plan: RoundPlan, states: States) -> tuple[Outcome, States]:
         """Run the stages, and aggregate the buffers. Where a server would skip the round, the step is zero."""
         trim = self._defence.trim
         if not round_.updates:
             why = "no vector is finite" if round_.asked else "all nodes abstain"
             return _zero_step(round_, trim, why), states
-        result = self._defence.run(round_, context, states, {}, Evidence())
+        result = self._defence.run(round_, plan, states, {}, Evidence())
         if isinstance(result.outcome, ConfigurationError):
             raise result.outcome
         if isinstance(result.outcome, SkippedRound):
@@ -418,11 +416,11 @@ class Aggregator:
         return has_seen_models, None
 
     def _bounded_as_update(
-        self, result: Tensor, accepted: Sequence[Mapping[str, Tensor]], round_: Round, context: RunContext
+        self, result: Tensor, accepted: Sequence[Mapping[str, Tensor]], round_: Round, plan: RoundPlan
     ) -> Tensor:
         """Limit the length of a ``result`` of shape (d,), because the inputs that look like models may be updates."""
         attackers = min(trim_of(self._defence.trim, round_.asked), (len(accepted) - 1) // 2)
-        bound = self._defence.norm_bound(context, round_.asked)
+        bound = self._defence.norm_bound(plan, round_.asked)
         flatten = round_.layout.flatten
         return within_both_bounds(result, flatten(round_.model), map(flatten, accepted), attackers, bound)
 

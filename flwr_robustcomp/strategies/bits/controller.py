@@ -258,7 +258,7 @@ class BitRate:
                 compressors[name] = two_bits.within(Subspace(trace.folds, trace.phase, by_array=(trace.folds,)))
         return compressors
 
-    def state(self) -> RecordDict:
+    def save(self) -> RecordDict:
         """Return the records for a checkpoint; none unless the run is set below one bit."""
         if self == BitRate():
             return RecordDict()
@@ -267,9 +267,9 @@ class BitRate:
         return RecordDict({_RECORD: _Stored(most_folds=self.most_folds, rate=text).record()})
 
     @classmethod
-    def restored(cls, state: RecordDict) -> Self:
-        """Rebuild the result of `state`; `ConfigurationError` for a malformed record."""
-        stored = _Stored.in_checkpoint(state, _RECORD)
+    def load(cls, records: RecordDict) -> Self:
+        """Return the rate that `save` wrote; `ConfigurationError` for a malformed record."""
+        stored = _Stored.in_checkpoint(records, _RECORD)
         if stored is None:
             return cls()
         try:

@@ -11,6 +11,7 @@ import torch
 from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor
 
+from flwr_robustcomp import wire
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.compressors.packing.packing import decompress_spans
 from flwr_robustcomp.errors import ConfigurationError, printable, require
@@ -18,7 +19,12 @@ from flwr_robustcomp.filters import FILTERS, Filter, Matrix
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.flower.stateful import tensors_in
 
-__all__ = ["MOST_NODES", "Memory", "checked_memory", "memory_in"]
+__all__ = ["MOST_NODES", "SEED_RECORD", "Memory", "checked_memory", "memory_in"]
+
+SEED_RECORD = "robustcomp.sketch"
+"""The checkpoint record with the seed of the defence, without which the sketches mean nothing."""
+
+_RECORD = "robustcomp.memory"
 
 MOST_NODES = 1024
 """The server keeps a moving average of updates for at most this many nodes: 32 MB of memory and of checkpoint."""
@@ -98,12 +104,13 @@ class Memory:
         gram = rows @ rows.T
         return np.asarray((gram + gram.T) / 2)
 
-    def state(self) -> dict[str, Tensor]:
-        """Return one checkpoint vector per node, shape (1 + k,): the total weight, then the decayed sum of its sketches."""
-        return {str(node): torch.from_numpy(np.append(weight, self.sums[node])) for node, weight in self.weights.items()}
+    def save(self) -> RecordDict:
+        """Return a record with one vector per node, shape (1 + k,): the total weight, then the decayed sum of its sketches."""
+        rows = {str(node): torch.from_numpy(np.append(weight, self.sums[node])) for node, weight in self.weights.items()}
+        return RecordDict({_RECORD: wire.to_arrays(rows)})
 
-    def restored(self, state: Mapping[str, Tensor], size: int | None = None) -> Self:
-        """Rebuild a memory from `state`'s output, or raise `ConfigurationError`. ``size`` is the sketch length, if known."""
+    def with_rows(self, state: Mapping[str, Tensor], size: int | None = None) -> Self:
+        """Return a memory with the vectors of `save`, or raise `ConfigurationError`. ``size`` is the sketches' length."""
         nodes = [_node(name) for name in state]
         length = next((row.numel() for row in state.values()), 1) - 1 if size is None else size
         most = 1 / (1 - self.keep) * (1 + 1e-9)  # the sum of a geometric series, with room for its rounding
@@ -143,20 +150,19 @@ def checked_memory(memory: float | None, filters: Sequence[Filter]) -> Memory | 
     return Memory(memory)
 
 
-def memory_in(state: RecordDict, name: str, seed_name: str, configured: Memory | None, d: int | None = None) -> Memory | None:
-    """Load the nodes' moving averages of updates from the checkpoint record ``name``; without it, they start empty.
+def memory_in(records: RecordDict, configured: Memory | None, d: int | None = None) -> Memory | None:
+    """Return the nodes' histories in a checkpoint's records; without any, the empty memory that is ``configured``.
 
-    ``configured`` is the strategy's `Memory`; if that is None, so is the result. Raises `ConfigurationError` if the record does
-    not fit it or the model's dimension ``d``, or if the record ``seed_name``, with the sketches' seed, is missing.
+    Raises `ConfigurationError` if they do not fit that memory or the model's dimension ``d``, or if their seed is missing.
     """
-    if name not in state:
-        return None if configured is None else Memory(configured.keep)
+    if _RECORD not in records:
+        return configured
     if configured is None:
-        raise ConfigurationError(f"memory must be set where a checkpoint has {name!r}, got None")
-    sums = tensors_in(state, name)
-    if not isinstance(state.get(seed_name), ConfigRecord):  # sketches mean nothing without their seed
-        raise ConfigurationError(f"{seed_name!r} must be there where {name!r} is, got none")
+        raise ConfigurationError(f"memory must be set where a checkpoint has {_RECORD!r}, got None")
+    rows = tensors_in(records, _RECORD)
+    if not isinstance(records.get(SEED_RECORD), ConfigRecord):
+        raise ConfigurationError(f"{SEED_RECORD!r} must be there where {_RECORD!r} is, got none")
     try:
-        return configured.restored(sums, None if d is None else min(d, _SIZE))
+        return configured.with_rows(rows, None if d is None else min(d, _SIZE))
     except ConfigurationError as error:
-        raise ConfigurationError(f"{name!r} must be as a checkpoint keeps it: {printable(str(error))}") from error
+        raise ConfigurationError(f"{_RECORD!r} must be as a checkpoint keeps it: {printable(str(error))}") from error

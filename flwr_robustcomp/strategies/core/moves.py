@@ -13,7 +13,7 @@ from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates, draw_blocks
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.nodes.symptoms import Move
+from flwr_robustcomp.strategies.monitoring.symptoms import Move
 
 __all__ = ["measure_moves"]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Sequence
-from typing import Annotated, ClassVar, Self
+from typing import Annotated, Self
 
 import numpy as np
 from flwr.app import ConfigRecord, RecordDict
@@ -43,8 +43,6 @@ class Agreement(BaseModel, frozen=True):
     ``nodes`` maps a node id to that average, its total weight, and whether it was ever positive.
     """
 
-    record_name: ClassVar[str] = RECORD
-
     last_round: int = 0
     nodes: dict[int, tuple[Annotated[float, Field(ge=-2, le=2)], Annotated[float, Field(gt=0, le=11)], bool]] = {}
 
@@ -79,17 +77,17 @@ class Agreement(BaseModel, frozen=True):
         means -= 2 * min(0.0, float(np.median(means)))
         return np.asarray(np.where((agreed > 0) & (means < 0), _DISCOUNT * means, means))
 
-    def record(self) -> ConfigRecord:
+    def save(self) -> RecordDict:
         """Serialise the nodes' average cosines with the majority for a checkpoint."""
-        return ConfigRecord({"json": self.model_dump_json()})
+        return RecordDict({RECORD: ConfigRecord({"json": self.model_dump_json()})})
 
     @classmethod
-    def restored(cls, state: RecordDict) -> Self:
+    def load(cls, records: RecordDict) -> Self:
         """Load the nodes' average cosines from a checkpoint; empty if it has none, `ConfigurationError` if damaged."""
-        if RECORD not in state:
+        if RECORD not in records:
             return cls()
         try:
-            return cls.model_validate_json(str(state[RECORD].get("json")))
+            return cls.model_validate_json(str(records[RECORD].get("json")))
         except ValidationError as error:
             raise ConfigurationError(f"{RECORD!r} must be as a checkpoint keeps it, got other values") from error
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from flwr.app import ConfigRecord, RecordDict
+from flwr.app import RecordDict
 from torch import Tensor
 
 from flwr_robustcomp.compressors.by_array import has_ranges
@@ -26,10 +26,11 @@ from flwr_robustcomp.strategies.core.filtering import (
     check_rule_fits_nodes,
     checked_length_screen,
 )
+from flwr_robustcomp.strategies.core.memory import Memory
 from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round, SkippedRound, in_content_order, in_node_order
 from flwr_robustcomp.strategies.defence.changes import StageChanges, with_changes
 from flwr_robustcomp.strategies.defence.checks import root_filters
-from flwr_robustcomp.strategies.defence.context import RunContext
+from flwr_robustcomp.strategies.defence.context import Root, RunContext
 from flwr_robustcomp.strategies.defence.default import (
     DEFENCE,
     RECIPE,
@@ -43,7 +44,7 @@ from flwr_robustcomp.strategies.defence.default import (
     with_root_stage,
 )
 from flwr_robustcomp.strategies.defence.deviation import DeviationTracker, RoundDeviation
-from flwr_robustcomp.strategies.defence.filter_chain import FilterChain, HonestMajority, Remember, Sketch, agreement_class
+from flwr_robustcomp.strategies.defence.filter_chain import FilterChain, Histories, HonestMajority, Sketch, agreement_class
 from flwr_robustcomp.strategies.defence.length_screen import LengthScreen
 from flwr_robustcomp.strategies.defence.outcome import (
     combine,
@@ -53,10 +54,11 @@ from flwr_robustcomp.strategies.defence.outcome import (
     with_buffers_and_reports,
 )
 from flwr_robustcomp.strategies.defence.sizes import Sizes
-from flwr_robustcomp.strategies.defence.stage import Notice, Stage, StepCorrection, run_stage
+from flwr_robustcomp.strategies.defence.stage import Notice, Stage, StepCorrection, guarded
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.nodes.deviation import DeviationTally
-from flwr_robustcomp.strategies.nodes.symptoms import Evidence
+from flwr_robustcomp.strategies.monitoring.deviation import DeviationTally
+from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
+from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep
 
 __all__ = ["Correction", "Defence", "DefenceResult", "States"]
@@ -65,8 +67,6 @@ _EQUAL_WEIGHTS = (
     "The nodes report different sizes, but count equally, because no stage in filters clips norms. "
     'Set weighting to "vouched" or "equal", or remove stages with the option stages'
 )
-
-_STRICT_RECORD = "robustcomp.strict"
 
 _BARE_KEY = re.compile(r"[A-Za-z0-9-]+")
 """A name that a run config takes as it is."""
@@ -100,8 +100,7 @@ class DefenceResult:
 class Defence:
     """The stages of a `RobustCompressed` or an `Aggregator`. The former documents the settings; `build` completes them.
 
-    The holder keeps the stages' states. It passes a `RunContext` with the seed, the root, and whether the nodes are sampled and
-    the steps plain; the other fields follow from the settings.
+    The caller keeps the stages' states.
     """
 
     packing: Packing
@@ -114,6 +113,10 @@ class Defence:
     roster: Roster = field(default_factory=Roster)
     sees_dense: bool = False  # whether the filters get dense vectors in place of the updates
     sees_arrays: bool = True  # whether the stages get the model's arrays, in the same form each time
+    seed: int = 0
+    root: Root | None = None
+    memory: Memory | None = None  # empty; None if no filter reads the nodes' histories
+    may_sample: bool = False  # for a plan that does not say whether its nodes are sampled
     filters: tuple[Filter, ...] = ()
     stages: tuple[Stage, ...] = ()  # those that a user can add or remove
     weighting: Weighting = "equal"
@@ -126,7 +129,6 @@ class Defence:
 
     def build(
         self,
-        context: RunContext,
         filters: Chain | None,
         weighting: Weighting | None = None,
         length_screen: float | Literal["auto"] | None = "auto",
@@ -140,25 +142,25 @@ class Defence:
             auto_screen=length_screen == "auto",
         )
         if filters is None:
-            require(context.root is None or not self.rule.by_coordinate, "rule", self.rule.name, "mean with a root")
-            filters = self._default_names(context)
-        defence = defence._with_members(filters, context)
+            require(self.root is None or not self.rule.by_coordinate, "rule", self.rule.name, "mean with a root")
+            filters = self._default_names()
+        defence = defence._with_members(filters)
         allowed = "false without the default stages, as beside other filters, a robust rule or a DP wrapper"
         require(not self.strict or defence.is_strict, "strict", self.strict, allowed)
         return replace(defence, length_screen=defence._screen_factor(length_screen))
 
-    def _default_names(self, context: RunContext) -> str:
+    def _default_names(self) -> str:
         if type(self.rule) is Mean and not self.sees_dense:
-            return default_chain(sparse=self.is_sparse, rooted=context.root is not None, strict=self.strict)
-        if context.root is not None:
+            return default_chain(sparse=self.is_sparse, rooted=self.root is not None, strict=self.strict)
+        if self.root is not None:
             return ROOT_FILTER
         if not self.sees_arrays:
             return RECIPE
         return limited_recipe(mean=type(self.rule) is Mean)
 
-    def _with_members(self, specification: Chain, context: RunContext) -> Defence:
+    def _with_members(self, specification: Chain) -> Defence:
         filters, stages = parse_chain(specification, self.trim)
-        if context.root is not None and not root_filters(filters):
+        if self.root is not None and not root_filters(filters):
             stages = with_root_stage(stages, self.trim)
         defence = replace(self, filters=filters, stages=stages)
         if self.stage_changes is not None:
@@ -216,6 +218,11 @@ class Defence:
         return next((stage.name for stage in self.stages if stage.uses_root), None)
 
     @property
+    def last_stage(self) -> str | None:
+        """The name of the stage that runs after all others, and may add momentum."""
+        return next((stage.name for stage in self.stages if stage.runs_last), None)
+
+    @property
     def ordered_stages(self) -> list[Stage]:
         """The ``stages`` in running order, with those that they bring along."""
         return in_running_order(self.stages, self.sketch)
@@ -236,38 +243,35 @@ class Defence:
     def run(
         self,
         round_: Round,
-        context: RunContext,
+        plan: RoundPlan,
         states: States,
         moments: Mapping[str, Tensor],
         evidence: Evidence,
-        *,
-        connected: Sequence[int] = (),
-        remember: Remember | None = None,
         tally: DeviationTally | None = None,
     ) -> DefenceResult:
         """Take a round's updates through the stages, and compute the step with the server optimiser and its ``moments``.
 
-        The result has new ``states``, and a copy of the ``evidence`` to which the stages have added. ``connected`` is for
-        `Sizes`, ``remember`` for `FilterChain`, and ``tally`` for `DeviationTracker`.
+        The result has new ``states``, and a copy of the ``evidence`` to which the stages have added. With a ``tally``,
+        which is only read, it also has the step's deviation from the plain mean.
         """
         reordered = in_content_order(round_)
         budget = replace(round_.budget, rounds_down=self._is_made_for_sizes)
-        context = self._completed(context, max(map(budget.expected, self.trims), default=0))
+        context = self._context(plan, max(map(budget.expected, self.trims), default=0))
         updates = WeightedUpdates.equal(reordered.nodes, reordered.norms())
         survivors = Survivors(reordered, updates, budget, max(len(round_), round_.asked), context=context)
-        tracker = DeviationTracker(survivors, tally, self.rule)
+        tracker = DeviationTracker(survivors, None if self.sees_dense else tally, self.rule)
         states = dict(states)
         evidence = replace(evidence, symptoms=dict(evidence.symptoms))
 
         try:
-            stages = self._all_stages(context, states, connected, remember)
+            stages = self._all_stages(context, states, plan.connected)
             sizes, *later_stages = stages
-            survivors, states[sizes.name] = run_stage(sizes, survivors, _state_of(sizes, states))
+            survivors, states[sizes.name] = sizes(survivors, _state_of(sizes, states))
             tracker.add(sizes.name, survivors)
             norms = survivors.by_node(survivors.updates.lengths)  # for the report, which lists the dropped updates too
             try:
                 for stage in later_stages:
-                    survivors, states[stage.name] = run_stage(stage, survivors, _state_of(stage, states))
+                    survivors, states[stage.name] = guarded(stage)(survivors, _state_of(stage, states))
                     tracker.add(stage.name, survivors)
                 self._check_enough_left(survivors)
             except ConfigurationError as error:
@@ -283,7 +287,7 @@ class Defence:
         except (SkippedRound, ConfigurationError) as reason:
             return DefenceResult(reason, states, evidence)
 
-        if self.trims and survivors.asked < FEWEST_DEFENDED and context.root is None:
+        if self.trims and survivors.asked < FEWEST_DEFENDED and self.root is None:
             outcome = replace(outcome, weakened=_UNDEFENDED)
         return DefenceResult(in_node_order(outcome, round_, reordered), states, evidence, notices, deviation, correct)
 
@@ -292,24 +296,24 @@ class Defence:
         require(any_left, "updates left by the stages", 0, "at least 1")
         check_rule_fits_nodes(self.rule, survivors.budget.left(self.trim), len(survivors.round_))
 
-    def _completed(self, context: RunContext, attackers: int = 0) -> RunContext:
-        """Return the holder's context with the fields that follow from the settings."""
-        return replace(
-            context,
+    def _context(self, plan: RoundPlan, attackers: int = 0) -> RunContext:
+        """Return the stages' view of the plan and the settings."""
+        return RunContext(
             trim=attackers,
+            seed=self.seed,
             step_size=self.optimiser.step_size,
-            plain_steps=type(self.optimiser) is Plain and context.plain_steps,
+            plain_steps=type(self.optimiser) is Plain and plan.takes_plain_steps,
+            sampled=self.may_sample if plan.sampled is None else plan.sampled,
             caps_sizes=self.weighting == "vouched",
             screened=bool(self.length_screen or self.root_stage),
             reads_sizes=self.weighting != "equal",
+            root=self.root,
         )
 
-    def _all_stages(
-        self, context: RunContext, states: States, connected: Sequence[int] = (), remember: Remember | None = None
-    ) -> list[Stage]:
+    def _all_stages(self, context: RunContext, states: States, connected: Sequence[int] = ()) -> list[Stage]:
         """Return the `ordered_stages` among those that every round has."""
         attackers = context.trim
-        root = None if self.root_stage else context.root  # for the filters
+        root = None if self.root_stage else self.root  # for the filters
         ordered = self.ordered_stages
         prepared = [stage.for_chain(ordered, context) for stage in ordered]
         agreement = agreement_class(self.filters, self.packing.compressors)
@@ -317,8 +321,9 @@ class Defence:
             Sizes(attackers, self.weighting, self.roster, connected, explains_lengths=root is None),
             *(stage for stage in prepared if stage.runs_first),
             self._screen(attackers, states),
-            Sketch(attackers, self.sketch, context.seed),
-            FilterChain(attackers, self.running_filters, root, remember, agreement),
+            Sketch(attackers, self.sketch, self.seed),
+            Histories(attackers, self.memory),
+            FilterChain(attackers, self.running_filters, root, agreement),
             *(stage for stage in prepared if not stage.runs_first),
         ]
 
@@ -340,10 +345,10 @@ class Defence:
             notices.append(Notice("equal weights", _EQUAL_WEIGHTS))
         return notices
 
-    def norm_bound(self, context: RunContext, nodes: int) -> float:
+    def norm_bound(self, plan: RoundPlan, nodes: int) -> float:
         """Return `RobustCompressed.norm_bound`: the root's, or else the smaller of the stages' and the length screen's."""
         trim = trim_of(self.trim, nodes)
-        context = self._completed(context, trim)
+        context = self._context(plan, trim)
         stages = self.ordered_stages
         if self.root_stage:  # the limits between the first and the last stage count on a majority
             return _bound_after([stage for stage in stages if stage.uses_root or stage.runs_last], math.inf, context)
@@ -359,31 +364,24 @@ class Defence:
         screened = Bounds(factor, factor, math.inf, min(filtered.count, nodes - trim), nodes)
         return min(bound, self.rule.norm_bound(screened, trim))
 
-    def save(self, states: States, context: RunContext) -> RecordDict:
-        """Return the checkpoint records of the stages' ``states``, and of whether the run is strict."""
-        records = self.save_states(states, context)
-        if self.is_strict:
-            records[_STRICT_RECORD] = ConfigRecord()
-        return records
-
-    def resumed(self, records: RecordDict, context: RunContext) -> Defence:
-        """Return the defence for a checkpoint's run. A strict run stays so, unless other stages or another rule are set."""
-        has_default_stages = self.default_filters and type(self.rule) is Mean and not self.sees_dense
-        if _STRICT_RECORD not in records or self.strict or not has_default_stages:
-            return self
-        defence = replace(self, strict=True)
-        return defence._with_members(defence._default_names(context), context)
-
-    def save_states(self, states: States, context: RunContext) -> RecordDict:
+    def save(self, states: States) -> RecordDict:
         """Return the records of the stages' ``states``."""
         records = RecordDict()
-        for stage in self._all_stages(self._completed(context), {}):
+        for stage in self._all_stages(self._context(RoundPlan()), {}):
             records.update(stage.save(_state_of(stage, states)))
         return records
 
-    def load_states(self, records: RecordDict, context: RunContext) -> States:
+    def load(self, records: RecordDict) -> States:
         """Return the stages' states from their records, or raise `ConfigurationError`."""
-        return {stage.name: stage.load(records) for stage in self._all_stages(self._completed(context), {})}
+        return {stage.name: stage.load(records) for stage in self._all_stages(self._context(RoundPlan()), {})}
+
+    def made_strict(self) -> Defence:
+        """Return the defence with the strict stages, unless other stages or another rule are set."""
+        has_default_stages = self.default_filters and type(self.rule) is Mean and not self.sees_dense
+        if self.strict or not has_default_stages:
+            return self
+        defence = replace(self, strict=True)
+        return defence._with_members(defence._default_names())
 
 
 def _state_of(stage: Stage, states: States) -> Any:

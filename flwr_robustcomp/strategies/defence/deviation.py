@@ -23,7 +23,7 @@ from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.defence.filter_chain import FilterChain
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.nodes.deviation import Deviation, DeviationTally
+from flwr_robustcomp.strategies.monitoring.deviation import Deviation, DeviationTally
 
 __all__ = ["BlockSample", "DeviationTracker", "RoundDeviation"]
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
@@ -20,21 +21,22 @@ from flwr_robustcomp.filters import Beside, Filter, Matrix, Vectors
 from flwr_robustcomp.filters.vectors import Implicit, selection
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.filtering import LONGEST, run_filters
+from flwr_robustcomp.strategies.core.memory import Memory, memory_in
 from flwr_robustcomp.strategies.core.round import Outcome, Round, Runs
 from flwr_robustcomp.strategies.defence.context import Root
 from flwr_robustcomp.strategies.defence.notes import Directions
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Cause, Filtered, Survivors
-from flwr_robustcomp.strategies.nodes.symptoms import Evidence
+from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.defence.agreement import Agreement
 
 __all__ = [
     "FilterChain",
+    "Histories",
     "HonestMajority",
     "NormEstimates",
-    "Remember",
     "Sketch",
     "SketchedRuns",
     "agreement_class",
@@ -43,9 +45,6 @@ __all__ = [
     "misleading",
     "reported_vectors",
 ]
-
-Remember = Callable[[Round], Callable[[], Matrix] | None]
-"""Adds a round's updates to the nodes' moving averages, if there are any, and returns a function for their Gram matrix."""
 
 _DEVIATIONS = 5.0
 """The tolerance, in standard errors, of a squared norm estimated from sampled coordinates. False alarms: 1 in 1.5 million."""
@@ -158,6 +157,30 @@ class Sketch(Stage):
 
 
 @dataclass(frozen=True)
+class Histories(Stage):
+    """The stage that adds the updates to the nodes' histories, and leaves the `Memory` as a note for the filters."""
+
+    empty: Memory | None = None  # None if no filter reads histories
+
+    name: ClassVar[str] = "node histories"
+
+    def __call__(self, survivors: Survivors, state: Memory | None) -> tuple[Survivors, Memory | None]:
+        """Sketch each update, and add it to its node's moving average."""
+        if state is None or not len(survivors.round_):
+            return survivors, state
+        memory = state.after_round(survivors.round_, survivors.context.seed)
+        return survivors.with_note(memory), memory
+
+    def save(self, state: Memory | None) -> RecordDict:
+        """Return the record of the histories, if there are any."""
+        return RecordDict() if state is None else state.save()
+
+    def load(self, records: RecordDict) -> Memory | None:
+        """Return the histories in the records; they start empty if there are none."""
+        return memory_in(records, self.empty)
+
+
+@dataclass(frozen=True)
 class HonestMajority(Filter):
     """Keep every update, but need 2t + 1. It gives a chain of stages alone the filters' rules for too few replies."""
 
@@ -180,7 +203,6 @@ class FilterChain(Stage):
 
     filters: Sequence[Filter] = ()
     root: Root | None = None
-    remember: Remember | None = None
     history: type[Agreement] | None = None
 
     name: ClassVar[str] = "filters"
@@ -201,9 +223,10 @@ class FilterChain(Stage):
         trims = [stage.trim for stage in self.filters if stage.trim and "agreement" in stage.looks_at]
         if trims:
             state = state.after(round_.number, round_.nodes, plain, survivors.attackers(trims[0]), round_.layout.dim)
+        memory = survivors.note(Memory)
         beside = Beside(
             signs=round_.signs,
-            history=None if self.remember is None else self.remember(round_),
+            history=None if memory is None else functools.partial(memory.gram, round_.nodes),
             weights=updates.weights,
             dimension=round_.layout.dim,
             array_norms=round_.array_norms,
@@ -231,13 +254,13 @@ class FilterChain(Stage):
         """Serialise the nodes' average cosines with the majority for a checkpoint, if a filter uses them."""
         if self.history is None:
             return RecordDict()
-        return RecordDict({self.history.record_name: state.record()})
+        return cast("Agreement", state).save()
 
     def load(self, records: RecordDict) -> Agreement | None:
         """Load the nodes' average cosines with the majority from a checkpoint; they start empty if it has none."""
         if self.history is None:
             return None
-        return self.history.restored(records)
+        return self.history.load(records)
 
 
 def agreement_class(filters: Sequence[Filter], compressors: Sequence[Compressor]) -> type[Agreement] | None:

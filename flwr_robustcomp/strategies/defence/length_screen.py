@@ -18,7 +18,7 @@ from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.stage import Excuse, Stage, ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.defence.witnesses import Witnesses
-from flwr_robustcomp.strategies.nodes.symptoms import Evidence
+from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 
 __all__ = ["NORM_MARGIN", "LengthScreen", "overlong", "without_overflows"]
 

@@ -1,31 +1,22 @@
-"""The defence's lines in the log: the summary of its settings, and the notices that a run prints once."""
+"""The defence's lines in the log: the summary of its settings, and the warnings about a roster."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import fields
 
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.weights import weight_budget
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, federation_sizes
-from flwr_robustcomp.strategies.core.memory import Memory
 from flwr_robustcomp.strategies.defence.chain import Defence
 from flwr_robustcomp.strategies.defence.stage import Notice
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["log_new", "log_settings", "roster_warnings"]
+__all__ = ["log_settings", "roster_warnings"]
 
 
-def log_new(notices: Iterable[Notice], logged: set[str]) -> None:
-    """Log the first notice on each topic that is not yet among the ``logged`` ones, and add it to them."""
-    for topic, text, level in notices:
-        if topic not in logged:
-            logged.add(topic)
-            LOG.log(level, "%s", text)
-
-
-def log_settings(defence: Defence, memory: Memory | None) -> None:
+def log_settings(defence: Defence) -> None:
     """Log the settings, in the tree that Flower's summaries have."""
     filters = ", then ".join(map(str, defence.filters)) or "none"
     if defence.stages and not defence.filters:
@@ -36,8 +27,8 @@ def log_settings(defence: Defence, memory: Memory | None) -> None:
         if defence.auto_screen:
             screen = f"auto, from {screen}"
     decay = "none"
-    if memory is not None:
-        decay = f"{memory.keep:g}"
+    if defence.memory is not None:
+        decay = f"{defence.memory.keep:g}"
     sites = defence.roster.sites.values()
     trusted = sum(site.trusted for site in sites)
 
@@ -71,7 +62,7 @@ def roster_warnings(defence: Defence, connected: Sequence[int], sampled: int) ->
     roster = defence.roster
     if not roster.sites:
         return
-    from flwr_robustcomp.strategies.nodes import diagnostics  # noqa: PLC0415 - for a roster only
+    from flwr_robustcomp.strategies.monitoring import diagnostics  # noqa: PLC0415 - for a roster only
 
     believed = defence.weighting == "examples"
     unlisted = diagnostics.unlisted_warning(roster, connected, believed=believed)

@@ -23,7 +23,7 @@ from flwr_robustcomp.strategies.defence.notes import ExcusedDrops, LoneArrays
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, clipped_terms, ruled_sum
 from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
-from flwr_robustcomp.strategies.nodes.symptoms import Evidence
+from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 from flwr_robustcomp.strategies.report import Verdict
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
 

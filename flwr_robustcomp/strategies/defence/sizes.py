@@ -17,7 +17,7 @@ from flwr_robustcomp.strategies.core.filtering import LONGEST, WeightedUpdates, 
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.stage import Stage, ids_from_bytes, ids_to_bytes
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.nodes.symptoms import Evidence
+from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 
 __all__ = ["Sizes", "counted_sizes"]
 

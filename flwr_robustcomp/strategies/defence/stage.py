@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import logging
 import math
 import traceback
@@ -28,11 +29,22 @@ from flwr_robustcomp.strategies.defence.context import RunContext
 from flwr_robustcomp.strategies.defence.notes import ExcusedDrops
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.flower.builtin import is_user_code
-from flwr_robustcomp.strategies.nodes.symptoms import Evidence
+from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 from flwr_robustcomp.strategies.report import listed, node_label
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["Excuse", "Notice", "Stage", "StepCorrection", "check_tuned", "ids_from_bytes", "ids_to_bytes", "run_stage", "tuned"]
+__all__ = [
+    "Excuse",
+    "Notice",
+    "Stage",
+    "StepCorrection",
+    "check_tuned",
+    "guarded",
+    "ids_from_bytes",
+    "ids_to_bytes",
+    "log_new",
+    "tuned",
+]
 
 Number = TypeVar("Number", int, float)
 
@@ -73,6 +85,14 @@ class Notice(NamedTuple):
     topic: str
     text: str
     level: int = logging.WARNING
+
+
+def log_new(notices: Iterable[Notice], logged: set[str]) -> None:
+    """Log the first notice on each topic that is not yet among the ``logged`` ones, and add it to them."""
+    for topic, text, level in notices:
+        if topic not in logged:
+            logged.add(topic)
+            LOG.log(level, "%s", text)
 
 
 @dataclass(frozen=True)
@@ -218,10 +238,15 @@ _Test = Callable[[Collection[int]], bool]
 """Says whether a stage runs without an exception on the updates of these nodes."""
 
 
-def run_stage(stage: Stage, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-    """Run a stage. If it is the user's and raises, drop the replies that cause that; without such replies, raise too."""
+def guarded(stage: Stage) -> Callable[[Survivors, Any], tuple[Survivors, Any]]:
+    """Return a built-in stage as it is, and a user's behind a guard against replies that make it raise."""
     if not is_user_code(stage):
-        return stage(survivors, state)
+        return stage
+    return functools.partial(_run_user_stage, stage)
+
+
+def _run_user_stage(stage: Stage, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+    """Run a stage. If it raises, drop the replies that cause that; without such replies, raise too."""
     nodes = survivors.round_.nodes
 
     def run_on(kept: Collection[int]) -> tuple[Survivors, Any]:
@@ -292,7 +317,7 @@ def _trusted(survivors: Survivors) -> set[int]:
 
 
 def _log(error: Exception, stage: Stage, round_: Round, culprits: Sequence[int]) -> None:
-    frame = traceback.extract_tb(error.__traceback__, limit=3)[-1]  # below `run_stage` and `Stage.run`
+    frame = traceback.extract_tb(error.__traceback__, limit=3)[-1]  # below `_run_user_stage` and `Stage.run`
     LOG.warning(
         "\t> round %d: the stage %r drops the nodes %s, on whose updates it raised %s at %s:%s",
         round_.number,

@@ -141,25 +141,26 @@ class DeltaBuffer:
             total -= array_bytes(self._changes.pop(oldest))
             del self._digests[oldest - 1]
 
-    def state(self) -> RecordDict:
+    def save(self) -> RecordDict:
         """Return the shared model copy, its buffered diffs and each version's hash as records for a checkpoint."""
         every = _joined(self._changes.values())
         known, digests = tuple(self._digests), tuple(self._digests.values())
         kept = _Known(version=self.replica.version, dtypes=narrow_dtypes(self.replica), known=known, digests=digests)
         return RecordDict({_REPLICA: snapshot_record(self.replica), _CHANGES: every, _VERSION: kept.record()})
 
-    def restore(self, state: RecordDict) -> None:
-        """Restore the result of `state`, or start empty if its records are absent; `ConfigurationError` if malformed."""
-        if not any(name in state for name in (_REPLICA, _CHANGES, _VERSION)):
-            state = DeltaBuffer(self.downlink).state()
+    def load(self, records: RecordDict) -> Self:
+        """Return the buffer that `save` wrote, or an empty one without its records; `ConfigurationError` if malformed."""
+        other = type(self)(self.downlink)
+        if not any(name in records for name in (_REPLICA, _CHANGES, _VERSION)):
+            return other
         try:
-            kept = _Known.read(state.get(_VERSION))
-            replica = read_snapshot(arrays_in(state, _REPLICA), kept.version, kept.dtypes)
-            changes = _by_version(arrays_in(state, _CHANGES), kept)
+            kept = _Known.read(records.get(_VERSION))
+            other.replica = read_snapshot(arrays_in(records, _REPLICA), kept.version, kept.dtypes)
+            other._changes = _by_version(arrays_in(records, _CHANGES), kept)
         except WireError as error:
-            raise ConfigurationError(f"the downlink in a checkpoint must be what a ring leaves: {error}") from error
-        self.replica, self._changes = replica, changes
-        self._digests = dict(zip(kept.known, kept.digests, strict=True))
+            raise ConfigurationError(f"the downlink in a checkpoint must be what a delta buffer saves: {error}") from error
+        other._digests = dict(zip(kept.known, kept.digests, strict=True))
+        return other
 
 
 class _Known(TypedRecord):

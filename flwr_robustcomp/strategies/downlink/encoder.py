@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
@@ -21,6 +21,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.packing.exact import is_small_model
 from flwr_robustcomp.errors import NodeError, WorkerError, printable, require
+from flwr_robustcomp.strategies.downlink.delta_buffer import DeltaBuffer
 from flwr_robustcomp.strategies.downlink.forms import Handler, ModelForms, NegotiatedForms, Nodes
 from flwr_robustcomp.strategies.replies.checks import sender
 from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport, listed
@@ -43,7 +44,7 @@ from flwr_robustcomp.wire.downlink.records import (
 )
 from flwr_robustcomp.wire.flower import LOG, Metadata, addressed, answering, sent_again
 
-__all__ = ["DownlinkEncoder", "Sent", "Traffic"]
+__all__ = ["DownlinkEncoder", "DownlinkState", "Sent", "Traffic"]
 
 
 @dataclass
@@ -131,6 +132,13 @@ _MOST_BITS = 4
 
 _REPORTED_LOSSES = 2
 """The log warns once a node has lost its stored copy of the model this many times in a row; a restart causes just one loss."""
+
+
+class DownlinkState(NamedTuple):
+    """The downlink's part of a checkpoint."""
+
+    nodes: Nodes
+    buffer: DeltaBuffer | None
 
 
 class DownlinkEncoder:
@@ -512,18 +520,23 @@ class DownlinkEncoder:
 
     # -- checkpoints ------------------------------------------------------------------------------------------------------
 
-    def state(self) -> RecordDict:
+    def save(self) -> RecordDict:
         """Return the downlink's records for a checkpoint; empty without a downlink."""
         if self.downlink is None:
             return RecordDict()
-        buffer = RecordDict() if self.contents.buffer is None else self.contents.buffer.state()
-        return RecordDict({**buffer, **self._nodes.state()})
+        buffer = RecordDict() if self.contents.buffer is None else self.contents.buffer.save()
+        return RecordDict({**buffer, **self._nodes.save()})
 
-    def restore(self, state: RecordDict) -> None:
-        """Restore the result of `state`; `ConfigurationError` for malformed records."""
+    def load(self, records: RecordDict) -> DownlinkState | None:
+        """Return the state that `save` wrote, or None without a downlink; `ConfigurationError` for malformed records."""
         if self.downlink is None:
-            return
-        nodes = Nodes.restored(state)
-        if self.contents.buffer is not None:
-            self.contents.buffer.restore(state)
-        self._nodes, self._restored = nodes, True
+            return None
+        buffer = self.contents.buffer
+        return DownlinkState(Nodes.load(records), None if buffer is None else buffer.load(records))
+
+    def resume(self, state: DownlinkState | None) -> None:
+        """Go on from the result of `load`."""
+        if state is not None:
+            self._nodes = state.nodes
+            self.contents.buffer = state.buffer
+            self._restored = True

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Literal, Self
 
-from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
+from flwr.app import ArrayRecord, Message, RecordDict
 from pydantic import Field
 from torch import Tensor
 
@@ -151,7 +151,7 @@ class Nodes:
         before, self._last, self.model = self.model, arrays, arrays_digest(arrays)
         return before != self.model
 
-    def state(self) -> dict[str, ConfigRecord]:
+    def save(self) -> RecordDict:
         """Return the nodes' records for a checkpoint."""
         ids, nodes = [*self.by_id], self.by_id.values()
         handlers = {f"{kind} {id_}": handler for id_, node in self.by_id.items() for kind, handler in node.handlers.items()}
@@ -165,13 +165,13 @@ class Nodes:
             rounded_for=[id_ for id_ in ids if self.by_id[id_].rounded_for],
         )
         debts = _DebtsRecord(nodes=ids, versions=[node.asked for node in nodes], owed=[node.debt for node in nodes])
-        return {_NODES: known.record(), _DEBTS: debts.record()}
+        return RecordDict({_NODES: known.record(), _DEBTS: debts.record()})
 
     @classmethod
-    def restored(cls, state: RecordDict) -> Self:
-        """Rebuild the nodes from the result of `state`; `ConfigurationError` for a malformed record."""
+    def load(cls, records: RecordDict) -> Self:
+        """Return the nodes that `save` wrote; `ConfigurationError` for a malformed record."""
         nodes = cls()
-        if (known := _NodesRecord.in_checkpoint(state, _NODES)) is not None:
+        if (known := _NodesRecord.in_checkpoint(records, _NODES)) is not None:
             nodes.model = known.model
             for id_, version in _rows(_NODES, known.nodes, known.versions):
                 nodes.by_id[id_] = Node(version, needs_dense=id_ in known.needs_dense, rounded_for=id_ in known.rounded_for)
@@ -179,7 +179,7 @@ class Nodes:
                 nodes._handler(pair).unpacks = True
             for pair in known.blind:
                 nodes._handler(pair).blind = True
-        if (debts := _DebtsRecord.in_checkpoint(state, _DEBTS)) is not None:
+        if (debts := _DebtsRecord.in_checkpoint(records, _DEBTS)) is not None:
             for id_, asked, debt in _rows(_DEBTS, debts.nodes, debts.versions, debts.owed):
                 nodes.by_id[id_].asked, nodes.by_id[id_].debt = asked, debt
         return nodes

@@ -13,7 +13,7 @@ import math
 import operator
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import compress
-from typing import Annotated, Literal, cast
+from typing import Annotated, Literal, Self, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -358,24 +358,23 @@ class NegotiatedDeltaBuffer(DeltaBuffer):
         gap = distance({name: model[name] for name in model if name not in self._checksums.frozen}, replica.arrays)
         self._note(rounded_at=replica.version, gap=gap, frozen_rounded=True)
 
-    def state(self) -> RecordDict:
+    def save(self) -> RecordDict:
         """Return the shared model copy, its recent diffs and its rounding state as records for a checkpoint."""
         if 1 in self._changes:
             self._changes[1].update(self._code(self._uncoded))
-        state = RecordDict({**super().state(), _CHECKSUMS: self._checksums.record()})
+        state = RecordDict({**super().save(), _CHECKSUMS: self._checksums.record()})
         if self._references:
             state[_REFERENCES] = record_of(self._references.items())
         return state
 
-    def restore(self, state: RecordDict) -> None:
-        """Restore the result of `state`; start empty if the checkpoint used another downlink."""
-        checksums = _Checksums.in_checkpoint(state, _CHECKSUMS)
-        super().restore(RecordDict() if checksums is None else state)
-        self._checksums = checksums or _NO_CHECKSUMS
-        self._references = {}
-        self._uncoded = {}
-        if self.downlink.initial_arrays and _REFERENCES in state:
-            self._references = dict(arrays_in(state, _REFERENCES))
+    def load(self, records: RecordDict) -> Self:
+        """Return the buffer that `save` wrote, or an empty one if the checkpoint used another downlink."""
+        checksums = _Checksums.in_checkpoint(records, _CHECKSUMS)
+        other = super().load(RecordDict() if checksums is None else records)
+        other._checksums = checksums or _NO_CHECKSUMS
+        if self.downlink.initial_arrays and _REFERENCES in records:
+            other._references = dict(arrays_in(records, _REFERENCES))
+        return other
 
 
 def rounded_size(entries: int) -> int:

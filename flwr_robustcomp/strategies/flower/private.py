@@ -104,11 +104,11 @@ def check_wrapped(strategy: Any) -> None:
     if outer is not None:
         _check_around(outer, strategy)
         check_settings(strategy, type(outer).__name__, server_clips=False)
-    host = strategy._server.host
-    if host is None:
+    adapter = strategy._server.adapter
+    if adapter is None:
         return
-    _check_visible(host.strategy)
-    inner = wrapper_in(host.strategy)
+    _check_visible(adapter.strategy)
+    inner = wrapper_in(adapter.strategy)
     if inner is not None:
         _check_held(inner)
         check_settings(strategy, type(inner).__name__, server_clips=is_clipped(inner))
@@ -131,7 +131,7 @@ def _check_around(wrapper: Any, strategy: Any) -> None:
     reason = f"to keep the privacy guarantee of {name}"
     # A share would let one more node change the number that is trimmed.
     require(isinstance(strategy.trim, int) or not strategy.trim, "trim", strategy.trim, f"a count {reason}")
-    downlink = strategy.outgoing.downlink
+    downlink = strategy.downlink_encoder.downlink
     hides_step = downlink is None or downlink.negotiates or downlink.replica is None
     require(hides_step, "downlink", "replica", f'"auto", "quantised" or "dense" {reason}')
 

@@ -47,7 +47,7 @@ class AcceptedUpdates:
 
     validated: ValidatedReplies
     expected: RoundRequest
-    finish: PostProcessor
+    post_processor: PostProcessor
     sizes: Mapping[int, int]
     step_size: float
     differences: bool = field(default=False, init=False)
@@ -131,7 +131,7 @@ class KeptUpdates(AcceptedUpdates):
     unanimous: bool = False
 
     def __post_init__(self) -> None:
-        weights = zip(self.finish.round_.nodes, self.outcome.weights, strict=True)
+        weights = zip(self.post_processor.round_.nodes, self.outcome.weights, strict=True)
         self._kept = {node for node, weight in weights if weight > 0 or self.unanimous}
         if self.unanimous:
             self.outcome = replace(self.outcome, step=as_dense(self.outcome.step), terms=None)
@@ -149,12 +149,12 @@ class KeptUpdates(AcceptedUpdates):
 
     def stepped(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the compressed arrays of the model after the defence's step, before `PostProcessor`. All reuse one buffer."""
-        round_ = self.finish.round_
-        return stepped(self.finish.start, round_.layout, round_.spans, self.outcome.step, self.step_size)
+        round_ = self.post_processor.round_
+        return stepped(self.post_processor.start, round_.layout, round_.spans, self.outcome.step, self.step_size)
 
     def mean(self) -> NextModel:
         """Return the next model: the current one minus the defence's aggregate. Raise `SkippedRound` if it overflows."""
-        if (model := self.finish(self.stepped(), self.buffers)) is None:
+        if (model := self.post_processor(self.stepped(), self.buffers)) is None:
             raise SkippedRound("the step overflows the model's dtype")
         return model
 
@@ -162,7 +162,7 @@ class KeptUpdates(AcceptedUpdates):
     def is_mean_of_replies(self) -> bool:
         """Whether the step is all that the decoded replies add to one model: none is a placeholder, or was rejected later."""
         is_complete = self._kept <= {update.node_id for update in self.validated.accepted}
-        return is_complete and not (self.expected.personal or self.finish.round_.private)
+        return is_complete and not (self.expected.personal or self.post_processor.round_.private)
 
     def mean_of_replies(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the compressed arrays of that mean, as `stepped` does. With ``differences``, they are those of the step."""
@@ -175,28 +175,28 @@ class KeptUpdates(AcceptedUpdates):
         return math.hypot(*(finite_norm(array) for _, array in self._step_arrays()))
 
     def _step_arrays(self) -> Iterator[tuple[str, Tensor]]:
-        round_ = self.finish.round_
-        zeros = {name: array.new_zeros((), device="cpu").expand_as(array) for name, array in self.finish.start.items()}
+        round_ = self.post_processor.round_
+        zeros = {name: array.new_zeros((), device="cpu").expand_as(array) for name, array in self.post_processor.start.items()}
         return stepped(zeros, round_.layout, round_.spans, self.outcome.step, -self.step_size)
 
     def repairs(self, arrays: Iterable[tuple[str, Tensor]]) -> dict[str, Pin]:
         """Return the entries of a next model that `PostProcessor` would keep from turning negative, by array name."""
         pins = {}
         for name, array in arrays:
-            if name not in self.buffers and (repaired := self.finish.in_range(name, array, pruned=True)) is not array:
+            if name not in self.buffers and (repaired := self.post_processor.in_range(name, array, pruned=True)) is not array:
                 pins[name] = Pin(repaired != array, repaired)
         return pins | {name: pins[source] for name, source in self.ties.items() if source in pins}
 
     def unfinished_mean(self) -> ArrayRecord:
         """Return the kept client models' mean, for a server optimiser. It is at least float32, to preserve small steps."""
         moved = {name: array.clone() for name, array in self.stepped() if name not in self.buffers}
-        mean = {name: moved[name] if name in moved else _floating(array) for name, array in self.finish.start.items()}
+        mean = {name: moved[name] if name in moved else _floating(array) for name, array in self.post_processor.start.items()}
         complex_dtypes = {name: dtype for name, dtype in self.expected.layout.app_dtypes.items() if dtype in COMPLEX}
         return record_of((name, wire.LazyArray(x, x.detach, app_dtype=complex_dtypes.get(name))) for name, x in mean.items())
 
     def _decode(self, update: Update) -> Model:
         node = update.node_id
-        buffers = update.buffers | update.exact if self.finish.round_.private else self.buffers
+        buffers = update.buffers | update.exact if self.post_processor.round_.private else self.buffers
         return self._reader(self.expected.of(node), functools.partial(self._step_of, node), buffers, self.ties)
 
     def _step_of(self, node: int, number: int) -> Tensor:
@@ -216,7 +216,7 @@ class KeptUpdates(AcceptedUpdates):
     @functools.cached_property
     def ties(self) -> dict[str, str]:
         """Maps the name of each array that most nodes report as tied to the name of its source."""
-        return agreed_ties(self.finish.round_.updates)
+        return agreed_ties(self.post_processor.round_.updates)
 
 
 def _floating(array: Tensor) -> Tensor:

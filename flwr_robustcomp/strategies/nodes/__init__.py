@@ -1,4 +1,4 @@
-"""Tracking of nodes across rounds: sampling, counts of rejected replies, quarantine and diagnostics."""
+"""The nodes of a run: their names, sampling, counts of rejected replies, and quarantine."""
 
 from __future__ import annotations
 

@@ -126,7 +126,7 @@ class Ledger:
             entries.append(f"and {len(ranked) - _MOST_LISTED} more")
         return "; ".join(entries)
 
-    def state(self) -> ConfigRecord:
+    def save(self) -> ConfigRecord:
         """Serialise the nodes' rejection counts and quarantine state for a checkpoint."""
         entries = {
             str(node): {**vars(standing), "rejections": {str(reason): count for reason, count in standing.rejections.items()}}
@@ -134,11 +134,11 @@ class Ledger:
         }
         return ConfigRecord({"standings": json.dumps(entries)})
 
-    def restore(self, state: ConfigRecord) -> None:
-        """Restore the result of `state`. A malformed value raises `ConfigurationError` and changes nothing."""
+    def load(self, state: ConfigRecord) -> dict[int, Standing]:
+        """Return the standings that `save` wrote, or raise `ConfigurationError`."""
         try:
             entries = json.loads(str(state["standings"]))
-            self.standings = {_node(node): _standing(entry) for node, entry in entries.items()}
+            return {_node(node): _standing(entry) for node, entry in entries.items()}
         except (AttributeError, LookupError, TypeError, ValueError, RecursionError) as error:
             why = printable(str(error))
             raise ConfigurationError(f"the ledger must be as a checkpoint keeps it, got another: {why}") from error

@@ -15,8 +15,7 @@ from flwr_robustcomp.compressors.packing import RARELY_SAMPLED
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.randomness import seeded_python
-from flwr_robustcomp.strategies.nodes.directory import NodeDirectory
-from flwr_robustcomp.strategies.nodes.exclusion import Exclusion
+from flwr_robustcomp.strategies.nodes.directory import Exclusion, NodeDirectory
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.report import listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals

@@ -9,12 +9,12 @@ from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.compressors.packing import Granularity, Packing
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.decompressed import Decompressed
-from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.strategies.monitoring.history import RunHistory
 from flwr_robustcomp.strategies.old_api.protected_fit import HostedFit, OldHost
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
-from flwr_robustcomp.strategies.server.packed_strategy import StandsFor
+from flwr_robustcomp.strategies.server.packed_strategy import StrategyProxy
 from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.wire.flower import OldApiStrategy
 from flwr_robustcomp.wire.protocol.old_api_records import WEIGHT_KEY
@@ -26,7 +26,7 @@ def _of_packed(name: str) -> Any:
     return property(lambda self: getattr(self._packed, name), lambda self, value: setattr(self._packed, name, value))
 
 
-class DecompressedFit(StandsFor, HostedFit):
+class DecompressedFit(StrategyProxy, HostedFit):
     """Screen and decompress replies for any strategy of ``flwr.server.strategy``; the old API's `Decompressed`.
 
     For each valid reply, the inner strategy gets an ordinary ``FitRes``: the global model minus ``step_size`` times the
@@ -87,18 +87,18 @@ class DecompressedFit(StandsFor, HostedFit):
             "one of flwr.server.strategy (Decompressed is for those of flwr.serverapp.strategy)",
         )
         receiver = UpdateReceiver(Packing.of(compressor, granularity, uncompressed), weight_key=WEIGHT_KEY)
-        self._host_in(
+        self._wrap(
             Transport(receiver, on_round=on_round, policy=policy, downlink=None, arrivals=None), strategy, step_size, reply
         )
 
-    def _host_in(self, transport: Transport, strategy: OldApiStrategy, step_size: float, reply: str) -> None:
+    def _wrap(self, transport: Transport, strategy: OldApiStrategy, step_size: float, reply: str) -> None:
         self.strategy, self._decompressed = strategy, Decompressed.__new__(Decompressed)
-        self._decompressed._host_in(
+        self._decompressed._wrap(
             transport, OldHost(strategy, transport.history.ledger, wrapper="DecompressedFit"), step_size, reply
         )
         self.ledger, self.reports = transport.history.ledger, transport.history.reports
         self._asked = {"train": {}, "evaluate": {}}
-        self._host = self._decompressed._host  # last: from now on, other attributes are the strategy's
+        self._adapter = self._decompressed._adapter  # last: from now on, other attributes are the strategy's
 
     def _adopt(self, strategy: Any) -> None:
         self._decompressed.strategy = strategy

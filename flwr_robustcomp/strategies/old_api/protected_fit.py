@@ -14,11 +14,11 @@ from flwr.serverapp import Grid
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.flower.builtin import SAMPLING
-from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics, bounded
+from flwr_robustcomp.strategies.flower.guards import aggregate_metrics, bounded
 from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further
-from flwr_robustcomp.strategies.hosting import NO_RESULT, Aggregate, Combined, Host
+from flwr_robustcomp.strategies.hosting import NO_RESULT, Aggregate, Combined, StrategyAdapter
+from flwr_robustcomp.strategies.hosting.decoded_replies import DecodedReplies
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
-from flwr_robustcomp.strategies.hosting.handed import Handed
 from flwr_robustcomp.strategies.old_api.replies import (
     AvailableClients,
     metrics_of,
@@ -72,7 +72,7 @@ class _LazyTensors(UserList[bytes]):
         return list, (list(self),)
 
 
-class OldHost(Host):
+class OldHost(StrategyAdapter):
     """Lets this package's round loop (`Server`) drive a user's strategy of Flower's old API, ``flwr.server.strategy``."""
 
     method: ClassVar[str] = "aggregate_fit"
@@ -82,7 +82,7 @@ class OldHost(Host):
 
     @functools.cached_property
     def old_call(self) -> OldCall:
-        """The arguments and results that `Server` cannot carry between `OldStrategy` and this host."""
+        """The arguments and results that `Server` cannot carry between `OldStrategy` and this adapter."""
         return OldCall()
 
     def sampling(self) -> dict[str, Any]:
@@ -127,34 +127,34 @@ class OldHost(Host):
         self.old_call.metrics = combined.metrics
         return replace(combined, metrics={})
 
-    def aggregate(self, server_round: int, handed: Handed) -> Aggregate:
+    def aggregate(self, server_round: int, decoded_replies: DecodedReplies) -> Aggregate:
         """Call the strategy's ``aggregate_fit``."""
         sent = self._sent()
         results = []
-        for node, reply in handed.listed():
-            tensors: Any = _LazyTensors(reply.content.array_records[handed.key])
+        for node, reply in decoded_replies.listed():
+            tensors: Any = _LazyTensors(reply.content.array_records[decoded_replies.key])
             size: Any = reply.content["metrics"][WEIGHT_KEY]
             result = FitRes(self._status, Parameters(tensors, "numpy.ndarray"), size, metrics_of(reply.content, sent.get(node)))
             results.append((self.old_call.proxies[node], result))
         given = [(result.num_examples, dict(result.metrics)) for _, result in results]
 
         def sum_up(pairs: _Pairs, *args: Any, **options: Any) -> Mapping[str, Any]:
-            handed.note_aggregate()
+            decoded_replies.note_aggregate()
             function = with_further(getattr(self.core, _FIT_METRICS), args, options)
-            return self._metrics(handed.decoded, None if pairs == given else pairs, function=function)
+            return self._metrics(decoded_replies.decoded, None if pairs == given else pairs, function=function)
 
         with self._hooks(
-            {_FIT_METRICS: sum_up} if getattr(self.core, _FIT_METRICS, None) or handed.decoded.differences else {}
+            {_FIT_METRICS: sum_up} if getattr(self.core, _FIT_METRICS, None) or decoded_replies.decoded.differences else {}
         ):
-            failures = self._failures(handed.decoded) if handed.replayed is None else []
+            failures = self._failures(decoded_replies.decoded) if decoded_replies.replayed is None else []
             parameters, self.old_call.metrics = self.strategy.aggregate_fit(server_round, results, failures)
-        return None if parameters is None else _named(parameters, handed.decoded), {}
+        return None if parameters is None else _named(parameters, decoded_replies.decoded), {}
 
     def optimise(self, optimiser: Any, defended: KeptUpdates) -> ArrayRecord:
         """Let a stock optimiser take its step, on a single result that holds the defence's mean."""
         result = FitRes(self._status, parameters_in(defended.unfinished_mean()), 1, {})
         with Hooks(optimiser, {_FIT_METRICS: lambda pairs: {}}):
-            return _named(optimiser.aggregate_fit(defended.finish.round_.number, [(None, result)], [])[0], defended)
+            return _named(optimiser.aggregate_fit(defended.post_processor.round_.number, [(None, result)], [])[0], defended)
 
     def _metrics(
         self, decoded: AcceptedUpdates, chosen: _Pairs | None = None, key: str | None = None, function: Any = None
@@ -268,7 +268,7 @@ class ProtectedFit(Facade, HostedFit):
     """Adds a Byzantine defence to an old-API strategy, like `Protected`. That strategy sees rejected replies as failures."""
 
     def __init__(self, strategy: OldApiStrategy, defence: CompressedStrategy, *, differences: bool = False) -> None:
-        self._stand_for(OldHost(strategy, defence.ledger, differences=differences), defence)
+        self._wrap(OldHost(strategy, defence.ledger, differences=differences), defence)
         vars(self)["_asked"] = {"train": {}, "evaluate": {}}
 
     @property

@@ -126,8 +126,8 @@ class OldStrategy(OldApiStrategy):
     @property
     def _call(self) -> OldCall:
         """The call that a hosted old-API strategy sees; without one, a new call that nobody reads."""
-        host = getattr(getattr(self._packed, "_server", None), "host", None)
-        return getattr(host, "old_call", OldCall())
+        adapter = getattr(getattr(self._packed, "_server", None), "adapter", None)
+        return getattr(adapter, "old_call", OldCall())
 
     def initialize_parameters(self, client_manager: ClientManager) -> Parameters:
         """Return the first model, and log the configuration.

@@ -210,7 +210,7 @@ class Progress:
             LOG.info("Training stopped after round %d: %d rounds brought no gain", best.judged_round, best.idle_rounds)
         LOG.info("The best model is that of round %d, with %s %.4g", best.round_, best.metric, best.value)
 
-    def state(self) -> RecordDict:
+    def save(self) -> RecordDict:
         """Return the records for a checkpoint; none while there is nothing to follow."""
         if not self.watched_curves and self.best is None:
             return RecordDict()
@@ -220,7 +220,7 @@ class Progress:
             state[_BEST_MODEL] = self.best.arrays
         return state
 
-    def restored(self, state: RecordDict) -> Progress:
+    def load(self, state: RecordDict) -> Progress:
         """Return the progress that a checkpoint holds. A change of metric would lose its best model, and is a fault.
 
         A curve or a best model that followed the wrong direction is dropped.

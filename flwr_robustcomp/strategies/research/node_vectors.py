@@ -183,7 +183,7 @@ class NodeVectors(RobustCompressed):
             self._expect(2 * len(vectors), max(vector.nbytes for vector in vectors.values()))
             self.carried = others | self._named({node: self.vector_memory.put(vector) for node, vector in vectors.items()})
 
-    def handed(self) -> dict[str, Tensor]:
+    def _copy_carried(self) -> dict[str, Tensor]:
         """Return a copy of the strategy's state for a round to modify. Per-node vectors are read-only, and so not copied."""
         vectors, others = self._divided(self.carried)
         return {name: vector.clone() for name, vector in others.items()} | self._named(vectors)

@@ -32,7 +32,7 @@ from flwr_robustcomp.strategies.defence.sizes import counted_sizes
 from flwr_robustcomp.strategies.defence.stage import Stage, StepCorrection, ids_from_bytes, ids_to_bytes, tuned
 from flwr_robustcomp.strategies.defence.summation import clipped_sum, masked
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.nodes.symptoms import Evidence
+from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 from flwr_robustcomp.strategies.root.arrays import array_factors, bounded_buffers
 from flwr_robustcomp.strategies.root.judge import Judge
 from flwr_robustcomp.strategies.root.statistics import Model, moved_statistics, renewal_rates

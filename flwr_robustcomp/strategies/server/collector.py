@@ -46,7 +46,7 @@ class _Transport(Protocol):
     arrivals: Arrivals
     receiver: UpdateReceiver
     evaluation: EvaluationReceiver
-    outgoing: DownlinkEncoder
+    downlink_encoder: DownlinkEncoder
 
 
 @dataclass
@@ -77,11 +77,11 @@ class Collector:
         self._transport, self._whole, self._reader = transport, whole, reader
         self.overdue, self._streams = link.overdue, link.streams
         self.bypassed = False  # whether a round's messages were sent on another Grid
-        self.stand_ins: StaleUpdates | None = None
+        self.stale_updates: StaleUpdates | None = None
         if transport.arrivals.staleness_limit:
             from flwr_robustcomp.strategies.replies import stale_updates  # noqa: PLC0415 - the default needs none
 
-            self.stand_ins = stale_updates.StaleUpdates(transport.arrivals, 0 if is_simulated(link.grid) else secret_seed())
+            self.stale_updates = stale_updates.StaleUpdates(transport.arrivals, 0 if is_simulated(link.grid) else secret_seed())
         self._now = Collected()
         self._slow: set[int] = set()  # the nodes that the last training went on without
         self._training_pace = math.inf
@@ -118,8 +118,8 @@ class Collector:
         if not now.streams:
             now.unsent, arrivals = set(self._asked), transport.arrivals
             now.enough = arrivals.fewer(len(now.unsent)) if now.kind == "train" else transport.evaluation.enough(arrivals)
-            if now.kind == "train" and self.stand_ins is not None:
-                self.stand_ins.enter_round(receiver.round_, receiver.expected)
+            if now.kind == "train" and self.stale_updates is not None:
+                self.stale_updates.enter_round(receiver.round_, receiver.expected)
         if stream not in now.streams:
             now.streams.append(stream)
             stream.pace, stream.on_late = self._pace(), functools.partial(self._take_late, receiver.round_, now.behind)
@@ -128,10 +128,10 @@ class Collector:
 
     def _pace(self) -> Pace:
         """Return how long the round waits. Evaluation spares the slow nodes where it can, as it would delay their training."""
-        if self.stand_ins is None or not self._transport.arrivals.asynchronous:
+        if self.stale_updates is None or not self._transport.arrivals.asynchronous:
             return Pace()
         if self._now.kind == "train":
-            return Pace(self.stand_ins.patience)
+            return Pace(self.stale_updates.patience)
         evaluation, slow = self._transport.evaluation, self._slow
         stalled_after = _STALLED * self._training_pace
         return Pace(lambda node: 1.0 if node in slow else GRACE, evaluation.is_answer, evaluation.fewest, slow, stalled_after)
@@ -140,12 +140,12 @@ class Collector:
         """Read a reply that missed round ``round_``; return whether its node still keeps up with the run."""
         held = [message for stream in self._now.streams for message in stream.held]
         sent = behind.pop(request.dst_node_id, None)
-        if sent is not None and not self._transport.outgoing.read_late(reply, sent, held):
-            return self.stand_ins is not None
+        if sent is not None and not self._transport.downlink_encoder.read_late(reply, sent, held):
+            return self.stale_updates is not None
         if kind_of(request) != "train":
             return self._transport.arrivals.asynchronous
-        label = self._transport.outgoing.label(request.dst_node_id)
-        return self.stand_ins is not None and self.stand_ins.take_late(round_, request, reply, label)
+        label = self._transport.downlink_encoder.label(request.dst_node_id)
+        return self.stale_updates is not None and self.stale_updates.take_late(round_, request, reply, label)
 
     def deliver(self, stream: GridStream, *, to_loop: bool) -> Iterable[Message]:
         """Return the stream itself if only the strategy reads it, and otherwise a list of its replies.
@@ -167,7 +167,7 @@ class Collector:
         now.listed, training = True, now.kind == "train"
         if training:
             self._warn_of_lists()
-        for replies in transport.outgoing.answered(stream):
+        for replies in transport.downlink_encoder.answered(stream):
             if now.enough is not None:  # fast invalid replies must not end a round
                 counts = transport.receiver.is_answer if training else transport.evaluation.is_answer
                 now.answered.update(reply.metadata.src_node_id for reply in replies if counts(reply))
@@ -195,18 +195,18 @@ class Collector:
                 "Deadlines, the straggler cut-off and download limits are off, because the round's messages were not sent on "
                 "the Grid from strategy.begin(grid), which start is given"
             )
-        return self._transport.outgoing.collect(replies)
+        return self._transport.downlink_encoder.collect(replies)
 
     def close(self) -> Collected:
         """Go on without the replies that have not come, and return the round's final state."""
-        done, self._now, outgoing = self._now, Collected(), self._transport.outgoing
+        done, self._now, encoder = self._now, Collected(), self._transport.downlink_encoder
         if (grid := self._grid()) is not None:
             grid.end_round()
         for stream in done.streams:
             stream.close()
-            outgoing.take_back(stream.held)
+            encoder.take_back(stream.held)
             done.arrived |= stream.arrived
-            done.behind |= outgoing.leave_behind(stream.unanswered, will_arrive=self._transport.arrivals.asynchronous)
+            done.behind |= encoder.leave_behind(stream.unanswered, will_arrive=self._transport.arrivals.asynchronous)
             done.busy |= {*stream.unanswered, *(message.metadata.dst_node_id for message in stream.held)}
             if done.kind == "train":
                 self._slow, self._training_pace = done.busy, stream.pace_took

@@ -11,7 +11,7 @@ from flwr.serverapp.strategy import Bulyan, FedTrimmedAvg, MultiKrum
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.round import SkippedRound
 from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, has_rule, is_optimiser
-from flwr_robustcomp.strategies.hosting import Combined, Host
+from flwr_robustcomp.strategies.hosting import Combined, StrategyAdapter
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.round_plan import RoundPlan
@@ -54,37 +54,37 @@ class PackedMean:
 
 @dataclass(frozen=True)
 class AppStrategy:
-    """Lets the app's own strategy, which ``host`` runs, aggregate the updates."""
+    """Lets the app's own strategy, which ``adapter`` runs, aggregate the updates."""
 
-    host: Host
+    adapter: StrategyAdapter
     transport: Transport
 
     def describe(self, plan: RoundPlan) -> RoundPlan:
         """Return the plan with the properties of the strategy. The app may replace it between rounds."""
-        host = self.host
-        has_optimiser = is_optimiser(host.core)
-        applies_updates_itself = host.has_own_code and host.differences
+        adapter = self.adapter
+        has_optimiser = is_optimiser(adapter.core)
+        applies_updates_itself = adapter.has_own_code and adapter.differences
         return replace(
             plan,
-            takes_plain_steps=host.averages and not (has_optimiser or applies_updates_itself),
+            follows_mean=adapter.averages and not (has_optimiser or applies_updates_itself),
             has_optimiser=has_optimiser,
-            has_adaptive_optimiser="FedOpt" in flower_ancestors(host.core),
-            may_lengthen_steps=has_optimiser or (host.has_own_code and not has_rule(host.core)),
-            has_rule=has_rule(host.core),
-            rule_trims=_trims_of(host.core),
-            adds_noise=host.private,
-            reads_padding=plan.reads_padding and not host.private,
-            reads_updates=not host.stays_packed,
+            has_adaptive_optimiser="FedOpt" in flower_ancestors(adapter.core),
+            may_lengthen_steps=has_optimiser or (adapter.has_own_code and not has_rule(adapter.core)),
+            has_rule=has_rule(adapter.core),
+            rule_trims=_trims_of(adapter.core),
+            adds_noise=adapter.private,
+            reads_padding=plan.reads_padding and not adapter.private,
+            reads_updates=not adapter.stays_packed,
         )
 
     def prepare(self, validated: ValidatedReplies, plan: RoundPlan, trim: int) -> bool:
         """Reject the replies that would break the strategy. Zero padding moves the start of the step, past the stages."""
         receiver = self.transport.receiver
         is_first_round = not self.transport.history.reports
-        self.host.screen(validated, receiver.expected, trim, warn=is_first_round and plan.step_size == 1)
+        self.adapter.screen(validated, receiver.expected, trim, warn=is_first_round and plan.step_size == 1)
         arrays_replaced = False
-        if self.host.may_sum and plan.step_size == 1 and not plan.private:
-            arrays_replaced = receiver.rebase(validated, self.transport.outgoing.model_of)
+        if self.adapter.may_sum and plan.step_size == 1 and not plan.private:
+            arrays_replaced = receiver.rebase(validated, self.transport.downlink_encoder.model_of)
         receiver.pad(validated, trim)
         return arrays_replaced
 
@@ -93,11 +93,11 @@ class AppStrategy:
 
         If it raises, the round is skipped, unless the exception `ends_run` or `is_own_error`.
         """
-        if isinstance(updates, KeptUpdates) and self.host.stays_packed:
-            return self.host.attempt(functools.partial(self.host.combine_packed, updates))
+        if isinstance(updates, KeptUpdates) and self.adapter.stays_packed:
+            return self.adapter.attempt(functools.partial(self.adapter.combine_packed, updates))
         from flwr_robustcomp.strategies.hosting.dense_aggregation import DenseAggregation  # noqa: PLC0415 - not for the default
 
-        return DenseAggregation(self.host, self.transport.history.nodes.roster or Roster()).combine(updates, trim)
+        return DenseAggregation(self.adapter, self.transport.history.nodes.roster or Roster()).combine(updates, trim)
 
 
 def _trims_of(strategy: object) -> tuple[int | float, ...]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, cast
 
@@ -29,8 +30,8 @@ from flwr_robustcomp.strategies.flower.builtin import (
     start_arguments,
 )
 from flwr_robustcomp.strategies.flower.hooks import Hooks
-from flwr_robustcomp.strategies.hosting import Host
-from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.strategies.hosting import StrategyAdapter
+from flwr_robustcomp.strategies.monitoring.history import RunHistory
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.server import Server
@@ -38,7 +39,7 @@ from flwr_robustcomp.strategies.server.transport import Transport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG, OldApiStrategy
 
-__all__ = ["EvaluateFn", "PackedStrategy", "StandsFor", "of_transport", "start_inside"]
+__all__ = ["EvaluateFn", "PackedStrategy", "RunsWrappedLoop", "StrategyProxy", "of_transport"]
 
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
 """Flower's ``evaluate_fn``: (round, model) to metrics."""
@@ -89,24 +90,6 @@ def _begun(start: Callable[..., Result]) -> Callable[..., Result]:
     return begin_and_start
 
 
-def start_inside(outer: Strategy, server: PackedStrategy, inner: Strategy, *args: Any, **options: Any) -> Result:
-    """Run the training loop (``start``) of the wrapped strategy ``inner``, on behalf of its wrapper ``outer``.
-
-    The loop calls the configure and aggregate methods of ``outer``. ``server`` supplies the reply deadlines and the observer.
-    """
-    own = is_overridden(inner, "start")
-    start = inner.start if own else functools.partial(type(inner).start, outer)
-    whole = own or is_overridden(outer, "aggregate_train", "aggregate_evaluate")
-    args, options = _begun_arguments(server, start, args, options, whole)
-    redirected = Hooks(inner, {name: getattr(outer, name) for name in _OF_A_ROUND}) if own else contextlib.nullcontext()
-    with redirected, server.history.running(in_flowers_loop=not own) as run:
-        run.result = start(*args, **options)
-    result: Result = server.history.conclude(run.result)
-    initial = start_arguments(start, args, options).get("initial_arrays")
-    unmoved = isinstance(result, Result) and all(report.skipped for report in server.reports)
-    return _with_final_model(result, initial) if unmoved and initial else result
-
-
 def _with_final_model(result: Result, initial: ArrayRecord) -> Result:
     """Fill in the initial model, in place, and warn, if no round gave a model. Until 1.42 Flower leaves the result empty."""
     if initial and (not result.arrays or result.arrays is initial):
@@ -115,43 +98,70 @@ def _with_final_model(result: Result, initial: ArrayRecord) -> Result:
     return result
 
 
-class StandsFor:
+class StrategyProxy:
     """Mixin for strategy wrappers: once constructed, they forward reads and writes of unknown attributes to the wrapped one."""
 
     strategy: Any
-    _host: Host
+    _adapter: StrategyAdapter
 
     def __getattr__(self, name: str) -> Any:
         """Delegate the lookup of an unknown attribute to the wrapped strategy."""
-        if name.startswith("__") or "_host" not in vars(self):  # copying and unpickling query an uninitialised object
+        if name.startswith("__") or "_adapter" not in vars(self):  # copying and unpickling query an uninitialised object
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         return getattr(self._owner(name), name)
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Set an attribute on this object if it is defined here, and otherwise on the wrapped strategy."""
-        if name == "strategy" and "_host" in vars(self):
+        if name == "strategy" and "_adapter" in vars(self):
             self._adopt(value)
-        if "_host" not in vars(self) or name in vars(self) or hasattr(type(self), name):
+        if "_adapter" not in vars(self) or name in vars(self) or hasattr(type(self), name):
             object.__setattr__(self, name, value)
         else:
             setattr(self._owner(name), name, value)
 
     def _adopt(self, strategy: Any) -> None:
         """Let another strategy run the coming rounds; raise `ConfigurationError` if it would need another wrapper."""
-        host = self._host
-        api = Strategy if isinstance(host.strategy, Strategy) else OldApiStrategy
+        adapter = self._adapter
+        api = Strategy if isinstance(adapter.strategy, Strategy) else OldApiStrategy
         require(isinstance(strategy, api), "strategy", strategy, f"an instance of {api.__module__}.Strategy")
-        check_hostable(strategy, host.wrapper or "configured_strategy")
+        check_hostable(strategy, adapter.wrapper or "configured_strategy")
         check_parameters(core := layers_of(strategy)[-1])
         receiver, evaluation = self._server.transport.receiver, self._server.transport.evaluation
         key = getattr(core, "arrayrecord_key", receiver.arrays_key)
         require(key == receiver.arrays_key, "strategy.arrayrecord_key", key, f"{receiver.arrays_key!r}, as before")
-        host.adopt(strategy)
+        adapter.adopt(strategy)
         receiver.weight_key = evaluation.weight_key = getattr(core, "weighted_by_key", receiver.weight_key)
-        evaluation.weight_required = host.evaluation_is_weighted
+        evaluation.weight_required = adapter.evaluation_is_weighted
 
     def _owner(self, name: str) -> object:
         return self.strategy
+
+
+class RunsWrappedLoop(StrategyProxy):
+    """Mixin for wrappers of a Message API strategy, whose ``start`` may be the user's own training loop."""
+
+    @property
+    @abstractmethod
+    def _packed(self) -> PackedStrategy:
+        """The strategy that keeps the reply deadlines and the observer."""
+
+    def start(self, *args: Any, **options: Any) -> Result:
+        """Run the wrapped strategy's ``start``, with this object's configure and aggregate methods."""
+        inner = self.strategy
+        server = self._packed
+        own = is_overridden(inner, "start")
+        start = inner.start if own else functools.partial(type(inner).start, self)
+        whole = own or is_overridden(self, "aggregate_train", "aggregate_evaluate")
+        args, options = _begun_arguments(server, start, args, options, whole)
+
+        redirected = Hooks(inner, {name: getattr(self, name) for name in _OF_A_ROUND}) if own else contextlib.nullcontext()
+        with redirected, server.history.running(in_flowers_loop=not own) as run:
+            run.result = start(*args, **options)
+
+        result: Result = server.history.conclude(run.result)
+        initial = start_arguments(start, args, options).get("initial_arrays")
+        unmoved = isinstance(result, Result) and all(report.skipped for report in server.reports)
+        return _with_final_model(result, initial) if unmoved and initial else result
 
 
 class PackedStrategy(Strategy):
@@ -161,9 +171,9 @@ class PackedStrategy(Strategy):
     arrivals: Arrivals = of_transport("arrivals")
     receiver: UpdateReceiver = of_transport("receiver")
     history: RunHistory = of_transport("history")
-    outgoing: DownlinkEncoder = of_transport("outgoing")
+    downlink_encoder: DownlinkEncoder = of_transport("downlink_encoder")
     _train_config: Mapping[str, float] = {}  # joins the config of every training round
-    _spares_all: bool | None = None  # whether the whole first model travels exactly; unknown under a wrapper's start
+    _is_uncompressed: bool | None = None  # whether the whole first model travels exactly; unknown under a wrapper's start
 
     def __init_subclass__(cls, **options: Any) -> None:
         """Wrap a subclass's ``start``, so that deadlines and download limits apply even if it never calls ``super()``."""
@@ -175,22 +185,22 @@ class PackedStrategy(Strategy):
         self._server = Server(transport)
         self.ledger, self.reports = transport.history.ledger, transport.history.reports
 
-    def _serve_app(self, host: Host) -> None:
+    def _serve_app(self, adapter: StrategyAdapter) -> None:
         """Let the app's own strategy sample, combine the updates and aggregate the evaluations from now on."""
-        self._server.take_host(host)
+        self._server.take_adapter(adapter)
 
     def note_first_model(self, arrays: ArrayRecord) -> None:
         """Let `summary` know the model that a run starts from."""
-        self._spares_all = None
+        self._is_uncompressed = None
         with contextlib.suppress(ConfigurationError):  # the first round refuses such a model
-            self._spares_all = self.packing.sends_all_exactly(wire.shared_tensors(arrays))
+            self._is_uncompressed = self.packing.sends_all_exactly(wire.shared_tensors(arrays))
 
     @property
     def _compression(self) -> str:
         """The compressor, as `summary` names it."""
-        if self._spares_all:
+        if self._is_uncompressed:
             return "none, because the updates of so small a model travel exactly (docs/guide/bits.md#what-saves-nothing)"
-        if self._spares_all is None and isinstance(self.packing.compressor, Arraywise):
+        if self._is_uncompressed is None and isinstance(self.packing.compressor, Arraywise):
             return f"{self.packing}, unless the model is so small that its updates travel exactly"
         return str(self.packing)
 

@@ -23,7 +23,7 @@ from flwr_robustcomp.strategies.report import NO_GARBAGE, RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.transport import Transport
 
-__all__ = ["Replies", "RoundResult", "Skip", "admit", "finish", "report_defence", "select", "skipping"]
+__all__ = ["Replies", "RoundResult", "Skip", "admit", "finish", "report_defence", "report_undefended", "select", "skipping"]
 
 
 class Replies(NamedTuple):
@@ -138,11 +138,14 @@ def skipping(report: RoundReport) -> Iterator[None]:
         raise Skip(report, str(error), quorum=False) from error
 
 
-def report_defence(replies: Replies, round_: Round, outcome: Outcome | None) -> RoundReport:
-    """Check the defence's ``outcome``, and add it to the report. Without a defence, the report keeps every update."""
+def report_undefended(replies: Replies, round_: Round) -> RoundReport:
+    """Return the report of a round without a defence, which keeps every update."""
+    return replace(replies.report, kept=tuple(round_.nodes), delta=median_delta(round_.updates))
+
+
+def report_defence(replies: Replies, round_: Round, outcome: Outcome) -> RoundReport:
+    """Check the defence's ``outcome``, and add it to the report."""
     report = replies.report
-    if outcome is None:
-        return replace(report, kept=tuple(round_.nodes), delta=median_delta(round_.updates))
     overflow = check_outcome(outcome, round_, replies.plan.strategy)
     if overflow is not None:
         raise Skip(report, overflow)
@@ -211,7 +214,7 @@ def finish(replies: Replies, report: RoundReport, outcome: Outcome | None, combi
     validated = replies.validated
     counted = set()
     if combined.counted:
-        counted = {update.node_id for update in validated.accepted} - validated.spent  # a host may have rejected some more
+        counted = {update.node_id for update in validated.accepted} - validated.spent  # an adapter may have rejected some more
     report = replace(report, kept=tuple(node for node in report.kept if node in counted))
     model = combined.model
     if model is None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+import functools
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, NamedTuple
 
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
+from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.filters.base import trim_of
@@ -15,9 +18,10 @@ from flwr_robustcomp.strategies.bits.controller import BitController, BitRate, S
 from flwr_robustcomp.strategies.bits.savings import Savings
 from flwr_robustcomp.strategies.core.moves import measure_moves
 from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
+from flwr_robustcomp.strategies.defence.stage import log_new
 from flwr_robustcomp.strategies.flower.private import check_buffers, check_model, enclosing_wrapper, wrapper_in
 from flwr_robustcomp.strategies.flower.private_mean import calibrated
-from flwr_robustcomp.strategies.hosting import Combined, Host
+from flwr_robustcomp.strategies.hosting import Combined, StrategyAdapter
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.nodes.sampling import Sampler
 from flwr_robustcomp.strategies.nodes.trainings import training_on
@@ -26,57 +30,97 @@ from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import MetricBound
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.combiners import AppStrategy, Combiner, PackedMean
-from flwr_robustcomp.strategies.server.phases import Replies, RoundResult, Skip, admit, finish, report_defence, select, skipping
+from flwr_robustcomp.strategies.server.phases import (
+    Replies,
+    RoundResult,
+    Skip,
+    admit,
+    finish,
+    report_defence,
+    report_undefended,
+    select,
+    skipping,
+)
 from flwr_robustcomp.strategies.server.transport import Transport
 
-__all__ = ["RoundResult", "Server"]
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.defence.chain import Correction, Defence, States
+
+__all__ = ["Aggregate", "RoundResult", "Server", "StageStates", "StagedDefence"]
+
+Aggregate = Callable[[Round], Outcome]
+"""A strategy's own ``aggregate``, with its state."""
+
+
+class StagedDefence(NamedTuple):
+    """A `Defence`, with the moments of its server optimiser, which the round may overwrite."""
+
+    defence: Defence
+    moments: Mapping[str, Tensor]
+
+
+@dataclass(frozen=True)
+class StageStates:
+    """The stages' ``latest`` states, and those before the latest round, so that a round aggregated twice counts once."""
+
+    latest: States = field(default_factory=dict)
+    round_: int | None = None
+    earlier: States = field(default_factory=dict)
+
+    def before(self, server_round: int) -> States:
+        """Return the states with which a round begins."""
+        if server_round == 1:
+            return {}
+        if server_round == self.round_:
+            return self.earlier
+        return self.latest
 
 
 @dataclass(eq=False)
 class Server:
     """Runs the rounds with four parts: the `transport`, the controller of the `bits`, a defence, and the `combiner`.
 
-    The strategy passes its defence with each round's replies. ``host`` runs the app's own strategy, if there is one.
+    The strategy passes its defence with each round's replies, and the server keeps the stages' states. ``adapter`` runs the
+    app's own strategy, if there is one.
     """
 
     transport: Transport
-    host: Host | None = None
-    _one_model: bool = True  # whether this round's nodes all trained the same weights, and replaced none
+    adapter: StrategyAdapter | None = None
     bits: BitController = field(init=False)
     plan: RoundPlan = field(init=False, default=RoundPlan())  # of the latest training round
+    stage_states: StageStates = field(init=False, default=StageStates())
+    logged: set[str] = field(init=False, default_factory=set)  # the topics of the defence's notices so far
     metric_bound = MetricBound()  # of the latest aggregation
 
     def __post_init__(self) -> None:
         self.bits = BitController(self.transport.packing)
 
-    def take_host(self, host: Host) -> None:
+    def take_adapter(self, adapter: StrategyAdapter) -> None:
         """Let the app's strategy combine the updates and aggregate the evaluations from now on."""
-        self.host = host
-        self.transport.evaluation.weight_required = host.evaluation_is_weighted
+        self.adapter = adapter
+        self.transport.evaluation.weight_required = adapter.evaluation_is_weighted
 
     @property
     def combiner(self) -> Combiner:
         """The part that makes the next model."""
-        if self.host is None:
+        if self.adapter is None:
             return PackedMean()
-        return AppStrategy(self.host, self.transport)
+        return AppStrategy(self.adapter, self.transport)
 
     @property
     def private(self) -> bool:
         """Whether the app's strategy is wrapped for differential privacy."""
-        return self.host is not None and self.host.private
+        return self.adapter is not None and self.adapter.private
 
-    @property
-    def takes_plain_steps(self) -> bool:
-        """Whether one model follows the mean of fresh updates, as under FedAvg, without an optimiser or a step of the app's."""
-        return (
-            self.combiner.describe(self.plan).takes_plain_steps and self._one_model and not self.transport.arrivals.asynchronous
-        )
+    def described(self, plan: RoundPlan) -> RoundPlan:
+        """Return a plan with the properties of the combiner and the arrivals, which the app may change between rounds."""
+        return replace(self.combiner.describe(plan), asynchronous=self.transport.arrivals.asynchronous)
 
     # -- asking ------------------------------------------------------------------------------------------------------------
 
     def configure_train(self, plan: RoundPlan, arrays: ArrayRecord, grid: Grid, sampler: Sampler) -> list[Message]:
         """Begin a round with the strategy's part of its ``plan``, and return the messages, with the model compressed."""
+        self.stage_states = StageStates(self.stage_states.latest)
         with self.transport.history.guarding(arrays):
             self.bits.begin_round(plan, self.transport.receiver.packing)
             self._check_private_model(arrays)
@@ -90,18 +134,19 @@ class Server:
         training = training_on(grid)
         training.enter_round(plan.number, arrays)
         return replace(
-            self.combiner.describe(plan),
+            self.described(plan),
             nodes_clip=any(wire.offer.offered(message.content, "clipping_norm") for message in messages[:1]),
             sampled=self.transport.history.sampling.leaves_out_nodes(len(messages)) if messages else None,
             training=training.number,
             resumed=isinstance(grid, Grid) and training.resumed,  # the old API counts from 1
             branch=training.branch,
+            one_model=self.plan.one_model,
         )
 
     def _check_private_model(self, arrays: ArrayRecord) -> None:
         """Refuse a model that a privacy wrapper, inside or around this package's strategy, would not protect whole."""
-        if self.host is not None and self.private:
-            check_model(wrapper_in(self.host.strategy), arrays)
+        if self.adapter is not None and self.private:
+            check_model(wrapper_in(self.adapter.strategy), arrays)
         outer = enclosing_wrapper()
         if outer is not None:
             check_model(outer, arrays)
@@ -121,23 +166,24 @@ class Server:
     # -- aggregating -------------------------------------------------------------------------------------------------------
 
     def aggregate_train(
-        self, later: RoundPlan, messages: Iterable[Message], defence: Callable[[Round], Outcome] | None
+        self, later: RoundPlan, messages: Iterable[Message], defence: StagedDefence | Aggregate | None
     ) -> RoundResult:
         """Compute the next model from a round's replies. No client reply can cause an exception.
 
         ``later`` is the strategy's plan as it is by now. Without a ``defence``, the combiner gets all accepted updates.
         """
-        monitor = self.transport.history.monitor
-        self.plan = self.combiner.describe(self.plan.aggregating_as(later))
+        self.plan = self.described(self.plan.aggregating_as(later))
         replies = self._receive(later.number, messages)
         try:
             round_ = admit(replies, self.transport)
-            with skipping(replies.report):
-                outcome = None if defence is None else defence(round_)
-            report = report_defence(replies, round_, outcome)
-            if outcome is not None:
-                norms = {**outcome.norms, **replies.validated.norms}
-                monitor.evidence.moves = measure_moves(round_, norms, outcome.weights, followed=monitor.changes.directions)
+            if defence is None:
+                outcome = None
+                report = report_undefended(replies, round_)
+            else:
+                with skipping(replies.report):
+                    outcome = self.defend(round_, *defence) if isinstance(defence, StagedDefence) else defence(round_)
+                report = report_defence(replies, round_, outcome)
+                self._note_moves(replies, round_, outcome)
 
             updates = select(replies, round_, outcome)
             aggregate_norm = self._aggregate_norm(updates)  # before the next model takes the aggregate's place
@@ -152,6 +198,36 @@ class Server:
         self.transport.settle(replies.validated)
         return result
 
+    def defend(self, round_: Round, defence: Defence, moments: Mapping[str, Tensor]) -> Outcome:
+        """Run the stages, and keep their states and measurements. Return the outcome, or raise why there is none."""
+        monitor = self.transport.history.monitor
+        if self.adapter is not None and not self.adapter.decodes_replies:  # if it does after all, the defence sums again
+            round_ = replace(round_, needs_terms=False)
+        states = self.stage_states.before(round_.number)
+        tally = None if self.plan.private else monitor.deviation  # the deviation would reveal the mean without its noise
+        result = defence.run(round_, self.plan, states, moments, monitor.evidence, tally)
+
+        self.stage_states = StageStates(result.states, round_.number, states)
+        monitor.evidence = result.evidence
+        outcome = result.outcome
+        if not isinstance(outcome, Outcome):
+            raise outcome
+        log_new(result.notices, self.logged)
+        if result.deviation is not None:
+            monitor.deviation.propose(*result.deviation)
+        if outcome.has_momentum and defence.last_stage is not None:
+            monitor.own_suspects.momentum = (round_.number, defence.last_stage)
+        if result.correct is None:
+            return outcome
+        return replace(outcome, after_step=functools.partial(self._corrected, result.correct, result.states))
+
+    def _corrected(self, correct: Correction, states: States, model: NextModel) -> NextModel:
+        """Return the model as the stages correct it, and keep their new states."""
+        model, corrected_states = correct(model, states)
+        if self.stage_states.latest is states:  # otherwise the round was aggregated again, and the later states count
+            self.stage_states = replace(self.stage_states, latest=corrected_states)
+        return model
+
     def _receive(self, server_round: int, messages: Iterable[Message]) -> Replies:
         """Validate the replies as they come, fit them to the combiner, and show them to the controller of the bits."""
         transport = self.transport
@@ -160,7 +236,7 @@ class Server:
         trim = min(trim_of(plan.trim, validated.voters), _largest_minority(len(validated.accepted)))
         arrays_replaced = self.combiner.prepare(validated, plan, trim)
         request = transport.receiver.expected
-        self._one_model = not (arrays_replaced or request.personal)
+        plan = self.plan = replace(plan, one_model=not (arrays_replaced or request.personal))
 
         most_expected = max(trim_of(each, validated.voters) for each in plan.trims)
         self._bound_metrics([*validated.accepted, *validated.abstentions], most_expected, len(request.nodes))
@@ -171,7 +247,7 @@ class Server:
         )
         observed = self.bits.observe_replies(plan, validated, request, signals)
         if arrays_replaced:  # an earlier update cannot be rebased, as the model that its node received is gone
-            transport.suspend_stand_ins("the nodes replace some of the model's arrays")
+            transport.suspend_stale_updates("the nodes replace some of the model's arrays")
         return Replies(plan, request, validated, trim, observed, transport.report_traffic(server_round))
 
     def _bound_metrics(self, replies: Sequence[Update | Evaluation], attackers: int, asked: int) -> None:
@@ -179,14 +255,20 @@ class Server:
         sent = {reply.node_id: reply.metrics for reply in replies}
         history = self.transport.history
         self.metric_bound = MetricBound(sent, attackers, history.nodes.roster or Roster(), history.ledger.names, asked)
-        if self.host is not None:
-            self.host.metric_bound = self.metric_bound
+        if self.adapter is not None:
+            self.adapter.metric_bound = self.metric_bound
+
+    def _note_moves(self, replies: Replies, round_: Round, outcome: Outcome) -> None:
+        """Show the monitor how far each update pulls the step."""
+        monitor = self.transport.history.monitor
+        norms = {**outcome.norms, **replies.validated.norms}
+        monitor.evidence.moves = measure_moves(round_, norms, outcome.weights, followed=monitor.changes.directions)
 
     def _combine(self, updates: AcceptedUpdates, trim: int) -> Combined:
         with self.transport.history.guarding():
-            if self.host is None or not self.private:
+            if self.adapter is None or not self.private:
                 return self.combiner.combine(updates, trim)
-            with calibrated(wrapper_in(self.host.strategy), has_own_code=self.host.has_own_code):
+            with calibrated(wrapper_in(self.adapter.strategy), has_own_code=self.adapter.has_own_code):
                 return self.combiner.combine(updates, trim)
 
     def _step(self, model: NextModel | None, outcome: Outcome | None, step_size: float) -> Step | None:
@@ -212,7 +294,7 @@ class Server:
         """
         if self.plan.private or not isinstance(updates, KeptUpdates):
             return None
-        if updates.outcome.aggregate_norm is None and self.plan.may_lengthen_steps and self._one_model:
+        if updates.outcome.aggregate_norm is None and self.plan.may_lengthen_steps and self.plan.one_model:
             return updates.step_norm()
         return updates.outcome.aggregate_norm
 
@@ -244,32 +326,36 @@ class Server:
         sample = evaluation.sample(accepted)
         self.transport.history.progress.hear_nodes(server_round, sample.replies, evaluation.attackers)
         self.transport.history.check_evaluations(server_round, sample)
-        if self.host is not None:
-            sum_up = self.host.sum_up
+        if self.adapter is not None:
+            sum_up = self.adapter.sum_up
         self._bound_metrics(accepted, evaluation.attackers, len(evaluation.nodes))
         with self.transport.history.guarding():
             result = sum_up(server_round, accepted)
         self.metric_bound.log("aggregate_evaluate")
         self.transport.history.evaluated(server_round, result, "nodes")
         result.update(evaluation.counts(len(accepted)))
-        result.update(self.transport.outgoing.traffic.evaluation_metrics())
+        result.update(self.transport.downlink_encoder.traffic.evaluation_metrics())
         return result
 
     # -- checkpoints -------------------------------------------------------------------------------------------------------
 
-    def state(self) -> RecordDict:
+    def save(self) -> RecordDict:
         """Return the records that the parts save. The strategy adds those of the defence and of the app's strategy."""
-        transport = self.transport
-        state = RecordDict()
-        for part in (transport.history, transport.outgoing, self.bits.rate):
-            state.update(part.state())
-        return state
+        records = RecordDict()
+        for part in (self.transport.history, self.transport.downlink_encoder, self.bits.rate):
+            records.update(part.save())
+        return records
 
-    def restore(self, state: RecordDict) -> None:
-        """Resume from a checkpoint made by `state`; `ConfigurationError` for a malformed record."""
-        rate = BitRate.restored(state)
-        self.transport.restore(state)
-        self.bits = BitController(self.transport.packing, rate)
+    def resume_from(self, records: RecordDict) -> None:
+        """Go on from the records of `save`. Every part loads first, so a `ConfigurationError` changes nothing."""
+        transport = self.transport
+        rate = BitRate.load(records)
+        history = transport.history.load(records)
+        downlink = transport.downlink_encoder.load(records)
+
+        self.bits = BitController(transport.packing, rate)
+        transport.history.resume(history)
+        transport.downlink_encoder.resume(downlink)
 
 
 def _largest_minority(nodes: int) -> int:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from flwr.app import ArrayRecord, Message, RecordDict
+from flwr.app import ArrayRecord, Message
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
@@ -16,8 +16,8 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies.bits.controller import BitController
 from flwr_robustcomp.strategies.core.filtering import Budget
 from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
-from flwr_robustcomp.strategies.nodes.history import RunHistory
-from flwr_robustcomp.strategies.nodes.own_suspects import is_lossy
+from flwr_robustcomp.strategies.monitoring.history import RunHistory
+from flwr_robustcomp.strategies.monitoring.own_suspects import is_lossy
 from flwr_robustcomp.strategies.nodes.sampling import Sampler, mark_rare_sampling
 from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.policy import Policy
@@ -68,7 +68,7 @@ class Transport:
         self.policy = self.history.policy
         if isinstance(downlink, Downlink):
             downlink = downlink.sparing(self.packing.uncompressed)
-        self.outgoing = DownlinkEncoder(downlink, receiver.arrays_key, self.history.nodes.label)
+        self.downlink_encoder = DownlinkEncoder(downlink, receiver.arrays_key, self.history.nodes.label)
 
     def _check_late_updates(self) -> None:
         """Refuse late updates with a compressor that changes in every round. `Arraywise` does, but can be repacked."""
@@ -88,15 +88,15 @@ class Transport:
     def begin(self, grid: Grid, timeout: float | None, *, whole: bool | None, reader: Reader) -> Grid:
         """Return a Grid that enforces reply deadlines and download limits; see `PackedStrategy.begin` for the options."""
         if self._collector is not None and self._collector.serves(grid):
-            self.outgoing.timeout = self.arrivals.limit(timeout)
+            self.downlink_encoder.timeout = self.arrivals.limit(timeout)
             return grid
         check_internals()
         LOG.info("How long rounds wait: %s", self.arrivals)
         if whole is None:
             whole = self.arrivals.memory_limit is None
         self.close_stream()
-        self.outgoing.begin(self.arrivals.limit(timeout))
-        link = Link(grid, self.arrivals, self.receiver.largest_reply, lambda messages: self.outgoing.bundle(messages))
+        self.downlink_encoder.begin(self.arrivals.limit(timeout))
+        link = Link(grid, self.arrivals, self.receiver.largest_reply, lambda messages: self.downlink_encoder.bundle(messages))
         link.overdue.label = self.history.nodes.label
         self._collector = Collector(self, link, whole=whole, reader=reader)
         return self._collector.open(link, timeout)
@@ -146,7 +146,7 @@ class Transport:
         if not plan.private:  # the noise counts on all sampled nodes, so those that are left out abstain instead
             messages = self.history.nodes.exclusion.admitted(messages)
         messages = self.receiver.ask(plan.number, arrays, messages, plan, functools.partial(bits.offer, plan))
-        self.history.monitor.enter_round(plan, lossy=is_lossy(self.receiver.expected, self.outgoing.downlink))
+        self.history.monitor.enter_round(plan, lossy=is_lossy(self.receiver.expected, self.downlink_encoder.downlink))
         self._expect("train")
         if isinstance(grid, Grid) and not any(map(is_simulated, grids_in(grid))):  # the old API has no Grid
             self.history.releases.ask(messages, config_key, first=not self.history.reports)
@@ -183,7 +183,7 @@ class Transport:
         self, plan: RoundPlan, bits: BitController, arrays: ArrayRecord, messages: list[Message], grid: Grid
     ) -> list[Message]:
         """Return the messages with the model compressed."""
-        return self.outgoing.pack(
+        return self.downlink_encoder.pack(
             arrays,
             messages,
             grid,
@@ -208,8 +208,8 @@ class Transport:
             validated.waited = validated.timing.read_at - validated.timing.asked_at
         if self._collector is not None:
             validated.overdue = self._collector.overdue.came()
-        if self._stand_ins is not None:
-            self._stand_ins.fill(validated, collected.busy)
+        if self._stale_updates is not None:
+            self._stale_updates.fill(validated, collected.busy)
         self._leave_out(validated)
         validated.abstentions += [update for update in validated.accepted if self.history.nodes.abstains(update.node_id)]
         validated.accepted = [update for update in validated.accepted if not self.history.nodes.abstains(update.node_id)]
@@ -225,24 +225,24 @@ class Transport:
         validated.rejected = [rejection for rejection in validated.rejected if rejection.node_id not in left_out]
 
     @property
-    def _stand_ins(self) -> StaleUpdates | None:
+    def _stale_updates(self) -> StaleUpdates | None:
         if self._collector is None:
             return None
-        return self._collector.stand_ins
+        return self._collector.stale_updates
 
     def settle(self, validated: ValidatedReplies) -> None:
         """End a training round. An update that was rejected, at whatever stage, does not stand in later."""
-        if self._stand_ins is not None:
-            self._stand_ins.forget(rejection.node_id for rejection in validated.rejected)
+        if self._stale_updates is not None:
+            self._stale_updates.forget(rejection.node_id for rejection in validated.rejected)
 
-    def suspend_stand_ins(self, why: str) -> None:
+    def suspend_stale_updates(self, why: str) -> None:
         """Let no update so far stand in for a late node."""
-        if self._stand_ins is not None:
-            self._stand_ins.suspend(why)
+        if self._stale_updates is not None:
+            self._stale_updates.suspend(why)
 
     def report_traffic(self, server_round: int) -> RoundReport:
         """Return a round's first report, with the bytes that were sent since the last one."""
-        report = self.outgoing.traffic.account(RoundReport(server_round), bytes_sent_ahead=self.sent_ahead)
+        report = self.downlink_encoder.traffic.account(RoundReport(server_round), bytes_sent_ahead=self.sent_ahead)
         self.sent_ahead = 0
         return report
 
@@ -250,21 +250,15 @@ class Transport:
         """Return the evaluation replies that pass validation."""
         accepted = self.evaluation.screen(self._collect(replies), self.arrivals)
         self.close_stream()
-        traffic = self.outgoing.traffic
+        traffic = self.downlink_encoder.traffic
         self.sent_ahead = traffic.sent if traffic.sent < traffic.dense else 0
         return accepted
 
     def _collect(self, replies: Iterable[Message]) -> Iterable[Message]:
-        return (self._collector or self.outgoing).collect(replies)
+        return (self._collector or self.downlink_encoder).collect(replies)
 
     def close_stream(self) -> Collected:
         """Go on without the replies that have not come."""
         if self._collector is None:
             return Collected()
         return self._collector.close()
-
-    def restore(self, state: RecordDict) -> None:
-        """Restore the history and the downlink from a checkpoint."""
-        self.history.check_state(state)  # first, because a damaged checkpoint must change nothing
-        self.outgoing.restore(state)
-        self.history.restore(state)

@@ -333,22 +333,22 @@ def test_a_packed_model_is_known_by_what_its_nodes_train_from(downlink: str, rep
         received.append(w["w"])
         return {"w": w["w"] - step if reply == "weights" else step}
 
-    outgoing = DownlinkEncoder(DOWNLINKS[downlink](), "arrays")
+    encoder = DownlinkEncoder(DOWNLINKS[downlink](), "arrays")
 
     def unpacking(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         return with_model(message, context, lambda dense: call_next(dense, context))
 
     mods: list[Mod] = [Accomplice(partitions={1}), unpacking]
     with InProcessGrid(app(train, mods), 4) as inner:
-        for model_of in (outgoing.contents.model_of, None):
+        for model_of in (encoder.contents.model_of, None):
             grid = ColludingGrid(inner, InnerProduct(epsilon=2.0), reply=reply, model_of=model_of)
             model = wire.to_arrays({"w": torch.randn(300, generator=torch.Generator().manual_seed(1))})
             content = RecordDict({"arrays": model})
             messages = [grid.create_message(content, "train", node, "1") for node in inner.get_node_ids()]
-            packed = outgoing.pack(model, messages, grid)
-            known = outgoing.contents.model_of(packed[0])
+            packed = encoder.pack(model, messages, grid)
+            known = encoder.contents.model_of(packed[0])
             assert known is not None and HEADER in packed[0].content
-            replies = outgoing.collect(grid.send_and_receive(packed))
+            replies = encoder.collect(grid.send_and_receive(packed))
             found = {inner.partition_of[reply.metadata.src_node_id]: reply for reply in replies}
             assert torch.equal(wire.from_arrays(known)["w"], received[-1])
             assert not torch.equal(received[-1], wire.from_arrays(model)["w"])
@@ -365,16 +365,16 @@ def test_liars_that_get_the_model_again_are_overwritten_too() -> None:
 
     def play(robbed: Collection[int]) -> list[Any]:
         """Return the replies of three rounds, with nodes that lose what they keep before the second."""
-        outgoing, sent = make_strategy(scenario).outgoing, []
+        encoder, sent = make_strategy(scenario).downlink_encoder, []
         with InProcessGrid(CLIENT_APP, 10, run_config=scenario.to_run_config()) as inner:
-            grid = ColludingGrid(inner, WarmUp(rounds=3), reply="update", model_of=outgoing.contents.model_of)
+            grid = ColludingGrid(inner, WarmUp(rounds=3), reply="update", model_of=encoder.contents.model_of)
             for round_ in (1, 2, 3):
                 for partition in robbed if round_ == 2 else ():
                     del inner.node_states()[1000 + partition][HELD]
                 asked = training_messages(scenario, inner, round_)
-                packed = outgoing.pack(asked[0].content.array_records["arrays"], asked, grid)
-                sent.append(snapshot(outgoing.collect(grid.send_and_receive(packed))))
-                assert len(outgoing.traffic.again) == (len(robbed) if round_ == 2 else 0)
+                packed = encoder.pack(asked[0].content.array_records["arrays"], asked, grid)
+                sent.append(snapshot(encoder.collect(grid.send_and_receive(packed))))
+                assert len(encoder.traffic.again) == (len(robbed) if round_ == 2 else 0)
         return sent
 
     whole, liars = play(()), byzantine_partitions(scenario)

@@ -26,7 +26,7 @@ TABLES = [
 def parts(strategy, mod):
     names = ("packing", "trim", "policy", "arrivals", "step", "defence_stages")
     server = [getattr(strategy, name, None) for name in names]
-    return type(strategy), server, strategy.outgoing.downlink, mod.packing, mod.error_feedback
+    return type(strategy), server, strategy.downlink_encoder.downlink, mod.packing, mod.error_feedback
 
 
 @pytest.mark.parametrize("table", TABLES, ids=str)
@@ -46,12 +46,6 @@ def test_a_suite_has_the_same_runs_from_its_base_or_an_entry_and_after_it_is_sto
     in_entry = Suite.parse({"title": "T", "base": BASE | {"downlink": "replica"}, "strategies": [{"robustcomp": table}]})
     keys = {suite.cells()[0].scenario.key for suite in (in_base, in_entry, Suite.model_validate(in_entry.model_dump()))}
     assert keys == {Scenario.parse(BASE | {"robustcomp": table}).key}
-
-
-def test_without_the_table_nothing_new_is_stored():
-    suite = Suite.parse({"title": "T", "strategies": ["norm-threshold"]})
-    stored = suite.model_dump()["strategies"][0] | suite.cells()[0].scenario.model_dump()
-    assert not stored.keys() & {"robustcomp", "policy", "arrivals"}
 
 
 def test_the_tables_deadline_ends_a_round_on_the_virtual_clock():

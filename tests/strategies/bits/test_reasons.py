@@ -55,7 +55,7 @@ def unfolded(rate, later):
 def test_each_reason_holds_as_long_as_the_manual_says_whatever_else_holds(seed):
     rng = np.random.default_rng(seed)
     causes = CAUSES[seed : seed + 1] or [cause for cause in CAUSES[:-2] if rng.random() < 0.15] + [CAUSES[rng.integers(-2, 0)]]
-    rate = BitRate.restored(raised(causes).state())
+    rate = BitRate.load(raised(causes).save())
     for later in (1, 2, 8, 9, 1000):
         assert unfolded(rate, later) == {name for _, arrays, rounds in causes if later <= rounds for name in arrays}
 
@@ -66,11 +66,11 @@ def test_without_a_cause_there_is_no_reason():
 
 def test_a_checkpoint_holds_a_failed_node_as_an_infinite_norm():
     rate = BitRate(norms={7: 0.5}, failed=(8,))
-    (record,) = rate.state().values()
+    (record,) = rate.save().values()
     stored = json.loads(record["rate"])
     assert stored["norms"] == {"7": 0.5, "8": math.inf}
     assert "failed" not in stored
-    assert BitRate.restored(rate.state()) == rate
+    assert BitRate.load(rate.save()) == rate
 
 
 def test_nodes_that_failed_before_the_folded_step_are_no_reason():

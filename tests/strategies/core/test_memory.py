@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.core import memory
 from flwr_robustcomp.strategies.core.memory import Memory
+from flwr_robustcomp.strategies.flower.stateful import tensors_in
 
 Sketches = dict[int, npt.NDArray[np.float64]]
 
@@ -79,7 +80,7 @@ def test_sums_of_another_model_are_forgotten() -> None:
 def test_a_checkpoint_gives_it_back_bit_for_bit(seed: int) -> None:
     rounds = _rounds(seed, 5)
     kept = _after(rounds, 0.9)
-    back = Memory(0.9).restored(kept.state(), 4)
+    back = Memory(0.9).with_rows(tensors_in(kept.save(), "robustcomp.memory"), 4)
     assert list(back.weights.items()) == list(kept.weights.items())  # in one order
     later = _rounds(seed + 1, 3)
     for sketches in later:
@@ -109,15 +110,15 @@ WHOLE = torch.tensor([1.5, 1.0, 2.0], dtype=torch.float64)
     ],
 )
 def test_what_no_memory_has_is_refused(state: dict[str, Any], named: str) -> None:
-    assert len(Memory(0.5).restored({"7": WHOLE}, 2)) == 1
+    assert len(Memory(0.5).with_rows({"7": WHOLE}, 2)) == 1
     with pytest.raises(ConfigurationError, match=named) as caught:
-        Memory(0.5).restored(state, 2)
+        Memory(0.5).with_rows(state, 2)
     assert str(caught.value).isprintable() and len(str(caught.value)) < 200
 
 
 def test_without_a_model_lengths_must_agree() -> None:
     with pytest.raises(ConfigurationError, match="what is remembered of node 8"):
-        Memory(0.5).restored({"7": WHOLE, "8": WHOLE[:2]})
+        Memory(0.5).with_rows({"7": WHOLE, "8": WHOLE[:2]})
 
 
 @pytest.mark.parametrize("keep", [0.0, 1.0, -0.5, float("nan")])

@@ -49,7 +49,11 @@ def _strategy(compressor: Compressor, **options: Any) -> RobustCompressed:
 
 
 def _play(strategy: RobustCompressed, xs: list[Tensor], compressor: Compressor) -> None:
-    strategy.aggregate_train(1, answers(strategy, xs, compressor))
+    strategy.aggregate_train(len(strategy.reports) + 2, answers(strategy, xs, compressor))  # round 1 would begin anew
+
+
+def _memory(strategy: RobustCompressed) -> remembering.Memory:
+    return strategy._server.stage_states.latest["node histories"]
 
 
 @pytest.mark.parametrize("granularity", ["model", "array"])
@@ -58,7 +62,7 @@ def test_filters_see_the_fading_means_of_what_was_sent(compressor: Compressor, g
     strategy, sums = _strategy(compressor, granularity=granularity), np.zeros((M, 0))
     for number in range(3):
         xs = updates(M, seed=number)
-        strategy.aggregate_train(1, answers(strategy, xs, compressor, granularity=granularity))
+        strategy.aggregate_train(number + 1, answers(strategy, xs, compressor, granularity=granularity))
         if granularity == "model":  # `q` packs the whole
             x = np.stack([q(x, compressor, i).double().numpy() for i, x in enumerate(xs)])
             sums = x if number == 0 else 0.5 * sums + x
@@ -71,6 +75,7 @@ def test_filters_see_the_fading_means_of_what_was_sent(compressor: Compressor, g
 def test_rotations_that_differ_from_round_to_round_add_up_in_the_basis_of_the_model() -> None:
     xs, strategy = updates(M), _strategy(Drive(), memory=0.9)
     packing, layout, x, bodies = strategy.packing, strategy.packing.layout(MODEL), torch.zeros(M, 0), []
+    memory = strategy.memory
     for number in (1, 2):
         spans = packing.spans(layout, round_=number)
         payloads = [compress_spans(one, spans, None) for one in xs]
@@ -79,9 +84,9 @@ def test_rotations_that_differ_from_round_to_round_add_up_in_the_basis_of_the_mo
         bodies.append(payloads[0][0].body)
         messages = ask(strategy, M)
         replies = [Update(messages[i], 1000 + i, tuple(one), {}, None, {}) for i, one in enumerate(payloads)]
-        history = strategy.remember(Round(number, packing, layout, spans, MODEL, replies, [], strategy.policy))
-    assert bodies[0] != bodies[1] and history is not None
-    np.testing.assert_allclose(history(), (x @ x.T).numpy() / 1.9**2, rtol=1e-5, atol=1e-4)
+        memory = memory.after_round(Round(number, packing, layout, spans, MODEL, replies, [], strategy.policy), 0)
+    assert bodies[0] != bodies[1]
+    np.testing.assert_allclose(memory.gram(range(1000, 1000 + M)), (x @ x.T).numpy() / 1.9**2, rtol=1e-5, atol=1e-4)
 
 
 def test_a_large_model_is_sketched_by_one_map_in_all_rounds(monkeypatch: pytest.MonkeyPatch, seen: list[Matrix]) -> None:
@@ -89,7 +94,7 @@ def test_a_large_model_is_sketched_by_one_map_in_all_rounds(monkeypatch: pytest.
     strategy, xs = _strategy(Identity(), seed=3), updates(M)
     for _ in range(3):
         _play(strategy, xs, Identity())
-    assert strategy.memory is not None and {one.size for one in strategy.memory.sums.values()} == {5}
+    assert {one.size for one in _memory(strategy).sums.values()} == {5}
     np.testing.assert_allclose(seen[2], seen[0], rtol=1e-9)  # the mean of three equal sketches
     other = _strategy(Identity(), seed=4)
     _play(other, xs, Identity())
@@ -100,9 +105,15 @@ def test_who_is_stopped_by_the_screen_does_not_enter_and_fades(seen: list[Matrix
     strategy, xs = _strategy(Identity()), updates(M)
     _play(strategy, xs, Identity())
     _play(strategy, [1e9 * xs[0], *xs[1:]], Identity())
-    assert strategy.memory is not None and seen[1].shape == (M - 1, M - 1)
-    assert strategy.memory.weights[1000] == 0.5 and strategy.memory.weights[1001] == 1.5
-    np.testing.assert_allclose(strategy.memory.sums[1000], 0.5 * xs[0].double().numpy())
+    assert seen[1].shape == (M - 1, M - 1)
+    assert _memory(strategy).weights[1000] == 0.5 and _memory(strategy).weights[1001] == 1.5
+    np.testing.assert_allclose(_memory(strategy).sums[1000], 0.5 * xs[0].double().numpy())
+
+
+def test_a_new_run_begins_without_the_histories_of_the_last() -> None:
+    strategy = _kept()
+    strategy.aggregate_train(1, answers(strategy, updates(M), QSGD(levels=2)))
+    assert set(_memory(strategy).weights.values()) == {1.0}
 
 
 def test_a_node_that_nobody_knows_is_seen_by_its_own_round(seen: list[Matrix]) -> None:
@@ -174,7 +185,7 @@ def test_a_checkpoint_keeps_the_memory_and_its_seed(seen: list[Matrix]) -> None:
     back.check_state(kept.state(), to_arrays(MODEL))
     back.restore(kept.state())
     for strategy in (kept, back):
-        _play(strategy, updates(M, seed=9), QSGD(levels=2))
+        strategy.aggregate_train(5, answers(strategy, updates(M, seed=9), QSGD(levels=2)))
     assert np.array_equal(seen[-1], seen[-2]) and back.seed == kept.seed == 6
 
 
@@ -183,7 +194,7 @@ def test_a_checkpoint_from_before_begins_an_empty_memory() -> None:
     del state["robustcomp.memory"]
     back.check_state(state, to_arrays(MODEL))
     back.restore(state)
-    assert back.memory is not None and len(back.memory) == 0 and back.memory.keep == 0.5
+    assert len(_memory(back)) == 0 and _memory(back).keep == 0.5
 
 
 def test_a_strategy_without_a_memory_has_no_record_of_one_and_refuses_one() -> None:

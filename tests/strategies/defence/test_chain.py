@@ -98,7 +98,7 @@ def test_a_round_and_its_correction_change_none_of_their_arguments(monkeypatch):
 def test_the_strategy_keeps_the_states_of_the_correction():
     run = Run(filters=[Counting()])
     run.play(np.eye(5, D))
-    assert run.strategy._states["counting"] == {"count": 11}
+    assert run.strategy._server.stage_states.latest["counting"] == {"count": 11}
 
 
 @pytest.mark.parametrize("error", [SkippedRound, ConfigurationError])
@@ -124,4 +124,4 @@ def test_two_calls_lie_between_aggregate_and_a_built_in_stage(monkeypatch):
     run = Run()
     run.strategy = Overriding(**run.options)
     run.play(np.eye(5, D))
-    assert callers == ["run_stage", "run", "aggregate"]
+    assert callers == ["run", "defend", "aggregate"]

@@ -68,7 +68,11 @@ def test_every_compressor_resumes_with_the_last_rounds_updates(name):
         resumed.resume()
         resumed.resume()
         np.testing.assert_array_equal(whole.play(rows), resumed.play(rows))
-    assert whole.strategy._states["reputation"] == resumed.strategy._states["reputation"] != {}
+    assert (
+        whole.strategy._server.stage_states.latest["reputation"]
+        == resumed.strategy._server.stage_states.latest["reputation"]
+        != {}
+    )
 
 
 def test_a_dropped_node_returns_once_it_is_honest():

@@ -18,7 +18,7 @@ from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.stages import Stage
 from flwr_robustcomp.strategies.core.next_model import PackedSum
 from flwr_robustcomp.strategies.defence.deviation import BlockSample
-from flwr_robustcomp.strategies.nodes import deviation
+from flwr_robustcomp.strategies.monitoring import deviation
 from tests.support import old_apps
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise, record
@@ -196,7 +196,7 @@ def one_round(updates, sizes, compressor=None, model=None, **options):
 
 
 def test_the_cap_on_sizes_is_a_stage_too(dense):
-    tally = one_round(1 + torch.eye(5), [10, 10, 10, 10, 1000]).deviation
+    tally = one_round(1 + torch.eye(5), [10, 10, 10, 10, 1000]).monitor.deviation
     assert largest(tally.total.by_stage) == "sizes" and tally.share() == pytest.approx(dense(), rel=1e-4)
 
 

@@ -195,7 +195,7 @@ def test_the_state_is_bounded_and_forgets_named_nodes_last(monkeypatch):
     aggregate = Aggregator(1, shapes=[SHAPE], strict=True, seed=0)
     for round_, nodes in enumerate(["abcdX"] * 3 + ["efghi", "jklmn"]):
         sample(aggregate, round_, nodes, {"X"}.intersection(nodes))
-    assert aggregate._defence.save(aggregate._states, aggregate._context)[RECORD]["profiles"].shape == (7, SHAPE[1])
+    assert aggregate._defence.save(aggregate._states)[RECORD]["profiles"].shape == (7, SHAPE[1])
     assert sample(aggregate, 9, "jklmX", "") == "X"
 
 

@@ -90,7 +90,7 @@ def test_a_subclass_keeps_its_own_state_and_its_word_on_overlong_updates():
             return survivors, {"count": count}
 
     run = trained((converged(round_, 12) for round_ in range(3)), stages={"leniency": Counting()})
-    assert run.shares[0] == 0 and run.strategy._states["leniency"] == {"count": 3}
+    assert run.shares[0] == 0 and run.strategy._server.stage_states.latest["leniency"] == {"count": 3}
 
 
 @pytest.mark.parametrize(("length", "gains"), [(2, False), (12, True)])

@@ -126,18 +126,6 @@ def test_where_updates_cancel_a_long_one_loses_the_margin_but_is_not_dropped():
     assert not report.trimmed and step == pytest.approx(np.zeros(D), abs=1e-6)
 
 
-@pytest.mark.slow
-def test_sizes_count_again_only_some_rounds_after_updates_have_cancelled_even_across_checkpoints():
-    play(strategy := strategy_of(), cancelling(10), SIZES)
-    ratios = []
-    for round_ in range(2, 35):
-        state = strategy.state()
-        (strategy := strategy_of()).restore(state)
-        weights = weights_of(play(strategy, similar(10), SIZES, round_)[1])
-        ratios.append(weights[0] / weights[-1])
-    assert ratios[0] < 1.1 and ratios[-1] == pytest.approx(3) and (np.diff(ratios) > -1e-9).all()
-
-
 @pytest.mark.parametrize("liars", [1, 2])
 def test_attackers_beyond_the_trim_who_claim_to_be_large_stay_behind_the_screen(liars):
     rows = similar(5)

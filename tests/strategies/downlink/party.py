@@ -99,15 +99,13 @@ def random_model(seed: int) -> Model:
     }
 
 
-def run_round(
-    outgoing: DownlinkEncoder, party: Party, model: Model, nodes: Iterable[int], kind: str = "train"
-) -> list[Message]:
+def run_round(encoder: DownlinkEncoder, party: Party, model: Model, nodes: Iterable[int], kind: str = "train") -> list[Message]:
     arrays = to_arrays(model)
     content = RecordDict({"arrays": arrays, "config": ConfigRecord({"server-round": 1})})
     party.trained, party.bytes, party.models = {}, 0, {}
-    messages = outgoing.pack(arrays, [Message(content, node, kind) for node in nodes], party)
-    return list(outgoing.collect(party.send_and_receive(messages)))
+    messages = encoder.pack(arrays, [Message(content, node, kind) for node in nodes], party)
+    return list(encoder.collect(party.send_and_receive(messages)))
 
 
-def new_outgoing(downlink: Downlink | None = None, **options: Any) -> DownlinkEncoder:
+def new_encoder(downlink: Downlink | None = None, **options: Any) -> DownlinkEncoder:
     return DownlinkEncoder(downlink or Downlink(**options), "arrays")

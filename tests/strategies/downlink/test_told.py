@@ -16,37 +16,37 @@ from tests.strategies.downlink.party import Party, random_model
 from tests.support.federation import Federation
 
 
-def _round(outgoing: DownlinkEncoder, party: Party, seed: int, nodes: Iterable[int], error: int | None = None) -> list[Message]:
+def _round(encoder: DownlinkEncoder, party: Party, seed: int, nodes: Iterable[int], error: int | None = None) -> list[Message]:
     arrays = to_arrays(random_model(seed))
-    messages = outgoing.pack(arrays, [Message(RecordDict({"arrays": arrays}), node, "train") for node in nodes], party)
+    messages = encoder.pack(arrays, [Message(RecordDict({"arrays": arrays}), node, "train") for node in nodes], party)
     replies = list(party.send_and_receive(messages))
     if error is not None:
         replies = [Message(Error(error, "an error of Flower's"), reply_to=message) for message in messages]
-    return list(outgoing.collect(replies))
+    return list(encoder.collect(replies))
 
 
-def _outgoing() -> DownlinkEncoder:
+def _encoder() -> DownlinkEncoder:
     return DownlinkEncoder(Downlink(replica=Drive(), model=Eden(bits=8)), "arrays")
 
 
 @pytest.mark.parametrize("code", [3, 4, 5])
 def test_a_node_that_is_gone_says_nothing_of_its_app(code: int) -> None:
-    outgoing, party = _outgoing(), Party(2)
-    (reply,) = _round(outgoing, party, 1, [1], error=code)
+    encoder, party = _encoder(), Party(2)
+    (reply,) = _round(encoder, party, 1, [1], error=code)
     assert reply.has_error()
-    assert not outgoing.traffic.again, "nobody is there to get it again"
-    _round(outgoing, party, 2, [1])
-    assert Form.DENSE not in outgoing.traffic.forms, "its app may unpack as well as any"
+    assert not encoder.traffic.again, "nobody is there to get it again"
+    _round(encoder, party, 2, [1])
+    assert Form.DENSE not in encoder.traffic.forms, "its app may unpack as well as any"
 
 
 def test_who_missed_changes_is_said_in_one_line(caplog: pytest.LogCaptureFixture) -> None:
-    outgoing, party = _outgoing(), Party(3)
+    encoder, party = _encoder(), Party(3)
     caplog.set_level("INFO", logger="flwr")
-    _round(outgoing, party, 1, [1, 2, 3])
-    _round(outgoing, party, 2, [1, 2])
+    _round(encoder, party, 1, [1, 2, 3])
+    _round(encoder, party, 2, [1, 2])
     assert "catch up" not in caplog.text
-    _round(outgoing, party, 3, [1])
-    _round(outgoing, party, 4, [1, 2, 3])
+    _round(encoder, party, 3, [1])
+    _round(encoder, party, 4, [1, 2, 3])
     (line,) = [record.getMessage() for record in caplog.records if "catch up" in record.getMessage()]
     assert line.endswith("node 3 missed 3 (replica), node 2 missed 2 (replica)")
 
@@ -64,9 +64,9 @@ def test_a_rounding_for_a_failing_node_is_no_change_that_the_others_missed(caplo
 
 def test_a_line_names_a_few_nodes(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", logger="flwr")
-    outgoing, party = _outgoing(), Party(21)
+    encoder, party = _encoder(), Party(21)
     for seed, nodes in enumerate([range(1, 22), [19, 21], [21], range(1, 22)]):
-        _round(outgoing, party, seed, nodes)
+        _round(encoder, party, seed, nodes)
     assert caplog.text.count("missed 3 (replica)") == 8
     assert "node 19" not in caplog.text, "it missed the fewest"
     assert "and 12 more" in caplog.text
@@ -74,12 +74,12 @@ def test_a_line_names_a_few_nodes(caplog: pytest.LogCaptureFixture) -> None:
 
 @pytest.mark.parametrize("said", [Held(version=9, digest="f" * 16), Held(version=1, digest="0" * 16)])
 def test_a_version_that_never_was_is_told(said: Held, caplog: pytest.LogCaptureFixture) -> None:
-    outgoing, party = _outgoing(), Party(1)
+    encoder, party = _encoder(), Party(1)
     arrays = to_arrays(random_model(1))
-    messages = outgoing.pack(arrays, [Message(RecordDict({"arrays": arrays}), 1, "train")], party)
+    messages = encoder.pack(arrays, [Message(RecordDict({"arrays": arrays}), 1, "train")], party)
     (reply,) = party.send_and_receive(messages)
     reply.content[HELD] = said.record()
-    list(outgoing.collect([reply]))
+    list(encoder.collect([reply]))
     assert f"node 1 says that it holds {said}, which was never sent" in caplog.text
-    _round(outgoing, party, 2, [1])
+    _round(encoder, party, 2, [1])
     assert "never sent" not in caplog.text.partition("never sent")[2], "a node that says what is true again is believed"

@@ -23,7 +23,7 @@ from flwr_robustcomp import (
 )
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies.hosting.handed import Handed
+from flwr_robustcomp.strategies.hosting.decoded_replies import DecodedReplies
 from flwr_robustcomp.strategies.old_api.protected_fit import _LazyTensors
 from flwr_robustcomp.wire import LazyArray, view_dense
 from tests.support.both_apis import NODES, initial, run_new, run_old
@@ -73,7 +73,7 @@ def passing_on(base):
 
 @pytest.fixture
 def without_packed_mean(monkeypatch):
-    monkeypatch.setattr(Handed, "mean", lambda *_: None)
+    monkeypatch.setattr(DecodedReplies, "mean", lambda *_: None)
 
 
 def one_round(cls, table, wrap=lambda strategy: strategy, start=START, root=None, **options):

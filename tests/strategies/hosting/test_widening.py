@@ -11,7 +11,7 @@ from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 from flwr_robustcomp import Arraywise, Decompressed, configured_mod, configured_strategy, from_arrays, to_arrays
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies.hosting import Host
+from flwr_robustcomp.strategies.hosting import StrategyAdapter
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.policy import Policy
 from tests.support.allocations import allocated
@@ -111,6 +111,6 @@ def test_a_strategy_may_send_the_record_that_it_has_aggregated():
 @pytest.mark.parametrize("strategy", [FedAvg(), FedAvgM(), passing(copy.deepcopy)], ids=["stock", "optimiser", "deep copy"])
 def test_a_model_that_is_not_read_is_not_widened(strategy):
     arrays = to_arrays({"w": torch.ones(1000, 1000, dtype=torch.bfloat16)})
-    host = Host(strategy, Ledger(Policy()))
+    adapter = StrategyAdapter(strategy, Ledger(Policy()))
     with InProcessGrid(ClientApp(), 3) as grid:
-        assert allocated(lambda: host.train_messages(1, arrays, ConfigRecord(), grid)) < arrays.count_bytes() / 4
+        assert allocated(lambda: adapter.train_messages(1, arrays, ConfigRecord(), grid)) < arrays.count_bytes() / 4

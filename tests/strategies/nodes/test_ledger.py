@@ -57,9 +57,8 @@ def test_a_strategy_never_waits_for_a_node_that_is_there(
 
 @given(policies, rounds)
 def test_it_comes_back_from_a_checkpoint_as_it_was(policy: Policy, rounds: Rounds) -> None:
-    ledger, other = _played(policy, rounds), Ledger(policy)
-    other.restore(ledger.state())
-    assert other.standings == ledger.standings
+    ledger = _played(policy, rounds)
+    assert Ledger(policy).load(ledger.save()) == ledger.standings
 
 
 _GOOD: dict[str, Any] = {"rejections": {"norm": 2}, "in_a_row": 1, "quarantines": 0, "out_until": 7}
@@ -80,12 +79,11 @@ def test_garbage_is_refused_in_one_line_and_changes_nothing(standings: Any) -> N
     ledger = _played(Policy(), [([Rejection(1, Reason.NORM, "")], set())])
     before = dict(ledger.standings)
     with pytest.raises(ConfigurationError, match=r"^the ledger must be as a checkpoint keeps it, got") as caught:
-        ledger.restore(ConfigRecord({"standings": standings}))
+        ledger.load(ConfigRecord({"standings": standings}))
     assert str(caught.value).isprintable() and ledger.standings == before
     with pytest.raises(ConfigurationError, match="standings"):
-        ledger.restore(ConfigRecord())
-    ledger.restore(ConfigRecord({"standings": json.dumps({"1": _GOOD})}))
-    assert ledger.standings[1].out_until == 7
+        ledger.load(ConfigRecord())
+    assert ledger.load(ConfigRecord({"standings": json.dumps({"1": _GOOD})}))[1].out_until == 7
 
 
 @given(rounds)

@@ -17,7 +17,7 @@ def good_rounds(name, curve):
     progress, alarms = Progress(Policy()), []
     for round_, value in enumerate(curve):
         alarms.append(progress.watch(round_, {name: value, "seconds": -round_}))
-        progress = progress.restored(progress.state())
+        progress = progress.load(progress.save())
     return [good for _, good in filter(None, alarms)]
 
 
@@ -64,5 +64,5 @@ def test_a_negated_loss_falls_exactly_when_the_loss_rises(scale):
 def test_a_resumed_run_drops_the_curves_that_had_a_wrong_or_guessed_direction():
     former = Progress(Policy())
     former.curves = {"neg_loss": Curve(sign=-1), "accuracy_drop": Curve(sign=1), "neg_mse": Curve(sign=1), "acc": Curve(sign=1)}
-    curves = former.restored(former.state()).curves
+    curves = former.load(former.save()).curves
     assert {name: curve.is_score for name, curve in curves.items()} == {"neg_mse": False, "acc": True}

@@ -135,7 +135,7 @@ def test_a_checkpoint_keeps_the_collapse_and_a_recovery_ends_it():
     progress, course = Progress(Policy()), []
     for round_, loss in enumerate([2.0, 1.0, math.nan, math.nan, 1.0, 0.9, 90.0], 1):
         alarm = progress.watch_nodes(round_, sample_of({node: {"loss": loss} for node in range(3)}), 3)
-        progress = progress.restored(progress.state())
+        progress = progress.load(progress.save())
         (curve,) = progress.watched_curves
         course.append((alarm and alarm[1], curve.collapsed, curve.good_round))
     assert course[2:] == [(2, True, 2), (None, True, 2), (None, False, 5), (None, False, 6), (6, True, 6)]

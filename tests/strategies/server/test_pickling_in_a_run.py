@@ -58,7 +58,7 @@ def test_the_default_strategy_is_pickled_from_a_callback(callback):
     assert "replica" in strategy.reports[-1].forms
     loaded = pickle.loads(pickler.pickles[-1])
     assert loaded.reports == strategy.reports
-    responses = len(pickle.dumps(strategy.defence._states["response"]))  # test_response.py bounds these
+    responses = len(pickle.dumps(strategy.defence._server.stage_states.latest["response"]))  # test_response.py bounds these
     rest = len(pickler.pickles[-1]) - 2 * responses  # of this round and the last
     assert rest < 3 * len(MODEL["w"].data), "the round's model, the replica, and its packed changes"
     _run(loaded, rounds=1)
@@ -73,10 +73,11 @@ def test_a_copy_made_while_nodes_train_aggregates_their_replies():
         assert not any(isinstance(part, Grid) for part in parts(loaded))
         arrays, _ = loaded.aggregate_train(1, grid.send_and_receive(messages))
         loaded.configure_train(2, arrays, ConfigRecord(), grid)
-    assert loaded.outgoing.traffic.forms == {"replica": 5}, "it has heard that the nodes keep the model"
+    assert loaded.downlink_encoder.traffic.forms == {"replica": 5}, "it has heard that the nodes keep the model"
 
 
 def test_the_memory_of_nodes_is_pickled():
     strategy = RobustCompressed(compressor=Drive(), filters="fools-gold", memory=0.5)
-    strategy.memory = strategy.memory.after({7: np.ones(2)})
-    assert pickle.loads(pickle.dumps(strategy)).memory.weights == {7: 1.0}
+    _run(strategy, rounds=1)
+    histories = pickle.loads(pickle.dumps(strategy)).state()["robustcomp.memory"]
+    assert len(histories) == 5 and histories == strategy.state()["robustcomp.memory"]

@@ -61,7 +61,7 @@ def decoded(monkeypatch):
     return counts
 
 
-def play(strategy, counts, odd=0, zeros=(0, 0), earlier=False):
+def play(strategy, counts, odd=0, zeros=(0, 0)):
     """Return the models' worth of coordinates that a round decodes, and the new model."""
     model, rng = ArrayRecord({"w": torch.zeros(SHAPE)}), np.random.default_rng(0)
     requests = strategy.configure_train(1, model, ConfigRecord(), InProcessGrid(ClientApp(), NODES))
@@ -70,7 +70,6 @@ def play(strategy, counts, odd=0, zeros=(0, 0), earlier=False):
         x, q = torch.from_numpy(rng.standard_normal(SHAPE, np.float32)), span.compressor
         if node < odd:
             x[zeros] = x[1, :node] = 0
-            q = NonZeros(q.values, q.shapes) if earlier else q
         arrays = ArrayRecord({span.name or wire.MODEL_ARRAY: wire.pack(q.compress(x.reshape(span.shape), rng), q)})
         replies.append(Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=request))
     counts.clear()
@@ -107,9 +106,8 @@ CASES = [
 def test_an_odd_reply_costs_its_own_decoding_and_no_more(decoded, options):
     clean, _ = play(RobustCompressed(**options), decoded)
     assert clean <= 4 * NODES
-    for earlier in {False, options["compressor"] == Drive()}:
-        for odd, zeros in [(1, "one zero"), (3, "most rows")]:
-            assert play(RobustCompressed(**options), decoded, odd, ODD[zeros], earlier)[0] <= clean + 4 * odd
+    for odd, zeros in [(1, "one zero"), (3, "most rows")]:
+        assert play(RobustCompressed(**options), decoded, odd, ODD[zeros])[0] <= clean + 4 * odd
 
 
 @pytest.mark.slow
@@ -184,7 +182,7 @@ def test_nodes_that_forget_the_model_share_one_packing_of_it(monkeypatch, downli
 @pytest.mark.parametrize("stock", [FedAvg, FedAdam, FedAvgM])
 def test_flowers_own_code_gets_the_mean_without_a_reply_for_any_node(monkeypatch, decoded, stock):
     strategy = configured_strategy(stock(), {"robustcomp.compressor": "drive"})
-    monkeypatch.setattr("flwr_robustcomp.strategies.hosting.handed.reply_content", None)
+    monkeypatch.setattr("flwr_robustcomp.strategies.hosting.decoded_replies.reply_content", None)
     monkeypatch.setattr("flwr_robustcomp.strategies.hosting.decoding.KeptUpdates._decode", None)
     _, model = play(strategy, decoded)
     assert model.any()

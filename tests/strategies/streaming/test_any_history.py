@@ -45,7 +45,7 @@ def hosted(make):
 def direct(make):
     def build(config):
         like = configured_strategy(FedAvg(), config)
-        return make(compressor=like.packing, arrivals=like.arrivals, downlink=like.outgoing.downlink)
+        return make(compressor=like.packing, arrivals=like.arrivals, downlink=like.downlink_encoder.downlink)
 
     return build
 

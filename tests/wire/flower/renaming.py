@@ -58,7 +58,7 @@ def rename(names: Collection[str]) -> None:
     pattern, get_code = pattern_of(names), SourceFileLoader.get_code
 
     def misspelt(loader, module):
-        if not module.startswith(("flwr_robustcomp.wire.flower", "flwr_robustcomp.strategies.flower.handing_over")):
+        if not module.startswith(("flwr_robustcomp.wire.flower", "flwr_robustcomp.strategies.flower.guards")):
             return get_code(loader, module)
         return compile(pattern.sub(r"\g<0>_old", Path(loader.path).read_text(encoding="utf-8")), loader.path, "exec")
 

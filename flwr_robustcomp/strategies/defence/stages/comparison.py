@@ -26,7 +26,7 @@ from flwr_robustcomp.strategies.defence.notes import Directions
 from flwr_robustcomp.strategies.defence.stage import Notice, Stage, ids_from_bytes, ids_to_bytes, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.defence.witnesses import MOST_ENTRIES, MOST_WITNESSES, Witnesses
-from flwr_robustcomp.strategies.nodes.symptoms import Evidence
+from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 
 __all__ = ["Comparison"]
 

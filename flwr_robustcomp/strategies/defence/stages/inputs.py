@@ -20,7 +20,7 @@ from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.stage import Notice, Stage, ids_from_bytes, ids_to_bytes, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.defence.witnesses import unit_updates
-from flwr_robustcomp.strategies.nodes.symptoms import OTHER_INPUTS, Evidence, Symptom
+from flwr_robustcomp.strategies.monitoring.symptoms import OTHER_INPUTS, Evidence, Symptom
 
 __all__ = ["InputScreen", "InputWatch", "watched_in"]
 

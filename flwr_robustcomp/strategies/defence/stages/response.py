@@ -21,7 +21,7 @@ from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.defence.notes import ExcusedDrops, OutsideScores
 from flwr_robustcomp.strategies.defence.stage import Stage, ids_from_bytes, ids_to_bytes, tuned
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.nodes.symptoms import CLIMBS, Evidence, Symptom
+from flwr_robustcomp.strategies.monitoring.symptoms import CLIMBS, Evidence, Symptom
 from flwr_robustcomp.strategies.replies.checks import Update
 
 __all__ = ["Response"]

@@ -10,10 +10,10 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import Identity, RobustCompressed, Settings, SignMajorityVote, configured_strategy
 from flwr_robustcomp.component import flatten
-from flwr_robustcomp.strategies.nodes.changes import RECENT
-from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch
-from flwr_robustcomp.strategies.nodes.incident import Incident
-from flwr_robustcomp.strategies.nodes.own_suspects import OwnSuspects
+from flwr_robustcomp.strategies.monitoring.changes import RECENT
+from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch
+from flwr_robustcomp.strategies.monitoring.incident import Incident
+from flwr_robustcomp.strategies.monitoring.own_suspects import OwnSuspects
 from tests.support.federation import Federation, noise, record
 from tests.support.rounds import SAMPLING
 from tests.support.sites import START, Sites

@@ -17,7 +17,7 @@ from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC
 from flwr_robustcomp.errors import ConfigurationError, QuorumError
 from flwr_robustcomp.strategies import Reason
-from flwr_robustcomp.strategies.flower.handing_over import odd_ones
+from flwr_robustcomp.strategies.flower.guards import odd_ones
 from tests.support.rounds import MODEL, SAMPLING, answer, ask, updates
 
 XS = updates(5)

@@ -7,7 +7,6 @@ import logging
 import numpy as np
 import pytest
 import torch
-from flwr.app import ConfigRecord
 from torch import Tensor
 
 from flwr_robustcomp import Identity, NormThreshold, RobustCompressed, RoundReport
@@ -93,11 +92,11 @@ def test_a_rotating_minority_is_told_of_once_and_colluders_never(persistent: boo
 def test_garbled_drops_in_a_checkpoint_are_refused() -> None:
     strategy = _strategy()
     state = strategy.state()
-    state["robustcomp.ledger"] = ConfigRecord({"standings": "{}", "steps": [], "held-back": "many"})
+    state["robustcomp.ledger"]["held-back"] = "many"
     with pytest.raises(ConfigurationError, match="last drops must be as a checkpoint keeps them"):
         strategy.restore(state)
     del state["robustcomp.ledger"]["held-back"]
-    strategy.restore(state)  # older checkpoints
+    strategy.restore(state)  # a quiet run has none
 
 
 def test_records_of_scenarios_have_it() -> None:

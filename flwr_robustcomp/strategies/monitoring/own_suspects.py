@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from flwr_robustcomp.compressors import Arraywise, Identity
 from flwr_robustcomp.compressors.packing.exact import is_small_model
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.strategies.nodes.changes import RECENT
+from flwr_robustcomp.strategies.monitoring.changes import RECENT
 from flwr_robustcomp.strategies.replies.validation import RoundRequest
 from flwr_robustcomp.wire.downlink import Downlink
 

@@ -10,21 +10,21 @@ from typing import TYPE_CHECKING, cast
 from flwr.app import ConfigRecord
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.strategies.nodes.changes import ChangeWatch
-from flwr_robustcomp.strategies.nodes.deviation import DeviationTally
+from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch
+from flwr_robustcomp.strategies.monitoring.deviation import DeviationTally
+from flwr_robustcomp.strategies.monitoring.incident import Incident
+from flwr_robustcomp.strategies.monitoring.own_suspects import OwnSuspects
+from flwr_robustcomp.strategies.monitoring.steps import StepWatch, good_by_steps, growing
+from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 from flwr_robustcomp.strategies.nodes.directory import NodeDirectory
-from flwr_robustcomp.strategies.nodes.incident import Incident
 from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
-from flwr_robustcomp.strategies.nodes.own_suspects import OwnSuspects
-from flwr_robustcomp.strategies.nodes.steps import StepWatch, good_by_steps, growing
-from flwr_robustcomp.strategies.nodes.symptoms import Evidence
 from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.wire.flower import LOG
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch, WayBack
+    from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch, WayBack
 
 __all__ = ["Monitor"]
 
@@ -66,7 +66,7 @@ class Monitor:
     @functools.cached_property
     def node_watch(self) -> NodeWatch:
         """The findings and warnings so far. It is made when a round first gives it something to follow."""
-        from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch  # noqa: PLC0415 - not for a quiet run
+        from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch  # noqa: PLC0415 - not for a quiet run
 
         return NodeWatch()
 
@@ -141,7 +141,7 @@ class Monitor:
         has_broken_node = any(finding.level == "broken" for report in reports for finding in report.findings)
         LOG.info("%s", tally.line(self.own_suspects, has_broken_node=has_broken_node))
 
-    def state(self) -> ConfigRecord:
+    def save(self) -> ConfigRecord:
         """Return the findings, and the recent steps and changes, as fields of the checkpoint's `LEDGER_RECORD`."""
         state = ConfigRecord({"steps": list(self.steps.norms), "stretch": self.steps.gain, "peak": self.evidence.peak})
         state["changes"] = self.changes.model_dump_json()
@@ -149,17 +149,17 @@ class Monitor:
             state["held-back"] = self.node_watch.model_dump_json()
         return state
 
-    def restored(self, state: ConfigRecord) -> Monitor:
-        """Return a monitor with the result of `state`, or raise `ConfigurationError`."""
+    def load(self, state: ConfigRecord) -> Monitor:
+        """Return a monitor with the fields that `save` wrote, or raise `ConfigurationError`."""
         norms = state.get("steps")
         are_norms = isinstance(norms, list) and all(isinstance(norm, float) and norm >= 0 for norm in norms)
         require(are_norms, f"{LEDGER_RECORD}.steps", type(norms).__name__, "a list of lengths")
         other = Monitor(self._nodes)
         if "held-back" in state:
-            from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch  # noqa: PLC0415 - not for a quiet run
+            from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch  # noqa: PLC0415 - not for a quiet run
 
-            other.node_watch = NodeWatch.restored(state["held-back"])
-        other.changes = ChangeWatch.restored(state.get("changes"))
+            other.node_watch = NodeWatch.load(state["held-back"])
+        other.changes = ChangeWatch.load(state.get("changes"))
         other.evidence = Evidence(_level(state, "peak"))
         other.steps = StepWatch(cast("list[float]", norms), _level(state, "stretch"))
         other.own_suspects = replace(self.own_suspects, momentum=None)

@@ -12,7 +12,7 @@ import pytest
 from flwr_robustcomp import RoundReport
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import VectorSpread
-from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch, _binomial_tail
+from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch, _binomial_tail
 
 NODES = frozenset(range(20))
 seeds = pytest.mark.parametrize("seed", range(5))
@@ -80,7 +80,7 @@ def test_a_watch_goes_on_where_a_checkpoint_left_it(stop: int) -> None:
         watch, found = NodeWatch(), []
         for t in range(30):
             if resume and t == stop:
-                watch = NodeWatch.restored(watch.model_dump_json())
+                watch = NodeWatch.load(watch.model_dump_json())
             found.append(_judge(watch, NODES - {t % 20}, {t % 20}))
         return found
 
@@ -89,11 +89,11 @@ def test_a_watch_goes_on_where_a_checkpoint_left_it(stop: int) -> None:
 
 
 def test_older_checkpoints_hold_none_and_garbled_ones_are_refused() -> None:
-    assert NodeWatch.restored(None).drops == []
+    assert NodeWatch.load(None).drops == []
     garbled: list[Any] = ["", "3", "[]", json.dumps({"drops": [[[1], ["a"]]]}), [1]]
     for state in garbled:
         with pytest.raises(ConfigurationError, match="last drops must be as a checkpoint keeps them"):
-            NodeWatch.restored(state)
+            NodeWatch.load(state)
 
 
 def test_the_tail_of_a_binomial() -> None:

@@ -122,7 +122,7 @@ def test_an_array_may_be_listed_as_uncompressed(site):
 
 OTHERS = {
     "NAME:max": ("strategies/progress/test_unwatched", "a_metric_with_a_given_direction_raises_the_alarm"),
-    r"robustcomp\.uncompressed": ("strategies/nodes/test_safe_advice", "an_array_may_be_listed_as_uncompressed"),
+    r"robustcomp\.uncompressed": ("strategies/monitoring/test_safe_advice", "an_array_may_be_listed_as_uncompressed"),
     "array-limit = false": (
         "strategies/defence/test_own_arrays",
         "the_only_site_with_a_head_gets_a_finding_whose_setting_trains_it",
@@ -130,7 +130,7 @@ OTHERS = {
     '"fl-trust"': ("strategies/root/test_trusted_root", "a_root_may_reply_with_an_update_and_with_an_array_record"),
     "model=model": ("strategies/aggregator/test_aggregator_models", "whole_models_give_the_model_that_their_updates_give"),
     "models_per_reply": ("strategies/replies/test_further_records", "further_records_are_bounded_with_the_reply"),
-    "quorum = 1": ("releases/test_beside_releases", "a_private_run_outlasts_a_failing_node_unless_the_quorum_needs_it"),
+    "quorum = 1": ("strategies/policy/test_policy", "a_share_of_the_nodes_is_rounded_up"),
     "report_norm=": ("strategies/server/test_end_to_end", "an_honest_norm_is_believed"),
     "set trim = |set min_train_nodes = ": (
         "strategies/nodes/test_enough_nodes",
@@ -159,7 +159,8 @@ def test_every_setting_that_the_log_suggests_is_listed_here():
     suggests = re.compile(r"\b([Ss]et|put|pass(ed)?|[Gg]ive|[Ww]rap|list)\b.*(\w ?= ?|\b(robustcomp|strategy)\.\w)")
     fragments = (r"strategy\.roster = $", "trusted = true", r"Give it strategy\.begin", 'reply="update" to $')  # of those lines
     known = "|".join([*(pattern for pattern, _ in ADVICE.values()), *OTHERS, *fragments])
-    paths = [path for folder in ("strategies", "settings") for path in (ROOT / "flwr_robustcomp" / folder).rglob("*.py")]
+    package = ROOT / "flwr_robustcomp"
+    paths = [*(package / "strategies").rglob("*.py"), package / "settings.py", package / "configured.py"]
     logging_paths = [path for path in paths if "LOG." in path.read_text("utf-8") or path.stem in ("advice", "diagnostics")]
     lines = [text for path in logging_paths for text in messages(path) if suggests.search(text)]
     assert len(lines) > len(OTHERS) and [line for line in lines if not re.search(known, line)] == []

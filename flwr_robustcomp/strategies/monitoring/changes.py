@@ -16,7 +16,7 @@ from pydantic import BaseModel, ConfigDict, Field, PositiveFloat, ValidationErro
 
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.strategies.nodes.symptoms import Evidence, Move
+from flwr_robustcomp.strategies.monitoring.symptoms import Evidence, Move
 
 __all__ = ["RECENT", "Change", "ChangeWatch"]
 
@@ -87,7 +87,7 @@ class ChangeWatch(BaseModel):
     changes: list[Change] = []
 
     @classmethod
-    def restored(cls, state: object) -> ChangeWatch:
+    def load(cls, state: object) -> ChangeWatch:
         """Return the watch that a checkpoint's JSON holds; raise `ConfigurationError` if that is damaged."""
         try:
             return cls.model_validate_json(str(state), strict=True)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.strategies.nodes.own_suspects import OwnSuspects
+from flwr_robustcomp.strategies.monitoring.own_suspects import OwnSuspects
 from flwr_robustcomp.strategies.report import RoundReport
 
 __all__ = ["Deviation", "DeviationTally"]

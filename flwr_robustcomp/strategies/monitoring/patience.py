@@ -44,7 +44,7 @@ class Patience:
             self.proven = True
         if self.proven:
             return
-        from flwr_robustcomp.strategies.nodes.diagnostics import common_fault  # noqa: PLC0415 - not for a quiet run
+        from flwr_robustcomp.strategies.monitoring.diagnostics import common_fault  # noqa: PLC0415 - not for a quiet run
 
         fault = common_fault(report.rejected, validated.asked, connected)
         if fault is not None:

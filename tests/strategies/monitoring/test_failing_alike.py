@@ -17,7 +17,7 @@ from flwr_robustcomp.compressors import L1Sign, TopK
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import NormThreshold, Reason, Rejection
 from flwr_robustcomp.strategies.flower.stateful import stateful
-from flwr_robustcomp.strategies.nodes.diagnostics import common_fault
+from flwr_robustcomp.strategies.monitoring.diagnostics import common_fault
 from tests.support.apps import app, minus
 from tests.support.rounds import MODEL, SAMPLING, answer, ask, updates
 

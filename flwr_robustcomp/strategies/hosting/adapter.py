@@ -1,4 +1,4 @@
-"""`Host`, which runs the app's strategy inside a `Server` and keeps faulty client replies from crashing the run."""
+"""`StrategyAdapter`, which runs the app's strategy inside a `Server` and keeps faulty client replies from crashing the run."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from flwr_robustcomp.strategies.flower.builtin import (
     sampling_of,
 )
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
-from flwr_robustcomp.strategies.flower.handing_over import (
+from flwr_robustcomp.strategies.flower.guards import (
     CHECK,
     FLOWERS_MEAN,
     aggregate_metrics,
@@ -51,9 +51,9 @@ from flwr_robustcomp.strategies.report import Reason, Rejection, listed
 from flwr_robustcomp.wire.flower import LOG, means, private_copy
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.strategies.hosting.handed import Handed
+    from flwr_robustcomp.strategies.hosting.decoded_replies import DecodedReplies
 
-__all__ = ["NO_RESULT", "Aggregate", "Combined", "Host", "attributes_of", "reject"]
+__all__ = ["NO_RESULT", "Aggregate", "Combined", "StrategyAdapter", "attributes_of", "reject"]
 
 Aggregate = tuple[ArrayRecord | None, Any]
 """The return value of a strategy's ``aggregate_train``: arrays and metrics."""
@@ -81,7 +81,7 @@ class Combined:
     raised: Exception | None = None
 
 
-class Host:
+class StrategyAdapter:
     """Runs the app's strategy (Message API), which samples, builds the messages, and aggregates updates and metrics.
 
     The strategy's class decides how a round is aggregated. Flower's own means and optimisers get the defence's mean, computed
@@ -311,21 +311,21 @@ class Host:
             model: NextModel | None = defended.mean()
         else:
             optimised = wire.float_tensors(self.optimise(self.core, defended))
-            model = defended.finish(optimised.items(), defended.buffers)
+            model = defended.post_processor(optimised.items(), defended.buffers)
         return self.checked(defended, model, self._metrics(defended))
 
-    def aggregate(self, server_round: int, handed: Handed) -> Aggregate:
+    def aggregate(self, server_round: int, decoded_replies: DecodedReplies) -> Aggregate:
         """Call the strategy's ``aggregate_train``."""
 
         def sum_up(contents: Sequence[RecordDict], key: str | None = None, *args: Any, **options: Any) -> Mapping[str, Any]:
-            handed.note_aggregate()
+            decoded_replies.note_aggregate()
             function = with_further(self.core.train_metrics_aggr_fn, args, options)
-            return self._metrics(handed.decoded, functools.partial(handed.as_sent, contents), key, function)
+            return self._metrics(decoded_replies.decoded, functools.partial(decoded_replies.as_sent, contents), key, function)
 
-        replies = [reply for _, reply in handed.listed()]
-        if self.wrapper is None and handed.replayed is None:
-            replies.extend(handed.errors())
-        with self._hooks({"train_metrics_aggr_fn": sum_up}, replies), means.shortcut(handed.mean):
+        replies = [reply for _, reply in decoded_replies.listed()]
+        if self.wrapper is None and decoded_replies.replayed is None:
+            replies.extend(decoded_replies.errors())
+        with self._hooks({"train_metrics_aggr_fn": sum_up}, replies), means.shortcut(decoded_replies.mean):
             result: Aggregate = self._run(self.method, server_round, replies)
         return result
 
@@ -337,7 +337,7 @@ class Host:
         if has_check():
             hooks[CHECK] = lambda replies, **_: (replies, [])
         with Hooks(optimiser, hooks):
-            arrays: ArrayRecord = optimiser.aggregate_train(defended.finish.round_.number, [reply])[0]
+            arrays: ArrayRecord = optimiser.aggregate_train(defended.post_processor.round_.number, [reply])[0]
         return arrays
 
     def _metrics(
@@ -360,7 +360,7 @@ class Host:
         if not isinstance(core, self.base):
             return Hooks(core, {})
         functions = {name: with_names_of(getattr(core, name, None), function) for name, function in functions.items()}
-        # With differences, the check also restores a hook that the app has replaced: `Handed.note_aggregate` needs it.
+        # With differences, the check also restores a hook that the app has replaced: `DecodedReplies.note_aggregate` needs it.
         if replies and (self.differences or not conform(replies, self.core.weighted_by_key)) and has_check():
             functions = {**functions, CHECK: functools.partial(check_leniently, self.core)}
         return Hooks(core, functions)

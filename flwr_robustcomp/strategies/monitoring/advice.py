@@ -1,4 +1,4 @@
-"""The advice on nodes that the log can give. tests/strategies/nodes/test_safe_advice.py follows each line at broken sites."""
+"""The log's advice on nodes. tests/strategies/monitoring/test_safe_advice.py follows each line at broken sites."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.roster import Roster, quoted
 from flwr_robustcomp.strategies.finding import ROOT, Finding
-from flwr_robustcomp.strategies.nodes.symptoms import OTHER_INPUTS
+from flwr_robustcomp.strategies.monitoring.symptoms import OTHER_INPUTS
 
 __all__ = ["USE_DEFAULTS", "Remedies"]
 

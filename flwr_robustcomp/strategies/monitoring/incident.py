@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
-from flwr_robustcomp.strategies.nodes.changes import RECENT, ChangeWatch
+from flwr_robustcomp.strategies.monitoring.changes import RECENT, ChangeWatch
 
 __all__ = ["Incident"]
 

@@ -1,4 +1,4 @@
-"""`Handed`, which presents a round's updates to the app's strategy as dense Flower replies."""
+"""`DecodedReplies`, which presents a round's updates to the app's strategy as dense Flower replies."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from flwr_robustcomp.wire.flower import UNKNOWN_ERROR, Parameters, error_reply, 
 from flwr_robustcomp.wire.flower.callers import pending_aggregates
 from flwr_robustcomp.wire.npy import each_stored, record_of
 
-__all__ = ["Handed"]
+__all__ = ["DecodedReplies"]
 
 FindPins = Callable[[Iterable[tuple[str, Tensor]]], Mapping[str, Pin]]
 """Gets some arrays of the model after the defence's step, and returns at least their pins, by array name."""
 
 
-class Handed:
+class DecodedReplies:
     """Presents a round's compressed updates as dense Flower replies, for one call of the app's ``aggregate_train``.
 
     An array is decoded each time that it is read, and is not stored. The replies' `mean` needs no decoding.
@@ -95,7 +95,7 @@ class Handed:
 
     @property
     def _is_private(self) -> bool:
-        return self.decoded.finish.round_.private
+        return self.decoded.post_processor.round_.private
 
     @functools.cached_property
     def _accepted_messages(self) -> dict[int, Message]:
@@ -174,7 +174,7 @@ class Handed:
         arrays = {name: self._mean_array(name, array, array) for name, array in decoded.buffers.items()}
         for name, array in decoded.mean_of_replies():
             if name not in arrays:
-                arrays[name] = self._mean_array(name, array, decoded.finish.start[name])
+                arrays[name] = self._mean_array(name, array, decoded.post_processor.start[name])
         return record_of((name, copy.copy(arrays[decoded.ties.get(name, name)])) for name in decoded.expected.model)
 
     def _are_unchanged(self, contents: Sequence[RecordDict], weight_key: str) -> bool:
@@ -188,7 +188,7 @@ class Handed:
         if name in pins:
             mean = torch.where(*pins[name], mean)
             settled = torch.where(*pins[name], settled)
-        like = self.decoded.finish.start[name]
+        like = self.decoded.post_processor.start[name]
         dtype = self._dtype(like) if like.is_floating_point() else torch.float64  # as NumPy's product with a float
         mean = mean.to(dtype)
         if settled.dtype != torch.bfloat16:  # rounding to that removes any error of float32
@@ -204,7 +204,7 @@ class Handed:
         consensus = self._consensus.get(name)
         if consensus is None:
             return combined
-        before = self.decoded.finish.start[name]
+        before = self.decoded.post_processor.start[name]
         if not before.is_floating_point():
             was_zeroed = zeroed and not combined.numpy().any()
             return consensus.restored(combined, 1 if was_zeroed else 1e-12)
@@ -313,7 +313,7 @@ def _settled(decoded: AcceptedUpdates, pins: Mapping[str, Pin], name: str, array
 
     There a mean's rounding error is as large as a step, so it cannot be told from what an override does to a step.
     """
-    start = decoded.finish.start.get(name)
+    start = decoded.post_processor.start.get(name)
     if array.dtype != torch.float16 or start is None or start.shape != array.shape:
         return None
     if isinstance(decoded, KeptUpdates) and name in decoded.buffers:

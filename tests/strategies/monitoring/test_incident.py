@@ -7,11 +7,11 @@ import pytest
 import torch
 
 from flwr_robustcomp import Checkpointed, ConfigurationError, Identity
-from flwr_robustcomp.strategies.nodes.changes import RECENT, Change, ChangeWatch
-from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch
-from flwr_robustcomp.strategies.nodes.incident import Incident
+from flwr_robustcomp.strategies.monitoring.changes import RECENT, Change, ChangeWatch
+from flwr_robustcomp.strategies.monitoring.diagnostics import NodeWatch
+from flwr_robustcomp.strategies.monitoring.incident import Incident
+from flwr_robustcomp.strategies.monitoring.symptoms import Evidence, Move
 from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
-from flwr_robustcomp.strategies.nodes.symptoms import Evidence, Move
 from tests.support.effort import effort
 from tests.support.rounds import MODEL, answer, ask
 from tests.support.sites import FIRST, Site, Sites
@@ -86,7 +86,7 @@ def test_damaged_changes_in_a_checkpoint_are_refused():
 
 
 def test_the_pair_that_release_0_6_stored_for_a_collapse_opens_as_an_incident():
-    from_checkpoint = NodeWatch.restored('{"collapse": [3, 5]}')
+    from_checkpoint = NodeWatch.load('{"collapse": [3, 5]}')
     assert from_checkpoint.collapse == Incident(good_round=3, latest_round=5)
 
 

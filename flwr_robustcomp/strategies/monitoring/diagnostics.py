@@ -15,13 +15,13 @@ from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.finding import ROOT, Finding, grouped, ranked, table
-from flwr_robustcomp.strategies.nodes.advice import USE_DEFAULTS, Remedies
-from flwr_robustcomp.strategies.nodes.changes import ChangeWatch
-from flwr_robustcomp.strategies.nodes.incident import Incident
-from flwr_robustcomp.strategies.nodes.own_suspects import OwnSuspects
-from flwr_robustcomp.strategies.nodes.steps import StepWatch, good_by_steps
-from flwr_robustcomp.strategies.nodes.symptom_tracker import SymptomTracker, times
-from flwr_robustcomp.strategies.nodes.symptoms import FAR_OUT, Evidence
+from flwr_robustcomp.strategies.monitoring.advice import USE_DEFAULTS, Remedies
+from flwr_robustcomp.strategies.monitoring.changes import ChangeWatch
+from flwr_robustcomp.strategies.monitoring.incident import Incident
+from flwr_robustcomp.strategies.monitoring.own_suspects import OwnSuspects
+from flwr_robustcomp.strategies.monitoring.steps import StepWatch, good_by_steps
+from flwr_robustcomp.strategies.monitoring.symptom_tracker import SymptomTracker, times
+from flwr_robustcomp.strategies.monitoring.symptoms import FAR_OUT, Evidence
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, RoundReport, listed, node_label
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 
@@ -85,7 +85,7 @@ class NodeWatch(BaseModel):
     unproven: float | None = None  # after the first warning on sizes, how far the model has yet to move (`_PROOF`)
 
     @classmethod
-    def restored(cls, state: object) -> NodeWatch:
+    def load(cls, state: object) -> NodeWatch:
         """Rebuild this tracker of filtered nodes from a checkpoint's JSON; None gives an empty one."""
         try:
             if state is None:

@@ -13,9 +13,9 @@ from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, 
 
 from flwr_robustcomp import ConfigurationError, Identity, configured_mod, configured_strategy
 from flwr_robustcomp.checkpoints import Checkpointed
+from flwr_robustcomp.strategies.monitoring.monitor import Monitor
+from flwr_robustcomp.strategies.monitoring.symptom_tracker import KINDS
 from flwr_robustcomp.strategies.nodes.ledger import LEDGER_RECORD
-from flwr_robustcomp.strategies.nodes.monitor import Monitor
-from flwr_robustcomp.strategies.nodes.symptom_tracker import KINDS
 from tests.docs.blocks import ROOT
 from tests.support import old_apps
 from tests.support.effort import effort, in_turn
@@ -179,7 +179,7 @@ def test_a_resumed_or_pickled_run_goes_on_with_its_findings(tmp_path):
 
 @pytest.mark.parametrize(
     ("key", "value"),
-    [("peak", -1.0), ("accuracy", "high"), ("held-back", '{"findings": {"calm": {"3": 1}}}')],
+    [("peak", -1.0), ("stretch", "high"), ("held-back", '{"findings": {"calm": {"3": 1}}}')],
 )
 def test_a_damaged_checkpoint_is_refused(key, value):
     state = strategy_of().state()

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.finding import Finding, Level, ranked
-from flwr_robustcomp.strategies.nodes.symptoms import CLIMBS, FAR_OUT, HUGE_NORM, OTHER_INPUTS, Evidence, Symptom
+from flwr_robustcomp.strategies.monitoring.symptoms import CLIMBS, FAR_OUT, HUGE_NORM, OTHER_INPUTS, Evidence, Symptom
 
 __all__ = ["KINDS", "SymptomTracker", "times"]
 
