@@ -11,8 +11,6 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from flwr_robustcomp._internal.local_ray import local_ray_environment
-
 gc.disable()  # until the tests are collected: imports leave little garbage, and looking for it takes seconds
 
 # Before flwr and Ray are imported, which read them.
@@ -26,8 +24,7 @@ os.environ.update(
     }
 )
 _home = tempfile.TemporaryDirectory(prefix="flwr-home-")
-# Some tests start or join a Ray without the package. test_local_ray.py checks the package's own start without these variables.
-os.environ.update(local_ray_environment(Path(_home.name)), FLWR_HOME=_home.name)
+os.environ["FLWR_HOME"] = _home.name
 
 import pytest  # noqa: E402
 import torch  # noqa: E402
@@ -37,6 +34,11 @@ from tests.machines import ulps  # noqa: E402
 
 if ulps.SEED is not None:
     ulps.install(ulps.SEED)
+
+from flwr_robustcomp._internal.local_ray import local_ray_environment  # noqa: E402
+
+# Some tests start or join a Ray without the package. test_local_ray.py checks the package's own start without these variables.
+os.environ.update(local_ray_environment(Path(_home.name)))
 
 from flwr_robustcomp.wire.flower import assume_identity  # noqa: E402
 from tests.support.command_line import Main, caller  # noqa: E402
