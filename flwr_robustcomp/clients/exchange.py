@@ -98,6 +98,9 @@ class TrainingMod(ABC):
     hidden: ClassVar[tuple[str, ...]] = ()
     """Names of request records to hide from the app and inner mods; Flower's clipping mods refuse unknown records."""
 
+    needs_model: ClassVar[bool] = False
+    """Whether to refuse a training request without any arrays, which otherwise passes as it is."""
+
     def __init__(self, reply: Reply, uncompressed: Sequence[str], key: str | None) -> None:
         check_reply(reply)
         self.reply = reply
@@ -133,6 +136,8 @@ class TrainingMod(ABC):
                 remember_model(message.content, context)
             return call_next(message, context)
         received = array_records(message.content)
+        if not received and not self.needs_model:
+            return call_next(message, context)
         if not received or (self.key is not None and self.key not in received):
             model = "the model" if self.key is None else f"the model under {self.key!r}"
             raise ConfigurationError(f"the server's message must hold {model} as an ArrayRecord, got {sorted(message.content)}")

@@ -15,7 +15,9 @@ from flwr_robustcomp.clients.exchange import Exchange
 from flwr_robustcomp.clients.update import Reply, before_and_after, replied_array, replied_values, tied_arrays, write_update
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.values import Values, narrowed, rounded
+from flwr_robustcomp.compressors.coding.zeros import write_zeros
 from flwr_robustcomp.compressors.packing.exact import (
+    has_scattered_zeros,
     is_fragile,
     is_non_negative,
     replaced_arrays,
@@ -49,6 +51,8 @@ class Trained:
         For each tied array, the name of the array that it equals.
     padding : dict of str to Padding
         The slices that the app returned as zeros. In ``arrays`` they have their received values, so their update is zero.
+    zeros : dict of str to bytes
+        The masks of the arrays with scattered zeros (`wire.zeros`).
     """
 
     exchange: Exchange
@@ -58,6 +62,7 @@ class Trained:
     exact: dict[str, Array]
     tied: dict[str, str]
     padding: dict[str, Padding] = field(default_factory=dict)
+    zeros: dict[str, bytes] = field(default_factory=dict)
     _read: dict[str, tuple[Values, Values]] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     @classmethod
@@ -78,7 +83,15 @@ class Trained:
         trained = cls(exchange, reply, arrays, buffers, exact, tied)
         if reply == "weights" and not clipped and wire.offer.reads(exchange.message.content, wire.exact.PADDING_FORMAT):
             trained._take_padding()
+        if reply == "weights" and not clipped and wire.offer.reads(exchange.message.content, wire.zeros.FORMAT):
+            trained._note_zeros()
         return trained
+
+    def _note_zeros(self) -> None:
+        for name, slot in self.moved.items():
+            before, after = self._values(slot)
+            if has_scattered_zeros(before, after):
+                self.zeros[name] = write_zeros(before, after)
 
     def _take_padding(self) -> None:
         """Move the zero padding out of ``arrays``, if a weight matrix has any."""

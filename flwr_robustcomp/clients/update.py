@@ -82,7 +82,11 @@ def check_names(layout: Layout, names: Collection[str], *, partial: bool = False
         )
     if not (names and layout.names.issuperset(names) if partial else layout.names == set(names)):
         some = "some of " if partial else ""
-        hint = ", which is packed already: list the mod once" if wire.MODEL_ARRAY in names else ""
+        hint = ""
+        if wire.MODEL_ARRAY in names:
+            hint = ", which is packed already: list the mod once"
+        elif not layout.names.isdisjoint(names):
+            hint = ": add the others to initial_arrays, or send them in a record of their own"
         raise ConfigurationError(
             f"the reply must hold {some}the model's arrays {sorted(layout.order)}, got {sorted(names)}{hint}"
         )

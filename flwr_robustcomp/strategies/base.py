@@ -257,10 +257,11 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         result = self._server.aggregate_train(self._round_plan(server_round), replies, self._round_defence())
         report = result.report
         validated = result.validated
-        if result.arrays is None or result.outcome is None:
+        if result.arrays is None:
             metrics = self.history.publish(replace(report, kept=(), skipped=report.skipped or ""), validated)
             return None, MetricRecord({**result.metrics, **metrics}) if result.metrics else metrics
-        self.carried = result.outcome.state  # a skipped round keeps the previous state
+        if result.outcome is not None:  # any other round keeps the previous state
+            self.carried = result.outcome.state
         if result.metrics is not None:
             return result.arrays, MetricRecord({**result.metrics, **self.history.publish(report, validated)})
         return result.arrays, self._publish(report, validated)

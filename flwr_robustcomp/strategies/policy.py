@@ -17,7 +17,7 @@ __all__ = ["Policy"]
 
 @dataclass(frozen=True, kw_only=True)
 class Policy:
-    """The quorum, when to quarantine a node, when the run ends, and which model it returns.
+    """The quorum, the size of a reply, when to quarantine a node, when the run ends, and which model it returns.
 
     Parameters
     ----------
@@ -33,6 +33,9 @@ class Policy:
         Rounds that a quarantine lasts. This doubles with each repeat, up to 16-fold, until the node sends an accepted reply.
     rejected_spend_trim : bool
         Whether each malformed reply lowers an integer ``trim`` by one.
+    models_per_reply : float
+        The size limit of a reply, with all of its records: so many times the dense model, plus as many mebibytes. Names,
+        numbers and texts must fit into those mebibytes.
     keep_best : str or None
         The metric by which ``start`` returns the best model, with the last as ``last_arrays``. Add ":max" or ":min" unless the
         name ends in a well-known metric, as "val_loss" and "neg_log_loss" do.
@@ -62,6 +65,7 @@ class Policy:
     quarantine_after: int | None = None
     quarantine_rounds: int = 10
     rejected_spend_trim: bool = False
+    models_per_reply: float = 4.0
     keep_best: str | None = None
     stop_after: int | None = None
 
@@ -73,6 +77,8 @@ class Policy:
             value = getattr(self, name)
             require(value is None or _is_count(value), f"policy.{name}", value, "a count from 1, or None")
         require(_is_count(self.quarantine_rounds), "policy.quarantine_rounds", self.quarantine_rounds, "a count from 1")
+        models = self.models_per_reply
+        require(is_number(models) and 2 <= models <= 1e6, "policy.models_per_reply", models, "a number in [2, 1e6]")
         require(isinstance(self.keep_best, str | None), "policy.keep_best", self.keep_best, "the name of a metric")
         if self.keep_best:
             with_sign("policy.keep_best", self.keep_best)

@@ -34,6 +34,7 @@ from flwr_robustcomp.strategies.defence.chain import Defence
 from flwr_robustcomp.strategies.defence.changes import StageChanges
 from flwr_robustcomp.strategies.defence.checks import check_filters, check_round_size, checked_seed
 from flwr_robustcomp.strategies.defence.default import DEFENCE, RECIPE, Chain, default_chain
+from flwr_robustcomp.strategies.defence.groups import load_groups, save_groups
 from flwr_robustcomp.strategies.defence.notices import log_settings, roster_warnings
 from flwr_robustcomp.strategies.defence.stage import Notice, Stage, log_new
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes
@@ -369,7 +370,8 @@ class RobustCompressed(CompressedStrategy):
     def state(self) -> RecordDict:
         """Return the checkpoint state. It includes each defence stage's state and any per-node averages of updates."""
         state = super().state()
-        state.update(self._defence.save(self._server.stage_states.latest))
+        states = self._server.stage_states.latest
+        state.update({**self._defence.save(states), **save_groups(self._defence, states)})
         if self._defence.is_strict:
             state[_STRICT_RECORD] = ConfigRecord()
         return state
@@ -377,7 +379,7 @@ class RobustCompressed(CompressedStrategy):
     def restore(self, state: RecordDict) -> None:
         """Resume from a checkpoint. A stage, or the nodes' moving averages, start anew if it has no state of them."""
         defence = self._defence_for(state)
-        states = defence.load(state)  # first, because a damaged checkpoint must change nothing
+        states = {**defence.load(state), **load_groups(defence, state)}  # first: a damaged checkpoint must change nothing
         super().restore(state)
         if defence.strict and not self.strict:
             LOG.warning("The checkpoint's run is strict, and stays so until filters lists other stages")
@@ -388,7 +390,9 @@ class RobustCompressed(CompressedStrategy):
         """Raise `ConfigurationError` unless the checkpoint state is valid for this strategy and model."""
         memory_in(state, self.memory, self.packing.layout(wire.shared_tensors(model)).dim)
         super().check_state(state, model)
-        self._defence_for(state).load(state)
+        defence = self._defence_for(state)
+        defence.load(state)
+        load_groups(defence, state)
 
     def _defence_for(self, state: RecordDict) -> Defence:
         return self._defence.made_strict() if _STRICT_RECORD in state else self._defence

@@ -46,6 +46,8 @@ class RoundPlan:
     has_rule: bool = False  # whether it is a robust rule of Flower's
     rule_trims: Sequence[int | float] = ()  # the count or fraction of Byzantine nodes that this rule expects
     reads_updates: bool = False  # one by one, and not only their mean
+    runs_own_code: bool = False  # whether the app's code aggregates, and may read more of a reply than the model
+    has_named_arrays: bool = False  # whether it is known to be of the Message API, whose replies name their arrays
 
     # Differential privacy
     quorum: int = 0  # the fewest replies that the noise of a wrapper around the strategy fits
@@ -61,6 +63,7 @@ class RoundPlan:
 
     # From the latest replies
     one_model: bool = True  # whether the nodes all trained the same weights, and replaced none
+    corrected: bool = False  # whether their training may have had a correction from the server, as in SCAFFOLD
 
     @property
     def takes_plain_steps(self) -> bool:

@@ -7,7 +7,7 @@ allocate memory for it.
 
 from __future__ import annotations
 
-from flwr_robustcomp.wire import exact, npy, offer, plain, release, rounded
+from flwr_robustcomp.wire import exact, npy, offer, plain, release, rounded, zeros
 from flwr_robustcomp.wire.npy import (
     LazyArray,
     float_tensors,
@@ -66,4 +66,5 @@ __all__ = [
     "to_arrays",
     "unpack_trusted",
     "view_dense",
+    "zeros",
 ]

@@ -1,6 +1,6 @@
 """The record in which a training reply marks what bypasses compression; the update vector keeps its layout.
 
-The ConfigRecord `RECORD` has up to three comma-separated strings. Their indices refer to the model's compressed arrays.
+The ConfigRecord `RECORD` has up to four comma-separated strings. Their indices refer to the model's compressed arrays.
 
 ``exact``
     Arrays whose new values are sent dense, in extra Arrays named by `array_name`. Their part of the compressed update is zero.
@@ -10,7 +10,10 @@ The ConfigRecord `RECORD` has up to three comma-separated strings. Their indices
     Zero padding (`packing.padding`), in which the update is zero. Each item is ``array.axis.mask``: an index, an axis, and
     one bit for each position along that axis, in hexadecimal with the first bit highest.
 
-All fields, and the record itself, are optional.
+``zeros``
+    The masks of pruned arrays (`wire.zeros`).
+
+All fields, and the record itself, are optional. Arrays that the app has put among the model's travel in `FURTHER_RECORD`.
 """
 
 from __future__ import annotations
@@ -25,12 +28,37 @@ from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.padding import Padding
 from flwr_robustcomp.errors import WireError
 
-__all__ = ["PADDING_FORMAT", "RECORD", "array_name", "padding_fits", "read", "read_padding", "write", "write_padding"]
+__all__ = [
+    "FURTHER_FORMAT",
+    "FURTHER_RECORD",
+    "INTEGERS_FORMAT",
+    "ONE_MODEL",
+    "PADDING_FORMAT",
+    "RECORD",
+    "array_name",
+    "padding_fits",
+    "read",
+    "read_padding",
+    "write",
+    "write_padding",
+]
 
 RECORD = "robustcomp.buffers"
 
 PADDING_FORMAT = "robustcomp/padding/1"
 """A server that reads padding lists this among its stypes (`offer.READS`)."""
+
+FURTHER_RECORD = "robustcomp.further"
+"""The ArrayRecord with the arrays of the model's record that are not the model's. The server puts them back."""
+
+FURTHER_FORMAT = "robustcomp/further/1"
+"""A server that reads `FURTHER_RECORD` lists this among its stypes."""
+
+INTEGERS_FORMAT = "robustcomp/integers/1"
+"""A server that lists this among its stypes takes a small model of integers as the app has returned it."""
+
+ONE_MODEL = "let it choose its model in an evaluation, and send it only that one to train"
+"""The remedy for an app whose nodes choose among the models in a training message."""
 
 _PADDED = "padded"
 _PADDING_ITEM = re.compile(r"([0-9]{1,9})\.([0-9]{1,2})\.([0-9a-f]+)")

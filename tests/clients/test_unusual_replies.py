@@ -79,11 +79,10 @@ def test_the_model_is_found_by_name_and_all_else_travels(
     ("sent", "replies", "options", "words"),
     [
         (["a", "b"], ["a", "b"], {}, ['CompressionMod(key="...")', "['a', 'b']"]),
-        (["a"], ["b", "c"], {}, ['CompressionMod(key="...")', "['a']", "['b', 'c']"]),
+        (["a"], ["b", "c"], {}, ["the name that it came with", "['a']", "['b', 'c']"]),
         (["a"], ["a", "b"], {"key": "b"}, ["under 'b'", "'a'"]),
         (["a", "b"], ["a"], {"key": "b"}, ["got 'b'", "['a', 'b']"]),
-        ([], ["a"], {}, ["the server's message must hold the model"]),
-        (["a"], [], {}, ['CompressionMod(key="...")', "[] in the reply"]),
+        (["a"], [], {}, ["the name that it came with", "[] in the reply"]),
     ],
 )
 def test_what_nobody_can_tell_apart_is_refused_with_the_keys(

@@ -68,7 +68,7 @@ def test_filters_refuse_models_of_different_shapes():
         run(type("Groups", (TwoWidths, RobustCompressed), {})(compressor=Drive()), [np.zeros(64, np.float32)])
 
 
-@pytest.mark.parametrize(("copies", "evaluated"), [(1, 6), (4, 0)])
+@pytest.mark.parametrize(("copies", "evaluated"), [(1, 6), (8, 0)])
 def test_an_evaluation_reply_may_carry_the_model_and_stays_bounded(copies, evaluated):
     strategy = RobustCompressed(compressor=Drive(), fraction_train=0.0)
     result = run(strategy, [np.zeros(300_000, np.float32)], evaluate=lambda arrays: arrays * copies)

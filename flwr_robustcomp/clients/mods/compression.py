@@ -35,7 +35,7 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.wire import offer
 from flwr_robustcomp.wire.flower.size_mod import count_packed_arrays
-from flwr_robustcomp.wire.npy import LazyTensors, VectorBuffer
+from flwr_robustcomp.wire.npy import LazyTensors, VectorBuffer, record_of
 from flwr_robustcomp.wire.packed import pack_encoded
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.wire.protocol.old_api_records import SECAGG_CONFIG, SECAGG_REFUSED
@@ -199,8 +199,11 @@ class CompressionMod(TrainingMod):
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
         """Replace the model's arrays in the reply by the compressed update, a few arrays at a time to bound memory."""
-        check_names(exchange.layout, exchange.arrays, partial=self.partial)
         bound = clipping_norm(exchange.message)
+        has_further_arrays = bound is None and _move_further_arrays(exchange)
+        check_names(exchange.layout, exchange.arrays, partial=self.partial or has_further_arrays)
+        if bound is None and self._keeps_integers(exchange):
+            return
         if self._subclassed:
             exact = dict(wire.to_arrays(self.exact_arrays(exchange)))
         else:
@@ -224,6 +227,15 @@ class CompressionMod(TrainingMod):
         residuals = [part.residual for part in encoded if part.residual is not None]
         if residuals:
             context.state[RESIDUAL.record] = RESIDUAL.record_of(residuals)
+
+    def _keeps_integers(self, exchange: Exchange) -> bool:
+        """Whether the reply is a small model of integers that can stay as it is. Its update would take floats."""
+        content = exchange.message.content
+        if self.reply != "weights" or self._subclassed or not offer.reads(content, wire.exact.INTEGERS_FORMAT):
+            return False
+        received = content.array_records[exchange.received]
+        forms = [{name: (a.dtype, tuple(a.shape)) for name, a in model.items()} for model in (received, exchange.arrays)]
+        return forms[0] == forms[1] and self._numpy_compressor(exchange.message) is not None
 
     @property
     def _subclassed(self) -> bool:
@@ -303,6 +315,7 @@ class CompressionMod(TrainingMod):
         exchange.write(arrays)
         wire.exact.write(exchange.answer.content, arrays, exchange.layout, trained.exact, trained.tied)
         wire.exact.write_padding(exchange.answer.content, exchange.layout, trained.padding)
+        wire.zeros.write(exchange.answer.content, arrays, exchange.layout, trained.zeros)
 
     def _report(self, content: RecordDict, measured: _Encoded) -> None:
         if self.report_norm is not None:
@@ -352,6 +365,20 @@ class CompressionMod(TrainingMod):
         if self.report_delta:
             deltas = measured_deltas(rows, payloads, spans, new_residuals)
         return Packed(payloads, new_residuals, norms, deltas)
+
+
+def _move_further_arrays(exchange: Exchange) -> bool:
+    """Move the arrays that the app has put among the model's to their own record, if there are any and the server reads it."""
+    names = exchange.layout.names
+    if names.issuperset(exchange.arrays) or names.isdisjoint(exchange.arrays):
+        return False
+    if not offer.reads(exchange.message.content, wire.exact.FURTHER_FORMAT):
+        return False
+    arrays = exchange.take()
+    exchange.write(record_of((name, array) for name, array in arrays.items() if name in names))
+    further = record_of((name, array) for name, array in arrays.items() if name not in names)
+    exchange.answer.content[wire.exact.FURTHER_RECORD] = further
+    return True
 
 
 def _moves_zeros(compressor: Compressor) -> bool:

@@ -99,6 +99,8 @@ class LocalPrivacy(TrainingMod):
     record = "robustcomp.privacy"
     """Name of the ConfigRecord in `Context.state` that counts the node's replies."""
 
+    needs_model = True  # the reply would leave without noise
+
     def __init__(
         self,
         *,

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "can_fold_model",
+    "has_scattered_zeros",
     "is_decaying",
     "is_fragile",
     "is_mask",
@@ -185,6 +186,32 @@ _MOST_DECAYING = 1 / 16
 """The same for entries that decay into the noise. Ordinary layers have at most 2 %, by chance."""
 
 
+_SHORTEST_LINE = 16
+"""A shorter row or column may be small by chance."""
+
+_LINE_SAMPLE = 32
+"""A line's size is estimated from at least so many of its entries."""
+
+_SMALL_LINE = 1 / 8
+"""A line is in smaller units if it is below this share of the median line. Trained layers seldom have such lines."""
+
+_NEAR_NOISE = 4.0
+"""The noise is small beside a line that is this many times as large."""
+
+_FAR_BELOW_NOISE = 1 / 32
+"""Below this share of the noise, a line is lost even if it grows."""
+
+_TRAINING = 1 / 4
+"""A line trains if, apart from any decay, its relative change is at least this share of the whole matrix's."""
+
+_GROWING = 1.25
+"""A line that a round enlarges by this factor is outgrowing the noise."""
+
+
+_SHRINKING = 0.7
+"""A line that a round shrinks by this factor is shedding the noise."""
+
+
 def is_small_model(shapes: Iterable[Sequence[int]]) -> bool:
     """Whether a model with these array shapes is so small that compression would save no time."""
     return sum(map(math.prod, shapes)) <= _SMALL_MODEL
@@ -215,6 +242,7 @@ def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2)
       layer that begins at zero or is pruned has no value to lose there.
     - Many change but stay far below the noise, like coefficients and covariances of raw features.
     - Some decay into the noise; see `is_decaying`.
+    - A row or a column is in smaller units than the rest, and the noise is not small beside it; see `_drowns_a_line`.
 
     A folded array counts with the two bits of its folded entries. The noise of folding cancels over the rounds, and
     `compressors.arraywise.folding` limits it.
@@ -227,7 +255,57 @@ def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int = 2)
     changing = new != old
     drowned = changing & (magnitudes < noise) & (old != 0) & (new != 0)
     tiny = changing & (magnitudes < _TINY * noise)
-    return _share(drowned) > _MOST_DROWNED or _share(tiny) > _MOST_TINY or _decays(old, new, noise)
+    if _share(drowned) > _MOST_DROWNED or _share(tiny) > _MOST_TINY or _decays(old, new, noise):
+        return True
+    if after.ndim < 2 or not old.any():  # the first update of a low rank has small lines by chance
+        return False
+    rows_before = before.reshape(len(before), -1)
+    rows_after = after.reshape(len(after), -1)
+    update = noise / _NOISE[bits]
+    return _drowns_a_line(rows_before, rows_after, noise, update) or _drowns_a_line(rows_before.T, rows_after.T, noise, update)
+
+
+@np.errstate(all="ignore")  # a line of zeros or infinities meets no condition
+def _drowns_a_line(before: npt.NDArray[Any], after: npt.NDArray[Any], noise: float, update: float) -> bool:
+    """Whether ``noise`` would drown a row in small units. It and the ``update`` are root mean squares over the whole matrix.
+
+    Such a row is far smaller than most, and near the noise. It also trains, whereas a dead channel only decays slowly. And it
+    does not outgrow the noise, as a new layer does: either its steps are below the noise, or training undoes the last one's.
+    """
+    rows, width = after.shape
+    if width < _SHORTEST_LINE or rows < 2:
+        return False
+    columns = slice(None, None, max(1, width // _LINE_SAMPLE) | 1)
+    new = after[:, columns].astype(np.float32)
+    sizes = _root_mean_squares(new)
+    if not (sizes < _NEAR_NOISE * noise).any():
+        return False
+    usual_size = np.median(sizes)
+    small = np.flatnonzero(sizes < min(_NEAR_NOISE * noise, _SMALL_LINE * usual_size))
+    sizes = sizes[small]
+    new = new[small].astype(np.float64)
+    old = before[small][:, columns].astype(np.float64)
+
+    decayed = old * np.nan_to_num(np.vecdot(new, old) / np.vecdot(old, old))[:, None]
+    trains = _root_mean_squares(new - decayed) > _TRAINING * sizes * min(1.0, update / usual_size)
+    growth = sizes / _root_mean_squares(old)
+    has_small_steps = (growth < _GROWING) & (_root_mean_squares(new - old) < noise)
+    stays_small = has_small_steps | (growth < _SHRINKING) | (sizes < _FAR_BELOW_NOISE * noise)
+    return bool(((trains | (growth < _DECAY)) & stays_small).any())
+
+
+def _root_mean_squares(rows: npt.NDArray[np.floating]) -> npt.NDArray[np.floating]:
+    return np.asarray(np.sqrt(np.einsum("ij,ij->i", rows, rows) / rows.shape[1]))
+
+
+def has_scattered_zeros(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
+    """Whether rounding would fill in zeros of ``after``, as in a pruned array. Rows that stay all zero get no noise anyway."""
+    if after.size <= SMALL_ARRAY or after.take(sampled_places(after.size)).all():
+        return False
+    rows = len(after) if after.ndim > 1 else 1
+    zeros = (after == 0).reshape(rows, -1)
+    untouched = zeros.all(axis=1) & (before == 0).reshape(rows, -1).all(axis=1)
+    return bool(zeros[~untouched].any())
 
 
 def is_decaying(before: npt.NDArray[Any], after: npt.NDArray[Any], bits: int) -> bool:

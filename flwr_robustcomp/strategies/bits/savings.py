@@ -10,6 +10,7 @@ from typing import Self
 import numpy as np
 
 from flwr_robustcomp.errors import printable
+from flwr_robustcomp.strategies.bits.byte_count import ByteCount
 from flwr_robustcomp.strategies.bits.statistics import UpdateStatistics
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.wire.flower import LOG
@@ -55,15 +56,14 @@ class Savings:
         parts = (f"{totals[rate] / total:.1%} of an update's bytes are {rate}: {_names(groups[rate])}" for rate in largest)
         return cls(tuple(parts))
 
-    def log(self, reports: Sequence[RoundReport]) -> None:
-        """Log the saving of the last round that trained and of all rounds together, and which arrays take the bytes."""
-        trained = [report for report in reports if report.kept and report.bytes_dense]
-        if not trained:
+    def log(self, reports: Sequence[RoundReport], count: ByteCount) -> None:
+        """Log the saving of the last round and of all rounds together, and which arrays take the bytes."""
+        if not count.rounds:
             return
-        last = trained[-1]
+        last = reports[-1].round_
         LOG.info(
-            "Round %d took %.1f times fewer bytes than dense models both ways, and rounds %d to %d together %.1f times fewer",
-            *(last.round_, _saving([last]), trained[0].round_, last.round_, _saving(trained)),
+            "Round %d took %.1f times fewer bytes than plain Flower, and rounds %d to %d together %.1f times fewer",
+            *(last, count.last_round.saving, reports[-min(count.rounds, len(reports))].round_, last, count.total.saving),
         )
         for part in self.parts:
             LOG.info("\t> %s", part)
@@ -79,8 +79,3 @@ def _names(sizes: dict[str, float]) -> str:
     if not others:
         return largest
     return f"{largest} and {others} other array{'s' * (others > 1)}"
-
-
-def _saving(reports: Sequence[RoundReport]) -> float:
-    dense = sum(2 * report.bytes_dense for report in reports)
-    return dense / sum(report.bytes_sent + report.bytes_sent_ahead + report.bytes_received for report in reports)

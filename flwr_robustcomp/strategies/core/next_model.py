@@ -33,6 +33,7 @@ __all__ = [
     "median_delta",
     "new_buffers",
     "project",
+    "sizes_of",
     "stepped",
     "weighted_mean",
 ]
@@ -147,6 +148,12 @@ def new_buffers(
     if weights is None or 2 * trim >= len(updates):
         return medians
     return {name: _clamped_mean(values, weights, medians[name], trim) for name, values in columns.items()}
+
+
+def sizes_of(updates: Sequence[Update], counted: Mapping[int, float]) -> dict[int, int]:
+    """Return each node's example count: the one that the defence used (``counted``), or else the median reported count."""
+    median = statistics.median_low(update.weight for update in updates)
+    return {update.node_id: max(1, round(counted.get(update.node_id, median))) for update in updates}
 
 
 def agreed_ties(updates: Sequence[Update]) -> dict[str, str]:

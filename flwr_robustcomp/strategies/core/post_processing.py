@@ -21,7 +21,7 @@ from flwr_robustcomp.strategies.core.round import NextModel, Round
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
-__all__ = ["NextModel", "PostProcessor"]
+__all__ = ["NextModel", "PostProcessor", "in_dtype_of"]
 
 _ROUNDING = 1.01
 """The factor by which a projected model can exceed the radius in half precision."""
@@ -77,7 +77,7 @@ class PostProcessor:
             if name in buffers:
                 continue
             before = self.start[name]
-            after = _in_dtype_of(before, combined)
+            after = in_dtype_of(before, combined)
             if not is_finite_model({name: after}, self.start):
                 after = torch.where(before.isinf() & after.isnan(), before, after)  # an optimiser subtracts a mask from itself
                 if not is_finite_model({name: after}, self.start):
@@ -157,7 +157,7 @@ class PostProcessor:
             return before - entries
 
 
-def _in_dtype_of(before: Tensor, after: Tensor) -> Tensor:
+def in_dtype_of(before: Tensor, after: Tensor) -> Tensor:
     """Cast ``after`` to the dtype of ``before``, because Flower's means of float16 and of integers have wider dtypes."""
     if after.is_floating_point() and not before.is_floating_point():
         after = after.round()

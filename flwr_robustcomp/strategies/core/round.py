@@ -339,6 +339,8 @@ class Outcome:
         Whether ``step`` repeats a part of earlier steps. Below one bit, the subspace then changes slowly, as with a ``state``.
     aggregate_norm : float, optional
         If a server optimiser has made ``step``, the l2 norm of its input. A much longer step gets more bits on the downlink.
+    buffers_by_node : mapping of int to mapping of str to Tensor
+        Where groups of nodes train different models, the buffers of each node's group.
 
     Examples
     --------
@@ -366,6 +368,7 @@ class Outcome:
     after_step: Callable[[NextModel], NextModel] | None = None
     has_momentum: bool = False
     aggregate_norm: float | None = None
+    buffers_by_node: Mapping[int, Mapping[str, Tensor]] = field(default_factory=dict)
 
 
 class SkippedRound(Exception):

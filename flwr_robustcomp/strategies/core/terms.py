@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Self, cast
 
 import numpy as np
 import torch
@@ -15,10 +16,11 @@ from flwr_robustcomp.compressors.coding.masks import Floats, Mask
 from flwr_robustcomp.compressors.packing.layout import Layout
 from flwr_robustcomp.compressors.packing.packing import Span
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.strategies.core.next_model import SumByArray
+from flwr_robustcomp.strategies.core.next_model import PackedSum, SumByArray, as_dense
+from flwr_robustcomp.strategies.core.round import Outcome
 from flwr_robustcomp.strategies.replies.checks import Update
 
-__all__ = ["Ranges", "Terms"]
+__all__ = ["JoinedTerms", "Ranges", "Terms", "terms_of"]
 
 
 @dataclass(frozen=True)
@@ -97,3 +99,39 @@ class Terms(Mapping[int, Tensor]):
             )
             for index, span in enumerate(self.spans)
         ]
+
+
+@dataclass(frozen=True, eq=False)
+class JoinedTerms(Mapping[int, Tensor]):
+    """The summands of several sums. ``parts`` has each node's `Terms`, and a factor on its summand."""
+
+    parts: Mapping[int, tuple[Mapping[int, Tensor], float]]
+
+    def array(self, node: int, number: int, scale: float = 1.0) -> Tensor:
+        """Return the same as `Terms.array`."""
+        terms, factor = self.parts[node]
+        return cast("Terms", terms).array(node, number, scale * factor)
+
+    def itself(self) -> Self:
+        """Return this object, for `Outcome.terms`."""
+        return self
+
+    def __getitem__(self, node: int) -> Tensor:
+        terms, factor = self.parts[node]
+        return factor * terms[node]
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self.parts)
+
+    def __len__(self) -> int:
+        return len(self.parts)
+
+
+def terms_of(outcome: Outcome, kept: Iterable[int]) -> Mapping[int, Tensor]:
+    """Return the summands of a step. If it is no sum, each of the ``kept`` nodes has the whole step."""
+    step = outcome.step
+    if isinstance(step, PackedSum):
+        return Terms.weighted(step.updates, step.layout, step.spans, [step.scale * weight for weight in step.weights])
+    if outcome.terms is None:
+        return dict.fromkeys(kept, as_dense(step))
+    return outcome.terms()

@@ -307,6 +307,7 @@ class Defence:
             caps_sizes=self.weighting == "vouched",
             screened=bool(self.length_screen or self.root_stage),
             reads_sizes=self.weighting != "equal",
+            corrected=plan.corrected,
             root=self.root,
         )
 

@@ -21,6 +21,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.packing.exact import is_small_model
 from flwr_robustcomp.errors import NodeError, WorkerError, printable, require
+from flwr_robustcomp.strategies.bits.byte_count import Bytes, of_records
 from flwr_robustcomp.strategies.downlink.delta_buffer import DeltaBuffer
 from flwr_robustcomp.strategies.downlink.forms import Handler, ModelForms, NegotiatedForms, Nodes
 from flwr_robustcomp.strategies.replies.checks import sender
@@ -98,6 +99,22 @@ class Traffic:
     dense: int = 0  # bytes that the dense model would have taken, without resends
     forms: Counter[Form] = field(default_factory=Counter)  # how many nodes were sent which form first
     again: dict[int, str] = field(default_factory=dict)  # the nodes that were sent the model again, and why
+    unpacked: Bytes = field(default_factory=Bytes)  # the records other than a compressed model
+    unpacked_arrays: int = 0  # the bytes of Array data among them
+
+    def count_unpacked(self, sent: Iterable[Sent]) -> None:
+        """Measure the records that travel as they are."""
+        contents: dict[int, RecordDict] = {}
+        unpacked = []
+        for each in sent:
+            content = each.message.content
+            if id(content) not in contents:
+                packed = each.header.key if each.compressed and each.header.form is not Form.DENSE else None
+                contents[id(content)] = RecordDict({name: record for name, record in content.items() if name != packed})
+            unpacked.append(contents[id(content)])
+        sizes = {id(content): array_bytes(content) for content in contents.values()}
+        self.unpacked = of_records(unpacked)
+        self.unpacked_arrays = sum(sizes[id(content)] for content in unpacked)
 
     def count(self, sent: Sequence[Message], dense: Sequence[Message]) -> None:
         """Add the bytes of the ``sent`` messages, and of their uncompressed equivalents ``dense``."""
@@ -223,6 +240,7 @@ class DownlinkEncoder:
             self.traffic.forms.update([*forms, *[Form.DENSE] * (len(every) - len(forms))])
         packed = [sent.message for sent in every]
         self.traffic.count(packed, plain)
+        self.traffic.count_unpacked(every)
         return packed
 
     def bundle(self, messages: Sequence[Message]) -> list[Message]:

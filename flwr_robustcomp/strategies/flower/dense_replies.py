@@ -6,11 +6,11 @@ import contextlib
 import copy
 import functools
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NoReturn
 
 import torch
-from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, Error, Message, MetricRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
@@ -18,11 +18,13 @@ from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC, decompress
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.replies.checks import RESERVED, Update
 from flwr_robustcomp.strategies.replies.validation import RoundRequest
-from flwr_robustcomp.wire.flower import private_copy
+from flwr_robustcomp.strategies.report import Rejection
+from flwr_robustcomp.wire.flower import UNKNOWN_ERROR, Metadata, error_reply, private_copy
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE
 
 __all__ = [
     "contents_as_sent",
+    "error_replies",
     "for_numpy",
     "mark_packed",
     "model_key",
@@ -87,6 +89,15 @@ def mark_packed(replies: Iterable[Message], reader: str) -> None:
                     vars(array)["reader"] = reader
 
 
+def error_replies(rejected: Iterable[Rejection], requests: Mapping[int, Metadata]) -> list[Message]:
+    """Return one Flower error reply for each rejected node that was asked."""
+    by_node = {rejection.node_id: rejection for rejection in rejected if rejection.node_id in requests}
+    return [
+        error_reply(requests[node], Error(UNKNOWN_ERROR, f"rejected ({rejection.reason}): {rejection.detail}"))
+        for node, rejection in by_node.items()
+    ]
+
+
 def with_content(message: Message, content: RecordDict) -> Message:
     """Return a shallow copy of a message with its content replaced."""
     other = copy.copy(message)
@@ -97,9 +108,13 @@ def with_content(message: Message, content: RecordDict) -> Message:
 def reply_content(content: RecordDict, key: str, dense: ArrayRecord, *, alone: bool) -> RecordDict:
     """Return a copy of a reply's content with the dense model under ``key``, and without the contraction-factor metric.
 
-    ``alone`` drops all other ArrayRecords, for strategies that treat each one as a model.
+    Any arrays that the app had put among the model's are added to ``dense``. ``alone`` drops them and all other ArrayRecords,
+    for strategies that treat each one as a model.
     """
     copied = private_copy(content)
+    further = copied.pop(wire.exact.FURTHER_RECORD, None)
+    if isinstance(further, ArrayRecord) and not alone:
+        dense.update({name: array for name, array in further.items() if name not in dense})
     if isinstance(copied.get(key), MetricRecord):  # the node sent its model under another key than most
         copied["metrics"] = copied[key]
     for name in [name for name, record in copied.items() if name == key or (alone and isinstance(record, ArrayRecord))]:

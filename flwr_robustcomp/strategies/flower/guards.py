@@ -15,6 +15,7 @@ from flwr_robustcomp.strategies.flower.stopping import ends_run, is_own_error
 from flwr_robustcomp.strategies.replies.checks import Metrics, common_to_most, shown
 from flwr_robustcomp.strategies.replies.metrics import MetricBound, all_finite, filled_contents, finite_metrics, median_metrics
 from flwr_robustcomp.wire.flower import LOG, private_copy, warn_once
+from flwr_robustcomp.wire.npy import record_of
 
 __all__ = [
     "CHECK",
@@ -148,16 +149,22 @@ def check_leniently(strategy: FedAvg, replies: Iterable[Message], is_train: bool
     """Split replies into valid ones and errors, as the strategy's `CHECK` does, but accept those that do not `conform`."""
     valid, errors = getattr(strategy, CHECK)(replies, is_train, validate=False)
     if is_train and validate:
-        valid = [_without_further_arrays(reply, strategy.arrayrecord_key) for reply in valid]
+        valid = _without_further_arrays(valid, strategy.arrayrecord_key)
     return valid, errors
 
 
-def _without_further_arrays(reply: Message, key: str) -> Message:
-    """Return a reply with only the model's ArrayRecord: Flower's mean would add the others to it."""
-    arrays = list(reply.content.array_records)
-    model = key if key in arrays else next(iter(arrays), "")
-    kept = {name: record for name, record in reply.content.items() if name == model or name not in arrays}
-    return reply if len(arrays) == 1 else with_content(reply, RecordDict(kept))
+def _without_further_arrays(replies: Sequence[Message], key: str) -> list[Message]:
+    """Return the replies with only the model's ArrayRecord, and the arrays that most have in it. Flower's mean adds up all."""
+    keys = [key if key in reply.content.array_records else next(iter(reply.content.array_records), "") for reply in replies]
+    usual = common_to_most([reply.content.get(model, {}).keys() for reply, model in zip(replies, keys, strict=True)])
+    stripped = []
+    for reply, model in zip(replies, keys, strict=True):
+        arrays = reply.content.array_records
+        kept = {name: record for name, record in reply.content.items() if name == model or name not in arrays}
+        if model in arrays and not usual.issuperset(arrays[model]):
+            kept[model] = record_of((name, array) for name, array in arrays[model].items() if name in usual)
+        stripped.append(with_content(reply, RecordDict(kept)))
+    return stripped
 
 
 def odd_ones(contents: Sequence[RecordDict]) -> dict[int, str]:

@@ -16,6 +16,8 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp import wire
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import in_words, printable, where
+from flwr_robustcomp.roster import Roster
+from flwr_robustcomp.strategies.core.next_model import is_finite_model
 from flwr_robustcomp.strategies.core.post_processing import NextModel
 from flwr_robustcomp.strategies.core.round import SkippedRound
 from flwr_robustcomp.strategies.flower.builtin import (
@@ -42,7 +44,7 @@ from flwr_robustcomp.strategies.flower.hooks import Hooks, with_further, with_na
 from flwr_robustcomp.strategies.flower.private import is_private, leave_out
 from flwr_robustcomp.strategies.flower.stopping import ends_run, is_own_error
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
-from flwr_robustcomp.strategies.hosting.widening import narrowed, widened
+from flwr_robustcomp.strategies.hosting.widening import in_common_dtypes, narrowed, widened
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import MetricBound, median_metrics, medians
@@ -104,6 +106,7 @@ class StrategyAdapter:
     method: ClassVar[str] = "aggregate_train"
     base: ClassVar[type] = FedAvg
     zeroes_integers: ClassVar[bool] = False  # whether the mean of an integer array is 0
+    has_named_arrays: ClassVar[bool] = True
     decodes_replies = False
     metric_bound = MetricBound()  # the `Server` sets that of each aggregation
 
@@ -209,7 +212,8 @@ class StrategyAdapter:
         given = widened(arrays)
         if self._restarts_optimiser(server_round) and isinstance(self.core.current_arrays, ArrayRecord):
             self.core.current_arrays = given  # or FedAvgM would continue from its last result, before `PostProcessor`
-        return narrowed(self._run("configure_train", server_round, given, config, grid), arrays, self._model_key)
+        messages = narrowed(self._run("configure_train", server_round, given, config, grid), arrays, self._model_key)
+        return in_common_dtypes(messages, arrays, self._model_key)
 
     @property
     def _model_key(self) -> str:
@@ -219,7 +223,7 @@ class StrategyAdapter:
         """Return the evaluation messages that the app's strategy builds."""
         return narrowed(self._run("configure_evaluate", server_round, widened(arrays), config, grid), arrays, self._model_key)
 
-    def screen(self, validated: ValidatedReplies, expected: RoundRequest, trim: int, *, warn: bool) -> None:
+    def screen(self, validated: ValidatedReplies, expected: RoundRequest, trim: int, roster: Roster, *, warn: bool) -> None:
         """Reject replies whose metrics would break the app's strategy, and clip outlying non-model arrays, in place.
 
         Clipping assumes ``trim`` attackers. With ``warn``, log if clients seem to send updates where weights are expected.
@@ -233,7 +237,8 @@ class StrategyAdapter:
             from flwr_robustcomp.strategies.hosting.attachments import clip_further_arrays  # noqa: PLC0415 - for own code
 
             contents = [private_copy(update.message.content) for update in validated.accepted]
-            changed, faulty = clip_further_arrays(contents, trim)
+            trusted = [index for index, update in enumerate(validated.accepted) if roster[update.node_id].trusted]
+            changed, faulty = clip_further_arrays(contents, trim, trusted)
             validated.accepted = [
                 replace(update, message=with_content(update.message, content))
                 for update, content in zip(validated.accepted, contents, strict=True)
@@ -328,6 +333,22 @@ class StrategyAdapter:
         with self._hooks({"train_metrics_aggr_fn": sum_up}, replies), means.shortcut(decoded_replies.mean):
             result: Aggregate = self._run(self.method, server_round, replies)
         return result
+
+    def aggregate_without_model(self, server_round: int, messages: Sequence[Message]) -> Combined:
+        """Call the strategy's ``aggregate_train`` on the replies to messages without a model."""
+
+        def sum_up(contents: Sequence[RecordDict], key: str, *args: Any, **options: Any) -> Mapping[str, Any]:
+            function = with_further(self.core.train_metrics_aggr_fn, args, options)
+            return aggregate_metrics(function, contents, key, "train_metrics_aggr_fn", self.metric_bound)
+
+        replies = [reply if reply.has_error() else with_content(reply, private_copy(reply.content)) for reply in messages]
+        with self._hooks({"train_metrics_aggr_fn": sum_up}):
+            arrays, metrics = self._run(self.method, server_round, replies)
+        if not arrays:
+            return Combined(None, metrics or {}, "the nodes were sent no model")
+        if not is_finite_model(wire.float_tensors(arrays)):
+            return Combined(None, metrics or {}, "the inner strategy's result is not finite", failed=True)
+        return Combined(NextModel(arrays, None), metrics or {})
 
     def optimise(self, optimiser: Any, defended: KeptUpdates) -> ArrayRecord:
         """Let a stock optimiser take its step, on a single reply that holds the defence's mean."""

@@ -1,7 +1,8 @@
 """Byzantine defence for a reply's contents other than the model: extra arrays, and numbers that may serve as weights.
 
-With t Byzantine nodes, any t + 1 include an honest one. So entries that at most t nodes send are removed, and the others are
-clipped to a multiple of the (t + 1)-th most extreme value.
+With t Byzantine nodes, any t + 1 include an honest one. So an entry is clipped to a multiple of the (t + 1)-th most extreme
+value. A *rare* entry is one that at most t nodes send, such as the prototype of a class that few hold. It is measured against
+other entries, and removed if too few nodes send any.
 """
 
 from __future__ import annotations
@@ -9,9 +10,9 @@ from __future__ import annotations
 import math
 import statistics
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 
 import torch
 from flwr.app import Array, ArrayRecord, RecordDict
@@ -20,66 +21,99 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import WireError, printable
 from flwr_robustcomp.strategies.replies.checks import are_finite
+from flwr_robustcomp.wire.npy import record_of
 
-__all__ = ["FACTOR", "Outlier", "clip_further_arrays", "outliers", "rare_texts"]
+__all__ = ["FACTOR", "Outlier", "clip_further_arrays", "not_finite", "outliers", "rare_texts"]
 
 FACTOR = 5.0
 """A reply's metric or non-model array is clipped if it lies beyond the majority's range by more than this factor."""
 
 
-def clip_further_arrays(contents: Sequence[RecordDict], trim: int) -> tuple[set[str], dict[int, str]]:
+class _Magnitude(NamedTuple):
+    rms: float  # infinite if the array is unreadable or not finite
+    has_negative: bool
+
+
+def clip_further_arrays(
+    contents: Sequence[RecordDict], trim: int, trusted: Container[int] = ()
+) -> tuple[set[str], dict[int, str]]:
     """Clip, in place, the arrays that replies carry besides the model, assuming up to ``trim`` Byzantine senders.
 
-    An array found in at most ``trim`` replies is removed. The others are put in the order that most replies use.
+    An array's root mean square is clipped to 5 times the (``trim`` + 1)-th largest. For a rare array, each node counts there
+    with its largest array in that record. An array that is unreadable in more than ``trim`` replies is taken as non-numeric,
+    and kept. If at most ``trim`` replies have negative entries in an array, it may hold weights, so those are set to zero.
 
-    An array's root mean square is clipped to 5 times the (``trim`` + 1)-th largest. Unlike a norm, that also bounds a smaller
-    array after broadcasting. An array that is unreadable in more than ``trim`` replies is taken as non-numeric, and kept. If at
-    most ``trim`` replies have negative entries in an array, it may hold weights, so those entries are set to zero.
+    A record found in at most ``trim`` replies is removed. The others are put in the order that most replies use. The replies
+    at the indices ``trusted`` keep their values.
 
     Returns the names of the changed records, and an error message by reply index for unreadable or non-finite arrays.
     """
-    holders: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
-    for index, content in enumerate(contents):
-        for key, record in content.array_records.items():
-            for name in record:
-                holders[key, name].append(index)
-    changed, faulty = set(), {}
-    for (key, name), indices in holders.items():
-        records = {index: contents[index].array_records[key] for index in indices}
+    changed = set()
+    faulty = {}
+    for key in dict.fromkeys(key for content in contents for key in content.array_records):
+        records = {index: content.array_records[key] for index, content in enumerate(contents) if key in content.array_records}
         if len(records) <= trim:
-            changed.add(key)
-            for record in records.values():
-                del record[name]
+            for index in (index for index in records if index not in trusted):
+                changed.add(key)
+                del contents[index][key]
             continue
-        is_complex = 2 * sum(_is_complex(record[name]) for record in records.values()) > len(records)
-        measured = {index: _measure(record[name], may_be_complex=is_complex) for index, record in records.items()}
-        typical = statistics.median_low(size for _, size, _ in measured.values())
-        rms = {index: norm / math.sqrt(max(1, min(size, typical))) for index, (norm, size, _) in measured.items()}
-        limit = FACTOR * sorted(rms.values())[-1 - trim]
-        signed = [index for index, (_, _, negative) in measured.items() if negative]
-        signed = signed if len(signed) <= trim < len(records) - len(signed) else []
-        for index in (index for index in records if rms[index] > limit or index in signed):
-            if math.isinf(rms[index]):
-                faulty[index] = f"array {name[:64]!r} of {key[:64]!r} must be finite numbers, as it is in most replies"
+        for (index, name), (magnitude, limit, may_be_negative) in _limits(records, trim).items():
+            if index in trusted or (magnitude.rms <= limit and (may_be_negative or not magnitude.has_negative)):
+                continue
+            if math.isinf(magnitude.rms):
+                faulty[index] = f"array {name[:64]!r} of {key[:64]!r} must be finite numbers, as most replies' arrays are"
                 continue
             changed.add(key)
-            array = wire.view_dense(records[index][name])
-            clipped = array.to(torch.promote_types(array.dtype, torch.float64))
-            if rms[index] > limit:
-                clipped = clipped * (limit / rms[index])
-            if index in signed:
-                clipped = clipped.clamp(min=0)
-            records[index][name] = wire.to_array(clipped.to(array.dtype))
-    for key in {key for key, _ in holders}:
-        held = [content for content in contents if key in content.array_records]
-        usual = {name: place for place, name in enumerate(statistics.mode(tuple(content[key]) for content in held))}
-        for content in held:  # a strategy may read the arrays by their places
-            if arrays := sorted(content.array_records[key].items(), key=lambda item: usual.get(item[0], len(usual))):
-                (ordered := ArrayRecord()).update(arrays)  # the constructor would raise on an unreadable array
-                content[key] = ordered
-            else:
-                del content[key]
+            records[index][name] = _clipped(records[index][name], magnitude.rms, limit, may_be_negative=may_be_negative)
+        usual = {name: place for place, name in enumerate(statistics.mode(map(tuple, records.values())))}
+        for index, record in records.items():  # a strategy may read the arrays by their places
+            contents[index][key] = record_of(sorted(record.items(), key=lambda item: usual.get(item[0], len(usual))))
     return changed, faulty
+
+
+def _limits(records: Mapping[int, ArrayRecord], trim: int) -> dict[tuple[int, str], tuple[_Magnitude, float, bool]]:
+    """Return each array's magnitude, its limit, and whether it may be negative, by the index of its reply and its name."""
+    holders: defaultdict[str, dict[int, Array]] = defaultdict(dict)
+    for index, record in records.items():
+        for name, array in record.items():
+            holders[name][index] = array
+    magnitudes = {name: _magnitudes(arrays) for name, arrays in holders.items()}
+    largest = {
+        index: _Magnitude(
+            max((magnitudes[name][index].rms for name in record), default=0.0),
+            any(magnitudes[name][index].has_negative for name in record),
+        )
+        for index, record in records.items()
+    }
+    limits: dict[tuple[int, str], tuple[_Magnitude, float, bool]] = {}
+    for name, by_reply in magnitudes.items():
+        peers = list((by_reply if len(by_reply) > trim else largest).values())
+        limit = FACTOR * sorted(peer.rms for peer in peers)[-1 - trim]
+        signed = sum(peer.has_negative for peer in peers)
+        may_be_negative = not signed <= trim < len(peers) - signed
+        limits |= {(index, name): (magnitude, limit, may_be_negative) for index, magnitude in by_reply.items()}
+    return limits
+
+
+def _magnitudes(arrays: Mapping[int, Array]) -> dict[int, _Magnitude]:
+    """Measure the arrays of one name. Unlike a norm, the root mean square also bounds a smaller array after broadcasting."""
+    is_complex = 2 * sum(map(_is_complex, arrays.values())) > len(arrays)
+    measured = {index: _measure(array, may_be_complex=is_complex) for index, array in arrays.items()}
+    typical = statistics.median_low(size for _, size, _ in measured.values())
+    return {
+        index: _Magnitude(norm / math.sqrt(max(1, min(size, typical))), has_negative)
+        for index, (norm, size, has_negative) in measured.items()
+    }
+
+
+def _clipped(array: Array, rms: float, limit: float, *, may_be_negative: bool) -> Array:
+    values = wire.view_dense(array)
+    clipped = values.to(torch.promote_types(values.dtype, torch.float64))
+    if rms > limit:
+        clipped = clipped * (limit / rms)
+    if not may_be_negative and not clipped.is_complex():
+        clipped = clipped.clamp(min=0)
+    return wire.to_array(clipped.to(values.dtype))
 
 
 def _is_complex(array: Array) -> bool:
@@ -130,11 +164,13 @@ def outliers(contents: Sequence[RecordDict], trim: int, nodes: int, weights: Map
             for name, value in () if isinstance(record, ArrayRecord) else record.items():
                 entries[name].append((index, key, value))
     detected = []
+    rare = []
     for name, sent in entries.items():
         numeric = [(index, key, value) for index, key, value in sent if _numbers(value)]
         finite = {index: value for index, _, value in numeric if are_finite(_numbers(value))}
-        if len({index for index, _, _ in numeric}) <= trim:
-            detected += [Outlier(index, key, name, None) for index, key, _ in numeric]
+        senders = {index for index, _, _ in numeric}
+        if len(finite) <= trim and len(senders - finite.keys()) <= trim:
+            rare += [Outlier(index, key, name, value) for index, key, value in numeric]
         if len(finite) <= trim:
             continue
         factor, lists = weights.get(name, FACTOR), [_numbers(value) for value in finite.values()]
@@ -150,7 +186,36 @@ def outliers(contents: Sequence[RecordDict], trim: int, nodes: int, weights: Map
                 limited = [math.ceil(number) for number in clipped] if integers else clipped
                 label = integers and all(isinstance(number, int) and 0 <= number <= max(high, nodes) for number in numbers)
                 detected.append(Outlier(index, key, name, limited if isinstance(value, list) else limited[0], label))
-    return detected
+    return detected + _rare_outliers(rare, trim)
+
+
+def _rare_outliers(rare: Sequence[Outlier], trim: int) -> list[Outlier]:
+    """Judge the ``rare`` numbers, given with their own values, as if all had one name. Those beyond its range are removed.
+
+    If more than ``trim`` nodes send rare numbers, one of them is honest, so that is how the app works.
+    """
+    lows: dict[int, float] = {}
+    highs: dict[int, float] = {}
+    for entry in rare:
+        numbers = _numbers(entry.value)
+        if are_finite(numbers):
+            lows[entry.index] = min(lows.get(entry.index, 0), *numbers)
+            highs[entry.index] = max(highs.get(entry.index, 0), *numbers)
+    if len(lows) <= trim:
+        return [replace(entry, value=None) for entry in rare]
+    low = FACTOR * sorted(lows.values())[trim]
+    high = FACTOR * sorted(highs.values())[-1 - trim]
+    return [replace(entry, value=None) for entry in rare if not all(low <= number <= high for number in _numbers(entry.value))]
+
+
+def not_finite(contents: Sequence[RecordDict], trim: int) -> list[int]:
+    """Return the indices of the replies with NaN or infinity outside their arrays, unless one of them must be honest."""
+    indices = []
+    for index, content in enumerate(contents):
+        records = (record for record in content.values() if not isinstance(record, ArrayRecord))
+        if not all(are_finite(_numbers(value)) for record in records for value in record.values()):
+            indices.append(index)
+    return indices if len(indices) <= trim else []
 
 
 def rare_texts(contents: Sequence[RecordDict], trim: int) -> dict[int, str]:

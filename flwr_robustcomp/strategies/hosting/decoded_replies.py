@@ -9,20 +9,26 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
-from flwr.app import Array, ArrayRecord, Error, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors.packing.layout import COMPLEX, INTEGERS
 from flwr_robustcomp.strategies.flower.consensus import Consensus
-from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent, model_key, reply_content, with_content
+from flwr_robustcomp.strategies.flower.dense_replies import (
+    contents_as_sent,
+    error_replies,
+    model_key,
+    reply_content,
+    with_content,
+)
 from flwr_robustcomp.strategies.flower.optimisers import Pin
 from flwr_robustcomp.strategies.flower.private import NORM_BIT
 from flwr_robustcomp.strategies.hosting.attachments import Outlier
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.replies.checks import RESERVED, Update
 from flwr_robustcomp.strategies.replies.metrics import medians
-from flwr_robustcomp.wire.flower import UNKNOWN_ERROR, Parameters, error_reply, reply_to
+from flwr_robustcomp.wire.flower import Parameters, reply_to
 from flwr_robustcomp.wire.flower.callers import pending_aggregates
 from flwr_robustcomp.wire.npy import each_stored, record_of
 
@@ -227,13 +233,8 @@ class DecodedReplies:
 
     def errors(self) -> list[Message]:
         """Return a Flower error reply for each rejected node, unless it already has a placeholder reply (for privacy)."""
-        requests = self.decoded.expected.requests
-        rejections = {rejection.node_id: rejection for rejection in self.decoded.validated.rejected}
-        return [
-            error_reply(requests[node], Error(UNKNOWN_ERROR, f"rejected ({rejection.reason}): {rejection.detail}"))
-            for node, rejection in rejections.items()
-            if node in requests and node not in self.replies
-        ]
+        rejected = [rejection for rejection in self.decoded.validated.rejected if rejection.node_id not in self.replies]
+        return error_replies(rejected, self.decoded.expected.requests)
 
     def correct(self, outliers: Iterable[Outlier]) -> None:
         """Clip or remove outlying metric and config values in place. Each outlier's ``index`` selects an accepted update."""

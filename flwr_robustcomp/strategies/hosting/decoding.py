@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-import statistics
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 import torch
@@ -17,7 +16,8 @@ from flwr_robustcomp.compressors.packing.layout import COMPLEX
 from flwr_robustcomp.strategies.core.next_model import PackedSum, SumByArray, agreed_ties, as_dense, finite_norm, stepped
 from flwr_robustcomp.strategies.core.post_processing import NextModel, PostProcessor
 from flwr_robustcomp.strategies.core.round import Outcome, SkippedRound, by_content
-from flwr_robustcomp.strategies.core.terms import Terms
+from flwr_robustcomp.strategies.core.terms import JoinedTerms, Terms, terms_of
+from flwr_robustcomp.strategies.core.zeros import Zeros
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.optimisers import Pin
 from flwr_robustcomp.strategies.flower.private import never_zero
@@ -25,16 +25,10 @@ from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.wire.npy import record_of
 
-__all__ = ["AcceptedUpdates", "KeptUpdates", "Model", "sizes_of"]
+__all__ = ["AcceptedUpdates", "KeptUpdates", "Model"]
 
 Model = Callable[[str], Tensor]
 """Returns the array of a name."""
-
-
-def sizes_of(updates: Sequence[Update], counted: Mapping[int, float]) -> dict[int, int]:
-    """Return each node's example count: the one that the defence used (``counted``), or else the median reported count."""
-    median = statistics.median_low(update.weight for update in updates)
-    return {update.node_id: max(1, round(counted.get(update.node_id, median))) for update in updates}
 
 
 @dataclass
@@ -57,6 +51,11 @@ class AcceptedUpdates:
     def updates(self) -> list[Update]:
         """The updates to aggregate, in aggregation order."""
         return self.validated.accepted
+
+    @functools.cached_property
+    def zeros(self) -> Zeros:
+        """The zeros that the nodes have kept in their pruned arrays."""
+        return Zeros(self.updates, self.expected)
 
     def mean(self) -> NextModel:
         """Return the next model, computed from the compressed updates. Only the subclass `KeptUpdates` implements this."""
@@ -87,7 +86,7 @@ class AcceptedUpdates:
         shared = request.layout == self.expected.layout
         terms = self._as_sent if shared else Terms.weighted([update], request.layout, request.spans, [1.0])
         step_of = functools.partial(terms.array, update.node_id, scale=self.step_size)
-        return self._reader(request, step_of, update.buffers | update.exact, update.tied)
+        return self._reader(update, step_of, update.buffers | update.exact, update.tied)
 
     @functools.cached_property
     def _as_sent(self) -> Terms:
@@ -96,9 +95,11 @@ class AcceptedUpdates:
         return Terms.weighted(updates, layout, self.expected.spans, [1.0] * len(updates))
 
     def _reader(
-        self, request: RoundRequest, step_of: Callable[[int], Tensor], buffers: Mapping[str, Tensor], tied: Mapping[str, str]
+        self, update: Update, step_of: Callable[[int], Tensor], buffers: Mapping[str, Tensor], tied: Mapping[str, str]
     ) -> Model:
         """Return a reader of the model that was sent, minus a step. ``step_of`` returns a new flat tensor by array index."""
+        request = self.expected.of(update.node_id)
+        zeros = self.zeros
         numbers, differences = {slot.name: i for i, slot in enumerate(request.layout.compressed)}, self.differences
 
         def read(name: str) -> Tensor:
@@ -106,7 +107,9 @@ class AcceptedUpdates:
                 return buffers[name]
             sent = request.model[name]
             step = step_of(numbers[name]).reshape(sent.shape)
-            return (step if differences else torch.sub(sent.to(step.dtype), step, out=step)).to(sent.dtype)
+            if differences:
+                return step.to(sent.dtype)
+            return zeros.in_reply(update, name, torch.sub(sent.to(step.dtype), step, out=step)).to(sent.dtype)
 
         return read
 
@@ -150,7 +153,8 @@ class KeptUpdates(AcceptedUpdates):
     def stepped(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the compressed arrays of the model after the defence's step, before `PostProcessor`. All reuse one buffer."""
         round_ = self.post_processor.round_
-        return stepped(self.post_processor.start, round_.layout, round_.spans, self.outcome.step, self.step_size)
+        arrays = stepped(self.post_processor.start, round_.layout, round_.spans, self.outcome.step, self.step_size)
+        return ((name, self.zeros.in_mean(name, array)) for name, array in arrays)
 
     def mean(self) -> NextModel:
         """Return the next model: the current one minus the defence's aggregate. Raise `SkippedRound` if it overflows."""
@@ -196,22 +200,22 @@ class KeptUpdates(AcceptedUpdates):
 
     def _decode(self, update: Update) -> Model:
         node = update.node_id
-        buffers = update.buffers | update.exact if self.post_processor.round_.private else self.buffers
-        return self._reader(self.expected.of(node), functools.partial(self._step_of, node), buffers, self.ties)
+        buffers = self.outcome.buffers_by_node.get(node, self.buffers)
+        if self.post_processor.round_.private:
+            buffers = update.buffers | update.exact
+        return self._reader(update, functools.partial(self._step_of, node), buffers, self.ties)
 
     def _step_of(self, node: int, number: int) -> Tensor:
         """Return one array of a node's step, so scaled that the steps' mean, weighted by ``sizes``, is the defence's step."""
         scale = self.step_size * (self._total / self.sizes[node] if self.has_terms else 1)
-        if isinstance(terms := self._terms, Terms):
+        if isinstance(terms := self._terms, Terms | JoinedTerms):
             return terms.array(node, number, scale)
         slot = self.expected.layout.compressed[number]
         return scale * terms[node][slot.start : slot.stop]
 
     @functools.cached_property
     def _terms(self) -> Mapping[int, Tensor]:
-        if isinstance(step := self.outcome.step, PackedSum):
-            return Terms.weighted(step.updates, step.layout, step.spans, [step.scale * weight for weight in step.weights])
-        return dict.fromkeys(self._kept, as_dense(step)) if self.outcome.terms is None else self.outcome.terms()
+        return terms_of(self.outcome, self._kept)
 
     @functools.cached_property
     def ties(self) -> dict[str, str]:

@@ -1,18 +1,19 @@
-"""Conversion of a bfloat16 model to float32 for the app's strategy, which computes in NumPy, and back for the nodes."""
+"""Conversion of a model's dtypes for the app's strategy, which computes in NumPy, and back for the nodes."""
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from flwr.app import Array, ArrayRecord, Message, RecordDict
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.strategies.core.post_processing import in_dtype_of
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.replies.receiver import model_in
 from flwr_robustcomp.wire.npy import record_of
 
-__all__ = ["narrowed", "widened"]
+__all__ = ["in_common_dtypes", "narrowed", "widened"]
 
 
 class _Widened(wire.LazyArray):
@@ -58,6 +59,30 @@ def narrowed(messages: Iterable[Message], model: ArrayRecord, key: str) -> list[
             content[name] = records[id(record), is_model]
         contents[id(message.content)] = content
     return [with_content(message, contents[id(message.content)]) for message in given]
+
+
+def in_common_dtypes(messages: Sequence[Message], model: ArrayRecord, key: str) -> list[Message]:
+    """If the nodes get different models, give these the dtypes of ``model``. Flower's mean turns a counter into a float."""
+    sent = {id(record): record for message in messages if (record := model_in(message, key)) is not None}
+    if len(sent) < 2:
+        return list(messages)
+    converted = {identity: _in_dtypes_of(model, record) for identity, record in sent.items()}
+    if all(converted[identity] is record for identity, record in sent.items()):
+        return list(messages)
+    contents = ({name: converted.get(id(record), record) for name, record in message.content.items()} for message in messages)
+    return [with_content(message, RecordDict(content)) for message, content in zip(messages, contents, strict=True)]
+
+
+def _in_dtypes_of(model: ArrayRecord, record: ArrayRecord) -> ArrayRecord:
+    widened_arrays = [
+        name
+        for name, array in record.items()
+        if name in model and array.dtype != model[name].dtype and array.dtype in ("float32", "float64")
+    ]
+    if not widened_arrays:
+        return record
+    arrays = {name: in_dtype_of(wire.view_dense(model[name]), wire.view_dense(record[name])) for name in widened_arrays}
+    return record_of({**record, **wire.to_arrays(arrays)}.items())
 
 
 def _bfloat16_arrays(model: ArrayRecord) -> dict[str, Array]:

@@ -451,7 +451,7 @@ _ADVICE = {
     Reason.METRICS: "Change what the training function reports",
     Reason.NORM: "Set CompressionMod(report_norm=...) to the server's norm_order",
     Reason.RECORDS: "Reply with one ArrayRecord, or with the model under the strategy's arrayrecord_key",
-    Reason.SIZE: "Send less beside the model, or set strategy.receiver.models_per_reply",
+    Reason.SIZE: "Send less beside the model, or set robustcomp.policy.models_per_reply higher",
     Reason.UNREADABLE: "Reply with records of Flower's own types",
 }
 

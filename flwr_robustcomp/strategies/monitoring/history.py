@@ -13,6 +13,7 @@ from flwr.serverapp.strategy import Result
 
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import isolated_globals
+from flwr_robustcomp.strategies.bits.byte_count import ByteCount
 from flwr_robustcomp.strategies.bits.savings import EARLY, Savings
 from flwr_robustcomp.strategies.failure import HandOver, Run
 from flwr_robustcomp.strategies.monitoring.monitor import Monitor
@@ -85,6 +86,7 @@ class RunHistory:
         self.hand_over = HandOver()
         self.releases = Releases()
         self.metric_names = MetricNames()
+        self.byte_count = ByteCount()
         self.savings: Savings | None = None  # of the latest step, in a run below one bit
         self._summarised = 0  # the number of reports at the last table of findings
         self._ended_at: float | None = None  # when the last aggregation or evaluation ended
@@ -140,8 +142,10 @@ class RunHistory:
     def conclude(self, result: T) -> T:
         """End a run: log its summaries, and return its result, with the best model if the policy keeps one."""
         if self.savings is not None and len(self.reports) != EARLY:
-            self.savings.log(self.reports)
+            self.savings.log(self.reports, self.byte_count)
+        self.byte_count.log_if_small()
         self.savings = None
+        self.byte_count = ByteCount()
         self.log_deviation()
         self.log_findings()
         return self.progress.conclude(result)
@@ -185,7 +189,7 @@ class RunHistory:
             self.hand_over.note_round(report.round_)
         self.monitor.deviation.enter(report)
         if self.savings is not None and len(self.reports) == EARLY:
-            self.savings.log(self.reports)
+            self.savings.log(self.reports, self.byte_count)
         self._pass_on(report)
         metrics = report.metrics()
         metrics.update(self.ledger.metrics())

@@ -10,7 +10,7 @@ from flwr_robustcomp.compressors.packing import Granularity, Packing
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.decompressed import Decompressed
 from flwr_robustcomp.strategies.monitoring.history import RunHistory
-from flwr_robustcomp.strategies.old_api.protected_fit import HostedFit, OldHost
+from flwr_robustcomp.strategies.old_api.protected_fit import HostedFit, OldAdapter
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
@@ -94,7 +94,7 @@ class DecompressedFit(StrategyProxy, HostedFit):
     def _wrap(self, transport: Transport, strategy: OldApiStrategy, step_size: float, reply: str) -> None:
         self.strategy, self._decompressed = strategy, Decompressed.__new__(Decompressed)
         self._decompressed._wrap(
-            transport, OldHost(strategy, transport.history.ledger, wrapper="DecompressedFit"), step_size, reply
+            transport, OldAdapter(strategy, transport.history.ledger, wrapper="DecompressedFit"), step_size, reply
         )
         self.ledger, self.reports = transport.history.ledger, transport.history.reports
         self._asked = {"train": {}, "evaluate": {}}

@@ -38,7 +38,7 @@ from flwr_robustcomp.wire.flower.old_strategies import OldFedAvg
 from flwr_robustcomp.wire.npy import each_stored, record_of
 from flwr_robustcomp.wire.protocol.old_api_records import WEIGHT_KEY, numbers_of
 
-__all__ = ["HostedFit", "OldHost", "ProtectedFit"]
+__all__ = ["HostedFit", "OldAdapter", "ProtectedFit"]
 
 _FIT_METRICS = "fit_metrics_aggregation_fn"
 
@@ -72,12 +72,13 @@ class _LazyTensors(UserList[bytes]):
         return list, (list(self),)
 
 
-class OldHost(StrategyAdapter):
+class OldAdapter(StrategyAdapter):
     """Lets this package's round loop (`Server`) drive a user's strategy of Flower's old API, ``flwr.server.strategy``."""
 
     method: ClassVar[str] = "aggregate_fit"
     base: ClassVar[type] = OldFedAvg
     zeroes_integers: ClassVar[bool] = True  # FedAvg casts each reply's weight to the array's dtype
+    has_named_arrays: ClassVar[bool] = False
     evaluation_is_weighted = True
 
     @functools.cached_property
@@ -268,7 +269,7 @@ class ProtectedFit(Facade, HostedFit):
     """Adds a Byzantine defence to an old-API strategy, like `Protected`. That strategy sees rejected replies as failures."""
 
     def __init__(self, strategy: OldApiStrategy, defence: CompressedStrategy, *, differences: bool = False) -> None:
-        self._wrap(OldHost(strategy, defence.ledger, differences=differences), defence)
+        self._wrap(OldAdapter(strategy, defence.ledger, differences=differences), defence)
         vars(self)["_asked"] = {"train": {}, "evaluate": {}}
 
     @property

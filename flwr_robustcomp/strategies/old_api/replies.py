@@ -174,11 +174,13 @@ def metrics_of(content: RecordDict, result: FitRes | EvaluateRes | None) -> dict
 def _arrays(result: FitRes, expected: RoundRequest) -> ArrayRecord:
     """Convert an old-API result's unnamed tensors to an ArrayRecord, taking their names from ``expected``.
 
-    The mod writes the compressed arrays first, then those that are never compressed, then any that it chose to send exactly.
+    The mod writes the compressed arrays first, then those that are never compressed, then any that it chose to send exactly,
+    and last any masks of zeros.
     """
     spans, buffers = expected.spans, expected.layout.uncompressed
     tensors, first, record = result.parameters.tensors, result.parameters.tensor_type, ArrayRecord()
-    extra = len(tensors) - len(spans) - len(buffers)
+    masks = [wire.zeros.ARRAY] if EXACT_METRIC + wire.zeros.FIELD in result.metrics else []
+    extra = len(tensors) - len(spans) - len(buffers) - len(masks)
     if not 0 <= extra <= (len(expected.layout.compressed) if f"{EXACT_METRIC}exact" in result.metrics else 0):
         for number, tensor in enumerate(tensors):
             record[str(number)] = Array("", (), first, tensor)
@@ -186,7 +188,7 @@ def _arrays(result: FitRes, expected: RoundRequest) -> ArrayRecord:
     stypes = stypes_from_text(result.metrics.get(STYPES_METRIC), first, len(tensors))
     for span, stype, tensor in zip(spans, stypes, tensors, strict=False):
         record[span.name or wire.MODEL_ARRAY] = Array(dtype_name(span.dtype), span.shape, stype, tensor)
-    dense = [*(slot.name for slot in buffers), *map(wire.exact.array_name, range(extra))]
+    dense = [*(slot.name for slot in buffers), *map(wire.exact.array_name, range(extra)), *masks]
     for name, tensor in zip(dense, tensors[len(spans) :], strict=True):
         record[name] = Array("", (), "numpy.ndarray", tensor)  # the npy header has shape and dtype
     return record

@@ -1,7 +1,6 @@
 """The checks that every reply must pass (sender, duplicates, size, metrics), and the accepted `Update`.
 
-An `Inbox` takes a round's replies as they arrive, with results that are independent of their order. An evaluation reply may
-hold twice the request's arrays plus a megabyte. Metrics are limited to 1,024 names and 65,536 list entries.
+An `Inbox` takes a round's replies as they arrive, with results that are independent of their order.
 """
 
 from __future__ import annotations
@@ -13,8 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
-from itertools import islice
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, Self, TypeVar, cast
 
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from torch import Tensor
@@ -29,8 +27,6 @@ from flwr_robustcomp.wire import bundle
 from flwr_robustcomp.wire.flower import LOG, SERVER_NODE_ID, Metadata
 
 __all__ = [
-    "EVALUATION",
-    "MODELS",
     "RESERVED",
     "Inbox",
     "Limits",
@@ -44,8 +40,9 @@ __all__ = [
     "check_size",
     "common_to_most",
     "counted_drops",
-    "evaluation_limits",
+    "echo_limits",
     "read_metrics",
+    "record_bytes",
     "rejections",
     "sender",
     "shown",
@@ -64,10 +61,8 @@ RESERVED = "robustcomp."
 _MAX_WEIGHT = 2**53
 """Largest accepted example count; larger integers are not exact as floats."""
 
-_MAX_METRICS = 1024
-_MAX_METRIC_NAME = 256  # characters
-_MAX_METRIC_NUMBERS = 65536  # in all lists together
 _MAX_DROPPED_NAMES = 64  # that a report keeps
+_MAX_DROPPED_NAME = 256  # characters of each
 
 
 class Rejected(Exception):
@@ -249,20 +244,14 @@ def read_metrics(
     """Validate a client's metrics; return the finite ones, and the names of those dropped.
 
     NaN does not reject a reply, since honest metrics can be undefined (AUC with one class). An example count outside [0, 2^53]
-    is dropped too, or raises `Rejected` if ``weight_required``. Too many, badly named or non-numeric metrics always raise it.
+    is dropped too, or raises `Rejected` if ``weight_required``. Badly named or non-numeric metrics always raise it.
     ``ours`` lists the reserved names that are allowed.
     """
-    numbers_in_lists = sum([len(value) for value in record.values() if isinstance(value, list)])
-    if len(record) > _MAX_METRICS or numbers_in_lists > _MAX_METRIC_NUMBERS:
-        bound = f"{_MAX_METRICS} metrics with {_MAX_METRIC_NUMBERS} numbers in lists"
-        raise Rejected(Reason.METRICS, f"a reply has at most {bound}, got {len(record)} with {numbers_in_lists}")
     metrics: Metrics = {}
     dropped: list[str] = []
     for name, value in record.items():
-        if len(name) > _MAX_METRIC_NAME:
-            raise Rejected(Reason.METRICS, f"the name of a metric has at most {_MAX_METRIC_NAME} characters, got {len(name)}")
         if not name.isprintable():  # Flower logs a round's metrics under the names that clients chose
-            raise Rejected(Reason.METRICS, f"the name of a metric must be printable, got {name!r}")
+            raise Rejected(Reason.METRICS, f"the name of a metric must be printable, got {name[:64]!r}")
         if name.startswith(RESERVED) and name not in ours:
             raise Rejected(Reason.METRICS, f"the names of metrics under {RESERVED!r} are the server's own, got {name[:64]!r}")
         numbers = value if isinstance(value, list) else (value,)
@@ -272,7 +261,7 @@ def read_metrics(
         if plausible and are_finite(numbers):
             metrics[name] = value
         else:
-            dropped.append(name)
+            dropped.append(name[:_MAX_DROPPED_NAME])
     if weight_required and weight_key not in metrics:
         got = shown(record.get(weight_key))
         raise Rejected(Reason.METRICS, f"metric {weight_key!r} must be one number in [0, 2**53], got {got}")
@@ -313,34 +302,42 @@ def are_finite(numbers: Iterable[int | float]) -> bool:
 # -- sizes ---------------------------------------------------------------------------------------------------------------
 
 
-MODELS = 2.0
-"""Default size limit of a reply, as a multiple of the dense model's size; no compressor's payload is that large."""
+_MEBIBYTE = 1 << 20
 
-_MAX_RECORDS = 16
-"""Maximum number of records in a reply. Arrays, metrics and norms take three; the rest are for the user's mods."""
+_ENTRY = 256
+"""Bytes of overhead charged per entry of a record, so that a reply's size limit also bounds its number of entries."""
 
-_BESIDES = 1 << 20
-"""Maximum bytes in a reply besides array data: names, metrics, and the records of the user's mods."""
+_RECORD = 16 * _ENTRY
+"""The same per record."""
 
-_ENTRY = 64
-"""Bytes of overhead charged per record entry, so that a reply's size limit also bounds its number of entries."""
+_REMEDY = "robustcomp.policy.models_per_reply"
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Size limits of a reply in bytes: in ``total``, and ``besides`` the Array data."""
+    """Size limits of a reply in bytes: in ``total``, and ``besides`` the data of Arrays and of ``bytes`` values.
+
+    Names and numbers have their own limit, because they take many times their size once they are parsed.
+    """
 
     total: int
     besides: int
+
+    @classmethod
+    def of(cls, arrays: Iterable[tuple[str, int]], models: float) -> Self:
+        """Allow ``models`` times the bytes of a request's arrays, given with their names, and as many mebibytes."""
+        sizes = list(arrays)
+        besides = int(models * _MEBIBYTE) + sum(_ENTRY + len(name) for name, _ in sizes)
+        return cls(int(models * sum(size for _, size in sizes)) + besides, besides)
 
 
 @dataclass(slots=True)
 class Size:
     """The measured size of a reply. Counting stops early once a limit is exceeded."""
 
-    records: int = 0
-    arrays: int = 0  # bytes of Array data
+    arrays: int = 0  # bytes of Array data and of ``bytes`` values
     besides: int = 0  # bytes of everything else
+    overhead: int = 0  # the part of those that is only charged, and does not travel
     array_records: dict[str, ArrayRecord] = field(default_factory=dict)
     metric_records: list[MetricRecord] = field(default_factory=list)
 
@@ -349,57 +346,54 @@ class Size:
         return self.besides <= limits.besides and self.arrays + self.besides <= limits.total
 
 
-EVALUATION = Limits(_BESIDES, _BESIDES)
-"""Size limits of an evaluation reply to a request without arrays."""
+def echo_limits(request: RecordDict, models: float) -> Limits:
+    """Return the size limits of a reply that holds no update. It may echo the request's arrays."""
+    arrays = (item for record in request.array_records.values() for item in record.items())
+    return Limits.of(((name, len(array.data)) for name, array in arrays), models)
 
 
-def evaluation_limits(request: RecordDict) -> Limits:
-    """Return the size limits of an evaluation reply, which may echo the request's arrays."""
-    arrays = [item for record in request.array_records.values() for item in record.items()]
-    besides = _BESIDES + sum(_ENTRY + len(name) for name, _ in arrays)
-    return Limits(int(MODELS * sum(len(array.data) for _, array in arrays)) + besides, besides)
-
-
-def training_limits(layout: Layout, models: float = MODELS) -> Limits:
-    """Return a training reply's size limits: its arrays may total ``models`` times the dense model's bytes, plus overhead."""
+def training_limits(layout: Layout, models: float) -> Limits:
+    """Return a training reply's size limits, for ``models`` times the dense model."""
     slots = (*layout.compressed, *layout.uncompressed)
-    besides = _BESIDES + sum(_ENTRY + len(slot.name) for slot in slots)
-    return Limits(int(models * sum(slot.shape.numel() * slot.dtype.itemsize for slot in slots)) + besides, besides)
+    return Limits.of(((slot.name, slot.shape.numel() * slot.dtype.itemsize) for slot in slots), models)
 
 
 def size_of(message: Message, limits: Limits) -> Size:
-    """Measure a reply's records and bytes, and stop as soon as a limit is exceeded."""
+    """Measure a reply's bytes, and stop as soon as a limit is exceeded."""
     size = Size()
     if message.has_error():
         return size
-    size.records, arrays, besides = len(message.content), 0, 0
-    for name, record in islice(message.content.items(), _MAX_RECORDS):
-        besides += _ENTRY + len(name)
+    for name, record in message.content.items():
+        size.besides += _RECORD + len(name)
+        size.overhead += _RECORD
         if isinstance(record, ArrayRecord):
             size.array_records[name] = record
         elif isinstance(record, MetricRecord):
             size.metric_records.append(record)
         for key, value in record.items():
-            if besides > limits.besides or arrays + besides > limits.total:
+            if not size.within(limits):
                 break
-            besides += _ENTRY + len(key)
+            size.besides += _ENTRY + len(key)
+            size.overhead += _ENTRY
             if isinstance(value, Array):
-                arrays += len(value.data)
-                besides += len(value.stype) + len(value.dtype) + 8 * len(value.shape)
+                size.arrays += len(value.data)
+                size.besides += len(value.stype) + len(value.dtype) + 8 * len(value.shape)
+            elif isinstance(value, bytes):
+                size.arrays += len(value)
+            elif isinstance(value, list):
+                size.besides += _list_bytes(value, limits.besides)
             else:
-                besides += _list_bytes(value, limits.besides) if isinstance(value, list) else _scalar_bytes(value)
-    size.arrays, size.besides = arrays, besides
+                size.besides += _scalar_bytes(value)
+        if not size.within(limits):
+            break
     return size
 
 
 def check_size(size: Size, limits: Limits) -> None:
-    """Raise `Rejected` if a reply has too many records or bytes, or a bundle (arrays merged into one) that is not allowed."""
-    if size.records > _MAX_RECORDS:
-        raise Rejected(Reason.RECORDS, f"a reply holds at most {_MAX_RECORDS} records, got {size.records}")
+    """Raise `Rejected` if a reply has too many bytes, or a bundle (arrays merged into one) that is not allowed."""
     if not size.within(limits):
-        allowed = f"{limits.total} bytes, {limits.besides} of them outside of arrays"
-        counted = f"{size.arrays} bytes in arrays and {size.besides} outside"
-        raise Rejected(Reason.SIZE, f"this reply may have at most {allowed}, got {counted} when counting ended")
+        allowed = f"{limits.total} bytes, {limits.besides} of them in names and numbers"
+        raise Rejected(Reason.SIZE, f"the reply is larger than {allowed}; if it is honest, raise {_REMEDY}")
     if bundles := list(filter(bundle.is_bundle, size.array_records.values())):
         try:
             for record in bundles:
@@ -407,6 +401,19 @@ def check_size(size: Size, limits: Limits) -> None:
         except WireError as error:
             raise Rejected(Reason.WIRE, str(error)) from error
         raise Rejected(Reason.WIRE, "a reply may hold bundles only where the server offers to read them")
+
+
+def record_bytes(record: Mapping[str, Any]) -> int:
+    """Return the bytes of a record's names and values. Flower's ``count_bytes`` raises on an empty text or list."""
+    size = 0
+    for name, value in record.items():
+        if isinstance(value, Array):
+            size += len(name) + len(value.data)
+        elif isinstance(value, list):
+            size += len(name) + sum(map(_scalar_bytes, value))
+        else:
+            size += len(name) + _scalar_bytes(value)
+    return size
 
 
 def _list_bytes(values: Sequence[object], most: int) -> int:
@@ -456,6 +463,10 @@ class Update:
         The name of the model's ArrayRecord in the reply.
     padding : dict of str to Padding
         The slices of each array that the node returned as zeros, and left out of its update.
+    zeros : dict of str to bytes
+        The masks of the arrays that the node returned with scattered zeros (`wire.zeros`).
+    model_bytes : int
+        The bytes of the model's record, as it travelled.
     """
 
     message: Message
@@ -471,6 +482,8 @@ class Update:
     tied: dict[str, str] = field(default_factory=dict)
     key: str = "arrays"
     padding: dict[str, Padding] = field(default_factory=dict)
+    zeros: dict[str, bytes] = field(default_factory=dict)
+    model_bytes: int = 0
 
 
 @dataclass(frozen=True)

@@ -8,8 +8,8 @@ from logging import INFO, WARNING
 
 from flwr.app import Message, MetricRecord
 
+from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.checks import (
-    EVALUATION,
     Inbox,
     Limits,
     Metrics,
@@ -17,7 +17,7 @@ from flwr_robustcomp.strategies.replies.checks import (
     check_asked,
     check_size,
     counted_drops,
-    evaluation_limits,
+    echo_limits,
     read_metrics,
     size_of,
 )
@@ -26,6 +26,8 @@ from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG, Metadata
 
 __all__ = ["Evaluation", "EvaluationReceiver", "EvaluationSample"]
+
+_UNASKED = Limits.of((), Policy.models_per_reply)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,14 +74,17 @@ class EvaluationReceiver:
         self._requests: Mapping[int, Metadata] | None = None
         self._limits: dict[int, Limits] = {}
 
-    def ask(self, messages: Iterable[Message], attackers: int = 0) -> list[Message]:
-        """Remember the nodes that the messages go to, of which ``attackers`` may be Byzantine; return the messages."""
+    def ask(self, messages: Iterable[Message], attackers: int = 0, models: float = Policy.models_per_reply) -> list[Message]:
+        """Remember the nodes that the messages go to, of which ``attackers`` may be Byzantine; return the messages.
+
+        ``models`` is the size limit of a reply (`Policy`).
+        """
         sent = list(messages)
         self._requests = {message.metadata.dst_node_id: message.metadata for message in sent}
         self.nodes = frozenset(self._requests)
         self.attackers = max(0, min(attackers, (len(self.nodes) - 1) // 2))
         contents = {id(message.content): message.content for message in sent}
-        limits = {identity: evaluation_limits(content) for identity, content in contents.items()}
+        limits = {identity: echo_limits(content, models) for identity, content in contents.items()}
         self._limits = {message.metadata.dst_node_id: limits[id(message.content)] for message in sent}
         return sent
 
@@ -158,7 +163,7 @@ class EvaluationReceiver:
         return self._parse(node_id, message)
 
     def _parse(self, node_id: int, message: Message) -> Evaluation:
-        limits = self._limits.get(node_id, EVALUATION)
+        limits = self._limits.get(node_id, _UNASKED)
         size = size_of(message, limits)
         check_size(size, limits)
         records = size.metric_records

@@ -5,6 +5,7 @@ A node that replies with zero padding counts as if it had been sent the padded m
 
 from __future__ import annotations
 
+import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -21,12 +22,13 @@ from flwr_robustcomp.compressors.arraywise.folding import Subspace
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing import Packing
-from flwr_robustcomp.compressors.packing.exact import is_replaced, statistics_of
-from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.exact import is_replaced, is_small_model, statistics_of
+from flwr_robustcomp.compressors.packing.layout import INTEGERS, Layout
 from flwr_robustcomp.compressors.packing.padding import Padding, padded_entries
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.replies.checks import MODELS, Update
-from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies, validate
+from flwr_robustcomp.strategies.policy import Policy
+from flwr_robustcomp.strategies.replies.checks import Update
+from flwr_robustcomp.strategies.replies.validation import Group, RoundRequest, ValidatedReplies, validate
 from flwr_robustcomp.strategies.report import listed, node_label
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
@@ -60,6 +62,33 @@ def same_model(first: ArrayRecord, second: ArrayRecord) -> bool:
     )
 
 
+def _is_small_and_integer(layout: Layout) -> bool:
+    return is_small_model(layout.shapes) and all(layout.app_dtypes.get(name) in INTEGERS for name in layout.order)
+
+
+def _nodes_by_model(models: Mapping[int, ArrayRecord]) -> list[frozenset[int]]:
+    """Group the nodes by the bytes of their models."""
+    by_bytes = defaultdict(list)
+    for node, model in models.items():
+        by_bytes[tuple(wire.npy.each_stored(model))].append(node)
+    return [frozenset(nodes) for nodes in by_bytes.values()]
+
+
+def _records_beside(messages: Sequence[Message], models: Mapping[int, ArrayRecord]) -> dict[str, ArrayRecord]:
+    """Return an ArrayRecord of each name under which some message holds other arrays than its node's model."""
+    beside: dict[str, ArrayRecord] = {}
+    for message in {id(message.content): message for message in messages}.values():
+        model = models[message.metadata.dst_node_id]
+        beside |= {name: record for name, record in message.content.array_records.items() if not same_model(record, model)}
+    return beside
+
+
+def _is_shaped_like(record: ArrayRecord, model: ArrayRecord) -> bool:
+    """Whether a record has an array of the shape of the model's largest."""
+    largest = max((tuple(array.shape) for array in model.values()), key=math.prod, default=None)
+    return any(tuple(array.shape) == largest for array in record.values())
+
+
 def with_round(message: Message, server_round: int, *, override: bool) -> Message:
     """Return the message with ``server-round`` added, which seeds the compressors. ``override`` replaces an existing value."""
     configs = (record for record in message.content.values() if isinstance(record, ConfigRecord))
@@ -78,7 +107,7 @@ class UpdateReceiver:
     Attributes
     ----------
     models_per_reply : float
-        Size limit of a reply, including extra records, as a multiple of the dense model. Set it before the run.
+        The size limit of a reply, from the `Policy`.
     sort_order : float or None
         Order of the norm by which the strategy sorts updates, if any. Set it before the run.
     """
@@ -86,6 +115,9 @@ class UpdateReceiver:
     round_ = 0
     _subspace = Subspace()  # that the latest request offers
     _offers_padding = False  # likewise
+    _offers_further_arrays = False
+    _offers_zeros = False
+    _offers_integers = False
     names: Mapping[int, str] = {}  # for the log
 
     def __init__(
@@ -102,7 +134,7 @@ class UpdateReceiver:
         self.weight_key = weight_key
         self.weight_required = weight_required
         self.arrays_key = arrays_key
-        self.models_per_reply = MODELS
+        self.models_per_reply = Policy.models_per_reply
         self.sort_order: float | None = None
         self.asked_at = 0.0  # when the round began, by `time.monotonic`
         self.model: dict[str, Tensor] = {}
@@ -119,9 +151,13 @@ class UpdateReceiver:
         formats = [wire.stype_of(compressor.folded(1))]
         if compressor.folds > 1:
             formats.append(wire.stype_of(compressor))
-        if self._offers_padding:
-            formats.append(wire.exact.PADDING_FORMAT)
-        return ",".join(formats)
+        offers = {
+            wire.exact.PADDING_FORMAT: self._offers_padding,
+            wire.exact.FURTHER_FORMAT: self._offers_further_arrays,
+            wire.exact.INTEGERS_FORMAT: self._offers_integers,
+            wire.zeros.FORMAT: self._offers_zeros,
+        }
+        return ",".join([*formats, *(name for name, is_offered in offers.items() if is_offered)])
 
     def _offer(self, plan: RoundPlan) -> dict[str, str | int]:
         """Return what each message tells its node: the run's number and branch, whether it resumed, and the reply's codec."""
@@ -167,7 +203,10 @@ class UpdateReceiver:
         """
         plan = plan or RoundPlan()
         self._offers_padding = plan.reads_padding and self._reads_whole_models
+        self._offers_further_arrays = plan.runs_own_code and plan.has_named_arrays and not plan.private
         sent = list(messages)
+        if plan.runs_own_code and sent and not any(message.content.array_records for message in sent):
+            return self._ask_without_model(server_round, arrays, sent)
         if self.packing.changing or self.packing.randomized:
             sent = [with_round(message, server_round, override=bool(self.packing.changing)) for message in sent]
         models = {message.metadata.dst_node_id: model_in(message, self.arrays_key) or arrays for message in sent}
@@ -176,6 +215,8 @@ class UpdateReceiver:
         common = first if not arrays or all(same_model(model, first) for model in distinct.values()) else arrays
         if self.packing.folds > 1 and choose_subspace is not None:
             self._subspace = choose_subspace(self._layout(common))
+        self._offers_zeros = self._reads_whole_models and not (plan.private or plan.has_wrapper)
+        self._offers_integers = self._offers_zeros and plan.has_named_arrays and _is_small_and_integer(self._layout(common))
         if offer := self._offer(plan):
             contents = {id(message.content): message.content for message in sent}  # shared contents stay shared
             offering = {identity: wire.offer.with_offer(content, offer) for identity, content in contents.items()}
@@ -189,10 +230,30 @@ class UpdateReceiver:
             if not same_model(model, common)
         }
         personal = {node: others[id(model)] for node, model in models.items() if id(model) in others}
-        expected = replace(self._request(server_round, common, requests), personal=personal)
-        self._expected, self.round_, self.model = expected, server_round, dict(expected.model)
-        self.asked_at = time.monotonic()
+        beside = _records_beside(sent, models)
+        shared = self._request(server_round, common, requests)
+        groups = _nodes_by_model(models) if personal else [frozenset(models)]
+        expected = replace(
+            shared,
+            personal=personal,
+            groups=[Group(nodes, personal.get(min(nodes, default=0), shared).model) for nodes in groups],
+            other_records=tuple(beside),
+            has_correction=any(_is_shaped_like(record, common) for record in beside.values()),
+        )
+        self._expect(server_round, expected)
         return sent
+
+    def _ask_without_model(self, server_round: int, arrays: ArrayRecord, messages: list[Message]) -> list[Message]:
+        """Record a round whose messages pass as they are. The global model sets only the size limits of its replies."""
+        requests = {message.metadata.dst_node_id: message.metadata for message in messages}
+        self._expect(server_round, replace(self._request(server_round, arrays, requests), has_model=False))
+        return messages
+
+    def _expect(self, server_round: int, expected: RoundRequest) -> None:
+        self._expected = expected
+        self.round_ = server_round
+        self.model = dict(expected.model)
+        self.asked_at = time.monotonic()
 
     def _layout(self, arrays: ArrayRecord) -> Layout:
         return self.packing.layout(wire.shared_tensors(arrays)).with_app_dtypes(wire.npy.shared_model(arrays).app_dtypes)
@@ -217,6 +278,9 @@ class UpdateReceiver:
             self.sort_order,
             model,
             reads_padding=self._offers_padding,
+            reads_further_arrays=self._offers_further_arrays,
+            reads_zeros=self._offers_zeros,
+            reads_integers=self._offers_integers,
         )
 
     @property
@@ -234,7 +298,7 @@ class UpdateReceiver:
         if self._expected is None:
             return DownloadLimit()
         limits = [request.limits for request in (self._expected, *self._expected.personal.values())]
-        besides = 8 * max(limit.besides for limit in limits)
+        besides = 2 * max(limit.besides for limit in limits)
         return DownloadLimit(max(limit.total for limit in limits) + besides, besides)
 
     def screen(self, replies: Iterable[Message], arrivals: Arrivals | None = None) -> ValidatedReplies:
@@ -274,7 +338,8 @@ class UpdateReceiver:
             model = _PaddedModel(expected.model if received is None else wire.shared_tensors(received), update.padding)
             for slot in slots:
                 x[slot.start : slot.stop] -= model[slot.name].reshape(-1)
-            updates[index] = replace(update, payloads=(q.with_exact(range(len(sizes))).compress(x.nan_to_num_()),))
+            payload = q.with_exact(range(len(sizes))).compress(x.nan_to_num_())
+            updates[index] = replace(update, payloads=(payload,), zeros={})  # the masks refer to the model that was sent
         self.model, validated.norms = self.model | {slot.name: torch.zeros_like(self.model[slot.name]) for slot in slots}, {}
         self._expected = replace(expected, model=self.model)
         return True
@@ -285,7 +350,7 @@ class UpdateReceiver:
 
     def _warn_of_compressed_statistics(self, validated: ValidatedReplies) -> None:
         """Warn once if nodes compress the model's running statistics, as those do that reply with an update."""
-        if self._statistics_checked or not validated.accepted or not self.packing.uncompressed:
+        if self._statistics_checked or not (validated.accepted and self.packing.uncompressed and self.expected.has_model):
             return
         if nodes := [update.node_id for update in validated.accepted if not update.exact]:
             self._statistics_checked = True

@@ -8,11 +8,11 @@ import math
 import mmap
 import sys
 import tempfile
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, pairwise
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
@@ -21,15 +21,17 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
 from flwr_robustcomp.compressors.arraywise.folding import Subspace
-from flwr_robustcomp.compressors.coding.values import is_finite
+from flwr_robustcomp.compressors.coding.values import as_view, is_finite
+from flwr_robustcomp.compressors.coding.zeros import read_zeros
 from flwr_robustcomp.compressors.packing.exact import keeps_non_finite, possible_statistics
-from flwr_robustcomp.compressors.packing.layout import Layout
+from flwr_robustcomp.compressors.packing.layout import Layout, to_floats
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC, Span
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.checks import (
-    MODELS,
     Inbox,
     Limits,
+    Metrics,
     Rejected,
     Size,
     Timing,
@@ -44,9 +46,27 @@ from flwr_robustcomp.strategies.replies.checks import (
     training_limits,
 )
 from flwr_robustcomp.strategies.report import Reason, Rejection
+from flwr_robustcomp.wire.exact import ONE_MODEL
 from flwr_robustcomp.wire.flower import LOG, Metadata
 
-__all__ = ["Overflow", "RoundRequest", "ValidatedReplies", "combine_norms", "further_arrays", "mapped", "sort_norm", "validate"]
+__all__ = [
+    "Group",
+    "Overflow",
+    "RoundRequest",
+    "ValidatedReplies",
+    "combine_norms",
+    "further_arrays",
+    "mapped",
+    "sort_norm",
+    "validate",
+]
+
+
+class Group(NamedTuple):
+    """The nodes that were sent one model."""
+
+    nodes: frozenset[int]
+    model: Mapping[str, Tensor]
 
 
 @dataclass(frozen=True)
@@ -60,11 +80,18 @@ class RoundRequest:
     weight_key: str = "num-examples"
     weight_required: bool = False
     arrays_key: str = "arrays"  # of the model's ArrayRecord, where a reply has several
-    models: float = MODELS  # size limit of a reply, as a multiple of the dense model
+    models: float = Policy.models_per_reply  # the size limit of a reply
     sort_order: float | None = None  # of the norm that updates will be sorted by: it is computed while others still train
     model: Mapping[str, Tensor] = field(default_factory=dict)  # w_t
     personal: Mapping[int, RoundRequest] = field(default_factory=dict)  # for the nodes that were sent another model
+    groups: Sequence[Group] = ()  # one for each distinct model
     reads_padding: bool = False  # whether the nodes were offered zero padding
+    reads_further_arrays: bool = False  # likewise, other arrays in the model's record
+    reads_zeros: bool = False  # likewise, masks of zeros
+    reads_integers: bool = False  # likewise, a model of integers as it is
+    has_model: bool = True  # false if no message has one, so that the replies hold no update
+    other_records: Collection[str] = ()  # the names of the messages' ArrayRecords that are not the model
+    has_correction: bool = False  # whether one of those is shaped like the model, as SCAFFOLD's control variate is
     _equal: dict[tuple[str, str], bool] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def of(self, node_id: int) -> RoundRequest:
@@ -83,8 +110,8 @@ class RoundRequest:
         return next(offers, None) or Subspace()
 
     def abstains(self, update: Update) -> bool:
-        """Whether a reply reports zero examples."""
-        return update.metrics.get(self.weight_key) == 0
+        """Whether a reply to a model reports zero examples."""
+        return self.has_model and update.metrics.get(self.weight_key) == 0
 
     def norm(self, update: Update, order: float) -> float:
         """Return the norm by which an update is ranked."""
@@ -131,6 +158,7 @@ class ValidatedReplies:
     accepted: list[Update] = field(default_factory=list)
     rejected: list[Rejection] = field(default_factory=list)
     bytes_received: int = 0
+    bytes_outside_arrays: int = 0  # of names, numbers and texts
     asked: AbstractSet[int] = frozenset()
     late: tuple[int, ...] = ()
     staleness: dict[int, int] = field(default_factory=dict)
@@ -183,10 +211,15 @@ def validate(
         request = expected.of(node_id)
         size = size_of(message, request.limits)
         validated.bytes_received += size.arrays
+        validated.bytes_outside_arrays += size.besides - size.overhead
         if wire.release.is_too_old(message.content):
             validated.too_old.add(node_id)
         elif wire.release.is_older(message.content):
             validated.older.add(node_id)
+        check_asked(message, node_id, request.requests)
+        check_size(size, request.limits)  # before anything walks the content
+        if not request.has_model:
+            return _read_without_model(node_id, message, size, request)
         update = _read_update(node_id, message, size, request)
         if expected.sort_order is not None:
             validated.norms[node_id] = request.norm(update, expected.sort_order)
@@ -205,16 +238,33 @@ def validate(
     return validated
 
 
+def _read_without_model(node_id: int, message: Message, size: Size, expected: RoundRequest) -> Update:
+    metrics: Metrics = {}
+    dropped = []
+    for record in size.metric_records:
+        finite, not_finite = read_metrics(record, expected.weight_key, weight_required=False)
+        metrics |= finite
+        dropped += not_finite
+    return Update(message, node_id, (), {}, None, metrics, dropped=tuple(dropped))
+
+
 def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequest) -> Update:
-    check_asked(message, node_id, expected.requests)
-    check_size(size, expected.limits)  # before anything walks the content
     key, metrics = _model_and_metrics(size, expected.arrays_key)
+    if key in expected.other_records and key != expected.arrays_key:
+        raise Rejected(Reason.RECORDS, f"the reply trains the record {key!r}, which is not the node's model: {ONE_MODEL}")
+    if wire.exact.FURTHER_RECORD in message.content and not expected.reads_further_arrays:
+        raise Rejected(Reason.RECORDS, "the model's record may hold other arrays only if the server offers to read them")
     arrays = size.array_records[key]
     try:
         wire.release.check_node(message.content)
         exact_names, tied = wire.exact.read(message.content, expected.layout)
         padding = wire.exact.read_padding(message.content, expected.layout, offered=expected.reads_padding)
         names = expected.names.union(exact_names.values())
+        has_zeros = expected.reads_zeros and wire.zeros.is_listed(message.content)
+        if has_zeros:
+            names |= {wire.zeros.ARRAY}
+        elif expected.reads_integers and arrays.keys() == expected.model.keys():
+            arrays = _packed_integers(arrays, expected)
         if arrays.keys() != names:
             got = heapq.nsmallest(8, (name[:64] for name in arrays))
             raise Rejected(Reason.ARRAYS, f"arrays must be {sorted(names)[:8]}, got {got} ({len(arrays)})")
@@ -224,6 +274,9 @@ def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequ
             for s in expected.layout.uncompressed
         }
         exact = {name: _read_exact(arrays[sent_as], name, expected) for name, sent_as in exact_names.items()}
+        zeros = wire.zeros.read(message.content, arrays[wire.zeros.ARRAY], expected.layout) if has_zeros else {}
+        for name in (name for name, mask in zeros.items() if mask):
+            read_zeros(zeros[name], as_view(expected.model[name]))
     except WireError as error:
         raise Rejected(Reason.WIRE, str(error)) from error
     norm = None
@@ -236,8 +289,25 @@ def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequ
         delta = float(reported_delta)
     weight = float(str(reported.get(expected.weight_key, 0)))
     tied = {name: source for name, source in tied.items() if expected.are_equal(name, source)}
-    rest = _without_model(message, arrays)
-    return Update(rest, node_id, payloads, buffers, norm, reported, delta, tuple(dropped), weight, exact, tied, key, padding)
+    sent = size.array_records[key]
+    return Update(
+        _without_model(message, sent),
+        *(node_id, payloads, buffers, norm, reported, delta, tuple(dropped), weight, exact, tied, key, padding),
+        zeros=zeros,
+        model_bytes=sum(map(len, wire.npy.each_stored(sent))),
+    )
+
+
+def _packed_integers(arrays: ArrayRecord, expected: RoundRequest) -> ArrayRecord:
+    """Return a small model of integers as the exact update that a node would have made of it."""
+    layout = expected.layout
+    trained = {}
+    for slot in layout.compressed:
+        values = wire.npy.read(arrays[slot.name], slot.sides, slot.app_dtype).values
+        trained[slot.name] = torch.tensor(to_floats(values), device="cpu")
+    compressor = cast("Arraywise", expected.spans[0].compressor).folded(1).with_exact(range(len(trained)))
+    payload = compressor.compress(layout.flatten(expected.model) - layout.flatten(trained))
+    return ArrayRecord({wire.MODEL_ARRAY: wire.pack(payload, compressor)})
 
 
 def _without_model(message: Message, arrays: ArrayRecord) -> Message:

@@ -64,6 +64,7 @@ class AppStrategy:
         adapter = self.adapter
         has_optimiser = is_optimiser(adapter.core)
         applies_updates_itself = adapter.has_own_code and adapter.differences
+        runs_own_code = adapter.has_own_code and not (adapter.replaced or adapter.private)
         return replace(
             plan,
             follows_mean=adapter.averages and not (has_optimiser or applies_updates_itself),
@@ -75,15 +76,19 @@ class AppStrategy:
             adds_noise=adapter.private,
             reads_padding=plan.reads_padding and not adapter.private,
             reads_updates=not adapter.stays_packed,
+            runs_own_code=runs_own_code,
+            has_named_arrays=adapter.has_named_arrays,
         )
 
     def prepare(self, validated: ValidatedReplies, plan: RoundPlan, trim: int) -> bool:
         """Reject the replies that would break the strategy. Zero padding moves the start of the step, past the stages."""
         receiver = self.transport.receiver
         is_first_round = not self.transport.history.reports
-        self.adapter.screen(validated, receiver.expected, trim, warn=is_first_round and plan.step_size == 1)
+        has_model = receiver.expected.has_model
+        warn = has_model and is_first_round and plan.step_size == 1
+        self.adapter.screen(validated, receiver.expected, trim, self.transport.history.nodes.known, warn=warn)
         arrays_replaced = False
-        if self.adapter.may_sum and plan.step_size == 1 and not plan.private:
+        if has_model and self.adapter.may_sum and plan.step_size == 1 and not plan.private:
             arrays_replaced = receiver.rebase(validated, self.transport.downlink_encoder.model_of)
         receiver.pad(validated, trim)
         return arrays_replaced

@@ -13,11 +13,18 @@ from torch import Tensor
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.bits.controller import Observed
-from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
+from flwr_robustcomp.strategies.core.next_model import (
+    finite_norm,
+    is_finite_model,
+    median_delta,
+    new_buffers,
+    sizes_of,
+    weighted_mean,
+)
 from flwr_robustcomp.strategies.core.post_processing import PostProcessor
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
 from flwr_robustcomp.strategies.hosting import Combined
-from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates, sizes_of
+from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import NO_GARBAGE, RoundReport
 from flwr_robustcomp.strategies.round_plan import RoundPlan

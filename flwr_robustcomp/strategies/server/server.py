@@ -14,10 +14,11 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.bits.controller import BitController, BitRate, Signals, Step
+from flwr_robustcomp.strategies.bits.controller import BitController, BitRate, Observed, Signals, Step
 from flwr_robustcomp.strategies.bits.savings import Savings
 from flwr_robustcomp.strategies.core.moves import measure_moves
 from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
+from flwr_robustcomp.strategies.defence.groups import GroupedDefence, has_groups
 from flwr_robustcomp.strategies.defence.stage import log_new
 from flwr_robustcomp.strategies.flower.private import check_buffers, check_model, enclosing_wrapper, wrapper_in
 from flwr_robustcomp.strategies.flower.private_mean import calibrated
@@ -174,6 +175,8 @@ class Server:
         """
         self.plan = self.described(self.plan.aggregating_as(later))
         replies = self._receive(later.number, messages)
+        if self.adapter is not None and not replies.request.has_model:
+            return self._pass_on(replies, self.adapter)
         try:
             round_ = admit(replies, self.transport)
             if defence is None:
@@ -198,6 +201,16 @@ class Server:
         self.transport.settle(replies.validated)
         return result
 
+    def _pass_on(self, replies: Replies, adapter: StrategyAdapter) -> RoundResult:
+        """Give the app's strategy the replies of a round without a model. There is no update to defend."""
+        from flwr_robustcomp.strategies.hosting.without_model import pass_on  # noqa: PLC0415 - not for the default
+
+        validated = replies.validated
+        with self.transport.history.guarding():
+            combined = pass_on(adapter, replies.report.round_, validated, replies.request, self.transport.policy, replies.trim)
+        report = replace(replies.report, skipped=combined.skipped, quorum=combined.quorum)
+        return RoundResult(report, validated, None if combined.model is None else combined.model.arrays, combined.metrics)
+
     def defend(self, round_: Round, defence: Defence, moments: Mapping[str, Tensor]) -> Outcome:
         """Run the stages, and keep their states and measurements. Return the outcome, or raise why there is none."""
         monitor = self.transport.history.monitor
@@ -205,7 +218,9 @@ class Server:
             round_ = replace(round_, needs_terms=False)
         states = self.stage_states.before(round_.number)
         tally = None if self.plan.private else monitor.deviation  # the deviation would reveal the mean without its noise
-        result = defence.run(round_, self.plan, states, moments, monitor.evidence, tally)
+        groups = self.transport.receiver.expected.groups if self.plan.runs_own_code and not self.plan.private else ()
+        runner = GroupedDefence(defence, groups) if groups and has_groups(groups, states) else defence
+        result = runner.run(round_, self.plan, states, moments, monitor.evidence, tally)
 
         self.stage_states = StageStates(result.states, round_.number, states)
         monitor.evidence = result.evidence
@@ -236,7 +251,9 @@ class Server:
         trim = min(trim_of(plan.trim, validated.voters), _largest_minority(len(validated.accepted)))
         arrays_replaced = self.combiner.prepare(validated, plan, trim)
         request = transport.receiver.expected
-        plan = self.plan = replace(plan, one_model=not (arrays_replaced or request.personal))
+        plan = self.plan = replace(
+            plan, one_model=not (arrays_replaced or request.personal), corrected=arrays_replaced or request.has_correction
+        )
 
         most_expected = max(trim_of(each, validated.voters) for each in plan.trims)
         self._bound_metrics([*validated.accepted, *validated.abstentions], most_expected, len(request.nodes))
@@ -245,10 +262,10 @@ class Server:
             arrays_replaced=arrays_replaced,
             attackers=min(most_expected, _largest_minority(validated.voters)),
         )
-        observed = self.bits.observe_replies(plan, validated, request, signals)
+        observed = self.bits.observe_replies(plan, validated, request, signals) if request.has_model else Observed()
         if arrays_replaced:  # an earlier update cannot be rebased, as the model that its node received is gone
             transport.suspend_stale_updates("the nodes replace some of the model's arrays")
-        return Replies(plan, request, validated, trim, observed, transport.report_traffic(server_round))
+        return Replies(plan, request, validated, trim, observed, transport.report_traffic(server_round, validated))
 
     def _bound_metrics(self, replies: Sequence[Update | Evaluation], attackers: int, asked: int) -> None:
         """Set the bound on the means of these replies' metrics."""

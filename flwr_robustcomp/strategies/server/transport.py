@@ -13,6 +13,7 @@ from flwr.serverapp.strategy import Strategy
 
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.strategies.bits.byte_count import Bytes, of_records, of_replies
 from flwr_robustcomp.strategies.bits.controller import BitController
 from flwr_robustcomp.strategies.core.filtering import Budget
 from flwr_robustcomp.strategies.downlink.encoder import DownlinkEncoder
@@ -66,6 +67,7 @@ class Transport:
         self.evaluation = EvaluationReceiver(receiver.weight_key, weight_required=False)
         self.history = RunHistory(on_round, policy, self.arrivals)
         self.policy = self.history.policy
+        receiver.models_per_reply = self.policy.models_per_reply
         if isinstance(downlink, Downlink):
             downlink = downlink.sparing(self.packing.uncompressed)
         self.downlink_encoder = DownlinkEncoder(downlink, receiver.arrays_key, self.history.nodes.label)
@@ -175,7 +177,8 @@ class Transport:
         left_out = self.history.nodes.exclusion.count
         budget = Budget(len(sampled), missing=0, absent=0, rejected=(), policy=self.policy, rounds_down=True, left_out=left_out)
         self.evaluation.names = self.history.ledger.names
-        asked = self.evaluation.ask(sampled, attackers=max(map(budget.expected, trims), default=0))
+        attackers = max(map(budget.expected, trims), default=0)
+        asked = self.evaluation.ask(sampled, attackers, self.receiver.models_per_reply)
         self._expect("evaluate")
         return asked
 
@@ -240,8 +243,9 @@ class Transport:
         if self._stale_updates is not None:
             self._stale_updates.suspend(why)
 
-    def report_traffic(self, server_round: int) -> RoundReport:
-        """Return a round's first report, with the bytes that were sent since the last one."""
+    def report_traffic(self, server_round: int, validated: ValidatedReplies) -> RoundReport:
+        """Count a training round's bytes. Return its first report, with the bytes that were sent since the last one."""
+        self.history.byte_count.add_training(self._bytes_sent() + of_replies(validated, self.receiver.expected))
         report = self.downlink_encoder.traffic.account(RoundReport(server_round), bytes_sent_ahead=self.sent_ahead)
         self.sent_ahead = 0
         return report
@@ -250,9 +254,16 @@ class Transport:
         """Return the evaluation replies that pass validation."""
         accepted = self.evaluation.screen(self._collect(replies), self.arrivals)
         self.close_stream()
+        self.history.byte_count.add_evaluation(self._bytes_sent() + of_records(reply.message.content for reply in accepted))
         traffic = self.downlink_encoder.traffic
         self.sent_ahead = traffic.sent if traffic.sent < traffic.dense else 0
         return accepted
+
+    def _bytes_sent(self) -> Bytes:
+        """Count the last messages, with their resends."""
+        traffic = self.downlink_encoder.traffic
+        outside_arrays = traffic.unpacked.took - traffic.unpacked_arrays
+        return Bytes(traffic.sent + outside_arrays, traffic.dense + outside_arrays, traffic.unpacked.uncompressed)
 
     def _collect(self, replies: Iterable[Message]) -> Iterable[Message]:
         return (self._collector or self.downlink_encoder).collect(replies)

@@ -179,7 +179,8 @@ def change_record(change: Change, version: int | None = None) -> ArrayRecord:
 
 def _array_of(part: Part) -> Array:
     if isinstance(part, Added):
-        return wire.pack(part.payload, part.compressor)
+        packed = wire.pack(part.payload, part.compressor)
+        return packed if part.zeros is None else wire.zeros.attached(packed, part.zeros)
     if isinstance(part, Replaced) and part.kind is not None:
         return wire.rounded.write(part.values, part.dtype, wire.rounded.Kind(part.kind))
     return npy.write(npy.Stored.of(part.values, part.dtype))
@@ -288,6 +289,9 @@ def part_of(array: Array, name: str, replica: Replica) -> Part:
     old = replica.values.get(name)
     if old is None and replica.version:
         raise WireError(f"the replica has no array {name[:64]!r}")
+    array, mask = wire.zeros.detached(array)
+    if mask is not None and (old is None or not wire.is_packed(array) or type(wire.compressor_of(array)) is not Arraywise):
+        raise WireError("only a change by arraywise may have a mask of zeros")
     if array.stype == wire.rounded.STYPE:
         return Replaced(wire.rounded.read(array, old), array.dtype)
     if not wire.is_packed(array):
@@ -301,7 +305,7 @@ def part_of(array: Array, name: str, replica: Replica) -> Part:
         if dtype not in DTYPE_NAMES or not old.size:
             raise WireError(f"array {name[:64]!r} is {old.shape[:8]} of {dtype}, which is not packed")
         if type(compressor) is Arraywise:  # the default needs no torch
-            return Replaced(plus(old, unpack_values(array, compressor, old.shape, dtype), dtype), dtype)
+            return Replaced(plus(old, unpack_values(array, compressor, old.shape, dtype), dtype, mask), dtype)
         return Added(compressor, wire.read_packed(array, compressor, old.shape, torch_dtype(dtype)))
     if not compressor.exact_size or compressor.sparse:
         raise WireError(f"a whole model is not sent by {compressor.codec!r}")

@@ -11,7 +11,7 @@ import functools
 import hashlib
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
@@ -32,8 +32,16 @@ from flwr_robustcomp.compressors.coding.values import (
     values_in_bytes,
     widened,
 )
+from flwr_robustcomp.compressors.coding.zeros import read_zeros, write_zeros
 from flwr_robustcomp.compressors.ops.norms import vector_norm
-from flwr_robustcomp.compressors.packing.exact import is_fragile, is_mask, same_values, statistics_of, unquantised_arrays
+from flwr_robustcomp.compressors.packing.exact import (
+    has_scattered_zeros,
+    is_fragile,
+    is_mask,
+    same_values,
+    statistics_of,
+    unquantised_arrays,
+)
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.kernels.library import each_array
@@ -87,8 +95,11 @@ def _is_compressible(tensor: Tensor) -> bool:
     return dtype_name(tensor.dtype) in DTYPE_NAMES
 
 
-def plus(old: Values | None, x: Values, dtype: str) -> Values:
-    """Return ``old + x`` (``x`` if ``old`` is None), rounded to the model's precision ``dtype``. May overwrite ``x``."""
+def plus(old: Values | None, x: Values, dtype: str, mask: bytes | None = None) -> Values:
+    """Return ``old + x`` (``x`` if ``old`` is None), rounded to the model's precision ``dtype``. May overwrite ``x``.
+
+    The result is zero where the ``mask`` says so.
+    """
     x = np.asarray(narrowed(x, dtype), order="C")
     if old is None:
         return x
@@ -97,15 +108,21 @@ def plus(old: Values | None, x: Values, dtype: str) -> Values:
             total = widened(out)
             total += widened(old_band)
             out[:] = narrowed(total, dtype)
+    if mask is not None:
+        x[read_zeros(mask, old)] = 0
     return x
 
 
 @dataclass(frozen=True)
 class Added:
-    """A compressed difference to add to one array of the shared model copy; a missing array counts as zeros."""
+    """A compressed difference to add to one array of the shared model copy; a missing array counts as zeros.
+
+    ``zeros`` is the mask of the places that are zero afterwards, if the array is pruned (`wire.zeros`).
+    """
 
     compressor: Compressor
     payload: Payload
+    zeros: bytes | None = None
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -121,7 +138,7 @@ class Added:
         """Return ``old`` (None for zeros) plus the decompressed difference."""
         x = as_view(self.compressor.decompress(self.payload))
         if isinstance(self.compressor, Arraywise) or old is None:
-            return plus(old, x, self.dtype)
+            return plus(old, x, self.dtype, self.zeros)
         with np.errstate(over="ignore", invalid="ignore"):
             return compact(np.asarray(widened(old) + widened(x)), self.dtype)
 
@@ -331,6 +348,8 @@ def _packed(tensor: Tensor, old: Tensor | None, old_peak: float, compressor: Com
         return None
     added = Added(compressor, compressor.compress(x))
     if isinstance(compressor, Arraywise) and old is not None:  # the payload's norm rules out overflow without decoding
+        if has_scattered_zeros(as_view(old), _kept(tensor)):
+            added = replace(added, zeros=write_zeros(as_view(old), _kept(tensor)))
         if compressor.norm(added.payload) + old_peak < torch.finfo(dtype).max / 2:
             return added
     return added if np.isfinite(narrowed(added.onto(None if old is None else as_view(old)), added.dtype)).all() else None

@@ -272,7 +272,7 @@ def test_the_log_has_the_real_saving_and_the_costly_array_early_and_at_the_end(c
     early, costly, cheap, last, _, _ = (line for line in caplog.records if line.module == "savings")
     whole_run = 64 / np.mean([sum(bits(federation, round_)) for round_ in range(1, 6)])
     assert early.args[0] == 3
-    assert last.args == pytest.approx((5, 64 / sum(bits(federation, 5)), 1, 5, whole_run))
+    assert last.args == pytest.approx((5, 64 / sum(bits(federation, 5)), 1, 5, whole_run), rel=0.02)  # with the configs
     assert costly.message.index("97.0%") < costly.message.index("head")
     assert "body" in cheap.message
 

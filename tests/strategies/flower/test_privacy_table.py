@@ -262,6 +262,7 @@ NAMED = {
     "policy.patience": {"policy.patience": 2},
     "policy.quarantine_after": {"policy.quarantine_after": 1},
     "policy.quarantine_rounds": {"policy.quarantine_rounds": 2},
+    "policy.models_per_reply": {"policy.models_per_reply": 8},
     "policy.keep_best": {"policy.keep_best": "loss"},
     "policy.stop_after": {"policy.keep_best": "loss", "policy.stop_after": 2},
     "arrivals.deadline": {"arrivals.deadline": 600.0},

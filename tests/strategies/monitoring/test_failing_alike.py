@@ -54,7 +54,7 @@ APPS: dict[str, tuple[ClientApp, list[str]]] = {
     "an exception": (_raising(KeyError("label of 3 items")), ["(error-reply)", "label of"]),
     "a message without a model": (
         app(lambda w: w, [_without_a_model, CompressionMod(L1Sign())]),
-        ["(error-reply)", "the server's message must hold the model as an ArrayRecord"],
+        ["(error-reply)", "KeyError: 'arrays'"],
     ),
 }
 

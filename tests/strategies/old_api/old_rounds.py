@@ -112,7 +112,7 @@ HOSTILE: dict[str, FitRes] = {
     "too many examples": FitRes(OK, packed(1.0).parameters, 2**60, {}),
     "a list of examples": FitRes(OK, packed(1.0).parameters, cast(int, [1]), {}),
     "our metric": FitRes(OK, packed(1.0).parameters, 2, {"robustcomp.kept": 9}),
-    "a megabyte of text": FitRes(OK, packed(1.0).parameters, 2, {"note": "x" * (2 << 20)}),
+    "megabytes of text": FitRes(OK, packed(1.0).parameters, 2, {"note": "x" * (5 << 20)}),
 }
 
 

@@ -128,7 +128,7 @@ def test_a_fault_of_all_clients_apps_is_told(held: bool) -> None:
         told(1.0, -1, accuracy=0.5),
         told(1.0, 2**60),
         told([1.0]),
-        told(1.0, accuracy="x" * 2_000_000),
+        told(1.0, accuracy="x" * 5_000_000),
     ],
 )
 def test_a_hostile_evaluation_costs_itself(lie: EvaluateRes) -> None:

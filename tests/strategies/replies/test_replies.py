@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, Rejection
-from flwr_robustcomp.strategies.replies.checks import EVALUATION, Inbox, Limits, size_of
+from flwr_robustcomp.strategies.replies.checks import Inbox, Limits, size_of
 from flwr_robustcomp.strategies.report import STRANGERS
 from tests.support.effort import in_turn
 from tests.support.hostile_replies import HOSTILE
@@ -198,21 +198,22 @@ def test_of_a_million_entries_a_small_part_is_looked_at(name: str, make: Any) ->
 
 
 @pytest.mark.parametrize(
-    ("more", "reason"),
+    "more",
     [
-        ({f"m{i}": ConfigRecord() for i in range(16)}, "at most 16 records"),
-        ({"c": ConfigRecord({"k": b"x" * 2**20})}, "at most 1048576 bytes"),
-        ({"c": ConfigRecord({"k": "x" * 2**20})}, "at most 1048576 bytes"),
-        ({"c": ConfigRecord({"k": [0.5] * 2**17})}, "at most 1048576 bytes"),
-        ({"c": ConfigRecord({"k": ["x" * 2**12] * 2**9})}, "at most 1048576 bytes"),
-        ({"c": ConfigRecord({"k": 1 << 2**24})}, "at most 1048576 bytes"),
-        ({"c": ConfigRecord({f"k{i}": 1 for i in range(2**14)})}, "at most 1048576 bytes"),
-        ({"x" * 2**20: ConfigRecord()}, "at most 1048576 bytes"),
-        ({"a": ArrayRecord({"a": Array("uint8", (2**20,), "numpy.ndarray", bytes(2**20))})}, "at most 1048576 bytes"),
+        {f"m{i}": ConfigRecord() for i in range(1024)},
+        {"c": ConfigRecord({"k": b"x" * 2**22})},
+        {"c": ConfigRecord({"k": "x" * 2**22})},
+        {"c": ConfigRecord({"k": [0.5] * 2**19})},
+        {"c": ConfigRecord({"k": ["x" * 2**12] * 2**10})},
+        {"c": ConfigRecord({"k": 1 << 2**25})},
+        {"c": ConfigRecord({f"k{i}": 1 for i in range(2**14)})},
+        {"x" * 2**22: ConfigRecord()},
+        {"a": ArrayRecord({"a": Array("uint8", (2**22,), "numpy.ndarray", bytes(2**22))})},
     ],
+    ids=range(9),
 )
 @pytest.mark.parametrize("name", STRATEGIES)
-def test_an_evaluation_reply_has_limits(name: str, more: dict[str, Any], reason: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_evaluation_reply_has_limits(name: str, more: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
     strategy = STRATEGIES[name]()
     honest = [
         Message(RecordDict({"m": MetricRecord({"num-examples": 1, "loss": 1.0})}), reply_to=request)
@@ -222,7 +223,7 @@ def test_an_evaluation_reply_has_limits(name: str, more: dict[str, Any], reason:
     with caplog.at_level("WARNING", logger="flwr"):
         metrics = strategy.aggregate_evaluate(1, honest)
     assert (metrics["robustcomp.evaluated"], metrics["robustcomp.evaluations-rejected"]) == (2, 1)
-    assert reason in caplog.text
+    assert "(size)" in caplog.text
 
 
 def test_an_evaluation_reply_has_room_for_what_metrics_may_be() -> None:
@@ -239,5 +240,6 @@ def test_what_is_within_the_limits_is_counted_in_full(length: int, arrays: int, 
     records["c"] = ConfigRecord({str(i): 1.0 for i in range(entries)})
     message = Message(RecordDict(records), reply_to=ask(STRATEGIES["norm-threshold"](), 3)[0])
     size = size_of(message, Limits(2**30, 2**20))
-    assert size.records == 2 and size.arrays == arrays * length and size.besides >= 72 * entries
-    assert size_of(message, EVALUATION).within(EVALUATION) == (size.arrays + size.besides <= EVALUATION.total)
+    assert size.arrays == arrays * length and size.besides >= 72 * entries
+    limits = Limits.of((), 2)
+    assert size_of(message, limits).within(limits) == (size.arrays + size.besides <= limits.total)

@@ -27,6 +27,9 @@ class Overreach(Stage):
     and is dropped if l_i exceeds the (t + 1)-th largest loss by ``share``. The mean weights an array by its norm and not by
     the square, because short arrays can be the most sensitive. Under `RelaxedLimits`, the stage does nothing.
 
+    Nor does it where the nodes correct their training as in SCAFFOLD. Most updates are then so alike that the ranges are
+    narrow, and an honest node whose correction lags would lose much.
+
     Parameters
     ----------
     share : float
@@ -52,7 +55,7 @@ class Overreach(Stage):
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Drop such updates. If there are none, the sum that this takes is not computed again."""
         trim = survivors.attackers(self.trim)
-        if not trim or RelaxedLimits in survivors.notes or not survivors.is_clipped:
+        if not trim or RelaxedLimits in survivors.notes or survivors.context.corrected or not survivors.is_clipped:
             return survivors, state
         norms = survivors.round_.array_norms()
         cuts = clipped_sum(survivors).errors ** 2 * norms  # (m, arrays)
