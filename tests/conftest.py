@@ -6,12 +6,15 @@ import copy
 import functools
 import gc
 import os
+import signal
 import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 gc.disable()  # until the tests are collected: imports leave little garbage, and looking for it takes seconds
+
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores Ctrl-C, which some tests send
 
 # Before flwr and Ray are imported, which read them.
 os.environ.update(
