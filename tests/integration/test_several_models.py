@@ -123,6 +123,22 @@ def test_a_resumed_run_with_groups_ends_at_the_same_models(tmp_path, mixing, sto
     np.testing.assert_array_equal(run("whole", 5), run("resumed", stop, 5))
 
 
+def test_a_node_with_a_personal_model_is_not_taken_for_climbing_because_the_global_one_moves_away():
+    class Personal(Clustered):
+        def aggregate_train(self, server_round, replies):
+            super().aggregate_train(server_round, replies)
+            return record({**FIRST, "w": np.mean([model["w"] for model in self.models[:5]], axis=0)}), None
+
+    def train(node, round_, content):
+        model = values(content["arrays"])
+        optimum = drawn(0, node) + (-1 if node == 5 else 1) * drawn(1) + 0.1 * drawn(2, node, round_)
+        return reply(model | {"w": 0.8 * model["w"] + 0.2 * optimum})
+
+    app = App(train, 6, {"strategy.filters": "response"})
+    app.run(Personal(range(6)), FIRST, 8)
+    assert not any(report.trimmed for report in app.strategy.reports)
+
+
 class Choosing(FedAvg):
     def configure_train(self, server_round, arrays, config, grid):
         content = RecordDict({"config": config, "first": arrays, "second": record({"w": drawn(5)})})

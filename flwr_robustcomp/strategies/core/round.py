@@ -95,6 +95,8 @@ class Round:
         The ids of the slow nodes, whose updates are from an earlier round.
     labels : mapping of int to str
         How the log names the nodes that have a name or a partition, by node id.
+    models : mapping of int to mapping of str to Tensor
+        If the nodes were sent different models, each one's, by node id.
 
     Examples
     --------
@@ -126,6 +128,7 @@ class Round:
     needs_terms: bool = False
     stand_ins: Collection[int] = ()
     labels: Mapping[int, str] = field(default_factory=dict)
+    models: Mapping[int, Mapping[str, Tensor]] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self.updates)

@@ -251,7 +251,8 @@ def _read_without_model(node_id: int, message: Message, size: Size, expected: Ro
 def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequest) -> Update:
     key, metrics = _model_and_metrics(size, expected.arrays_key)
     if key in expected.other_records and key != expected.arrays_key:
-        raise Rejected(Reason.RECORDS, f"the reply trains the record {key!r}, which is not the node's model: {ONE_MODEL}")
+        remedy = f"name it in the strategy's arrayrecord_key. If the node chooses among several, {ONE_MODEL}"
+        raise Rejected(Reason.RECORDS, f"the reply trains {key!r}, which is not the model: {remedy}")
     if wire.exact.FURTHER_RECORD in message.content and not expected.reads_further_arrays:
         raise Rejected(Reason.RECORDS, "the model's record may hold other arrays only if the server offers to read them")
     arrays = size.array_records[key]

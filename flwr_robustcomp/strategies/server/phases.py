@@ -110,6 +110,7 @@ def admit(replies: Replies, transport: Transport) -> Round:
         stand_ins=frozenset(validated.staleness),
         needs_terms=replies.plan.reads_updates,
         labels=transport.history.ledger.names,
+        models={node: group.model for group in request.groups for node in group.nodes} if len(request.groups) > 1 else {},
     )
 
 

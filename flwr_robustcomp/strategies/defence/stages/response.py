@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, compress, pairwise
 from typing import ClassVar, NamedTuple, Self
@@ -11,6 +11,7 @@ from typing import ClassVar, NamedTuple, Self
 import numpy as np
 import numpy.typing as npt
 from flwr.app import RecordDict
+from torch import Tensor
 
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
 from flwr_robustcomp.compressors.coding.values import as_tensor
@@ -63,10 +64,15 @@ class _CoordinateSample(NamedTuple):
         sizes = [places.size for _, places in self._by_array(round_)]
         return [slice(*ends) for ends in pairwise([0, *accumulate(sizes)])]
 
-    def of_model(self, round_: Round) -> Floats:
-        """Return the round's model, shape (n,)."""
+    def of_models(self, round_: Round, nodes: Sequence[int]) -> Floats:
+        """Return the model that some nodes have trained: shape (n,) if all were sent the same, and otherwise (m, n)."""
+        if not round_.models:
+            return self._of_model(round_, round_.model)
+        return np.array([self._of_model(round_, round_.models[node]) for node in nodes])
+
+    def _of_model(self, round_: Round, model: Mapping[str, Tensor]) -> Floats:
         slots = round_.layout.compressed
-        parts = [round_.model[slots[array].name].take(as_tensor(places)) for array, places in self._by_array(round_)]
+        parts = [model[slots[array].name].take(as_tensor(places)) for array, places in self._by_array(round_)]
         return self._scaled(np.concatenate([part.float().numpy() for part in parts]))
 
     def of_updates(self, round_: Round, updates: Sequence[Update]) -> Floats:
@@ -249,7 +255,9 @@ class Response(Stage):
         nodes = np.array([update.node_id for update in fresh], np.uint64)
         sample, pasts = _within_memory(state, len(np.union1d(nodes, state.pasts.nodes)), rng)
         others, past = pasts.split(nodes)
-        present, is_sure = past.after(sample.of_updates(round_, fresh), sample.of_model(round_), sample.ranges(round_))
+        present, is_sure = past.after(
+            sample.of_updates(round_, fresh), sample.of_models(round_, nodes.tolist()), sample.ranges(round_)
+        )
 
         responses = present.responses
         has_past = past.replies > 0
