@@ -14,6 +14,7 @@ from flwr.clientapp.typing import ClientAppCallable
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.device import on_cpu
+from flwr_robustcomp.clients.choice import chosen_keys
 from flwr_robustcomp.clients.incoming import with_arrays, with_model
 from flwr_robustcomp.clients.node import array_records, check_sender, is_training, model_keys
 from flwr_robustcomp.clients.state.folder import with_vectors
@@ -99,7 +100,7 @@ class TrainingMod(ABC):
     """Names of request records to hide from the app and inner mods; Flower's clipping mods refuse unknown records."""
 
     needs_model: ClassVar[bool] = False
-    """Whether to refuse a training request without any arrays, which otherwise passes as it is."""
+    """Whether a training request must hold one model. Otherwise one without arrays passes, and the app may choose a model."""
 
     def __init__(self, reply: Reply, uncompressed: Sequence[str], key: str | None) -> None:
         check_reply(reply)
@@ -183,10 +184,15 @@ class TrainingMod(ABC):
     def exchange(self, message: Message, answer: Message) -> Exchange:
         """Pair a request with its reply, and find the model in each; `ConfigurationError` if it is missing or ambiguous."""
         received = array_records(message.content)
-        request_key, reply_key = model_keys(received, array_records(answer.content), self.key)
+        chosen = chosen_keys(message.content, answer.content) if self._may_choose(message) else None
+        request_key, reply_key = chosen or model_keys(received, array_records(answer.content), self.key)
         model = wire.npy.shared_model(received[request_key])
         layout = shared_layout(model.stored, self.uncompressed).with_app_dtypes(model.app_dtypes)
         return Exchange(message, answer, request_key, reply_key, self._tensors(received[request_key]), layout)
+
+    def _may_choose(self, message: Message) -> bool:
+        """Whether the app may train any of the models in a request."""
+        return self.key is None and not self.needs_model
 
     def _tensors(self, model: ArrayRecord) -> Mapping[str, Tensor]:
         return wire.shared_tensors(model)

@@ -9,7 +9,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, 
 
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.wire.exact import ONE_MODEL
+from flwr_robustcomp.wire import choice
 from flwr_robustcomp.wire.flower import SERVER_NODE_ID
 
 __all__ = [
@@ -85,7 +85,7 @@ def model_keys(received: Collection[str], replied: Collection[str], key: str | N
     if key is not None:
         raise ConfigurationError(f"key must be of an ArrayRecord in both, got {key!r}, and {keys}")
     if not common:  # so no key would do
-        hint = f". If the node chooses among them, {ONE_MODEL}" if len(received) > 1 else ""
+        hint = f". {choice.REMEDY}" if len(received) > 1 else ""
         raise ConfigurationError(f"the reply must hold the model under the name that it came with, got {keys}{hint}")
     raise ConfigurationError(f'the model must be named, as by CompressionMod(key="..."), got {keys}')
 

@@ -416,7 +416,7 @@ class RoundReport:
             ranked = sorted(self.filtered.items(), key=lambda item: item[1].share)
             LOG.info("\t> %s", listed([f"{label(node)} {verdict}" for node, verdict in ranked]))
         if self.abstained:
-            LOG.info("\t> abstained, with zero examples: %s", listed([label(node) for node in self.abstained]))
+            LOG.info("\t> abstained, with no examples or no model: %s", listed([label(node) for node in self.abstained]))
         if self.missed:
             LOG.warning("\t> %s", late_in_words(self.missed, labels))
         if self.staleness:

@@ -7,7 +7,7 @@ allocate memory for it.
 
 from __future__ import annotations
 
-from flwr_robustcomp.wire import exact, npy, offer, plain, release, rounded, zeros
+from flwr_robustcomp.wire import choice, deflated, exact, npy, offer, plain, release, rounded, zeros
 from flwr_robustcomp.wire.npy import (
     LazyArray,
     float_tensors,
@@ -42,7 +42,9 @@ __all__ = [
     "ROUND_RECORD",
     "LazyArray",
     "PackedReader",
+    "choice",
     "compressor_of",
+    "deflated",
     "exact",
     "float_tensors",
     "for_app",

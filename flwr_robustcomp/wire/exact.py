@@ -32,7 +32,6 @@ __all__ = [
     "FURTHER_FORMAT",
     "FURTHER_RECORD",
     "INTEGERS_FORMAT",
-    "ONE_MODEL",
     "PADDING_FORMAT",
     "RECORD",
     "array_name",
@@ -56,9 +55,6 @@ FURTHER_FORMAT = "robustcomp/further/1"
 
 INTEGERS_FORMAT = "robustcomp/integers/1"
 """A server that lists this among its stypes takes a small model of integers as the app has returned it."""
-
-ONE_MODEL = "let it choose its model in an evaluation, and send it only that one to train"
-"""The remedy for an app whose nodes choose among the models in a training message."""
 
 _PADDED = "padded"
 _PADDING_ITEM = re.compile(r"([0-9]{1,9})\.([0-9]{1,2})\.([0-9a-f]+)")

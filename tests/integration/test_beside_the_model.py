@@ -83,6 +83,61 @@ def test_a_record_that_one_node_sends_arrives_only_if_that_node_is_trusted():
         assert sum(map(len, app.strategy.got)) == arrived
 
 
+@pytest.mark.parametrize("value", [1.0, 1e30, math.nan])
+def test_records_under_rare_names_arrive_within_the_limits_of_all(value):
+    class Gathering(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            contents = [each.content for each in replies if each.has_content()]
+            self.got = [values(content.pop(key))["a"][0] for content in contents for key in list(content) if "class" in key]
+            return super().aggregate_train(server_round, replies)
+
+    def train(node, round_, content):
+        own = record({"a": np.full(8, value if node == 0 else 1.0)})
+        return reply(trained(node, round_, content), **{f"class {node}": own})
+
+    app = App(train, 5, {"strategy.filters": "norm-limit"})
+    app.run(Gathering(fraction_evaluate=0.0), FIRST, 1)
+    assert sorted(app.strategy.got) == pytest.approx([1] * 4 + ([] if math.isnan(value) else [min(value, 5)]))
+
+
+@pytest.mark.parametrize("place", ["model", "record"])
+@pytest.mark.parametrize("seed", range(effort(4, 40)))
+def test_large_arrays_take_fewer_bytes_and_arrive_bit_for_bit(seed, place):
+    rng = np.random.default_rng(seed)
+    dtype = ["float32", "float64", "int64", "float16"][seed % 4]
+    scale, density = 10.0 ** rng.integers(1, 4), rng.uniform(0.05, 0.5)
+    sparse = (scale * rng.normal(size=(3, 400, 300)) * (rng.random((3, 400, 300)) < density)).astype(dtype)
+    more = [{"statistics": np.asfortranarray(array) if seed % 3 else array} for array in sparse]
+    apps = [App(sending(more, place), 3, settings) for settings in (None, {"strategy.filters": "norm-limit"})]
+    for app in apps:
+        app.run(Collecting(), FIRST, 1)
+    for ours, plain in zip(apps[1].strategy.got, apps[0].strategy.got, strict=True):
+        np.testing.assert_array_equal(ours["statistics"], plain["statistics"], strict=True)
+    assert apps[1].bytes < 0.8 * apps[0].bytes
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"shape": (1 << 40,)}, "size"),
+        ({"shape": (1 << 10,)}, "wire"),
+        ({"shape": (-1,)}, "wire"),
+        ({"dtype": "object"}, "wire"),
+        ({"data": b"no stream"}, "wire"),
+    ],
+)
+def test_a_false_deflated_array_rejects_only_its_node(change, reason):
+    def spoil(message, context, call_next):
+        answer = call_next(message, context)
+        if context.node_config["partition-id"] == 0:
+            vars(answer.content["more"]["a"]).update(change)
+        return answer
+
+    app = App(sending([{"a": np.ones(1 << 16)}] * 5, "record"), 5, {}, outer=[spoil])
+    app.run(Collecting(), FIRST, 1)
+    assert [rejection.reason for rejection in app.rejections] == [reason] and len(app.strategy.got) == 4
+
+
 def test_no_node_adds_an_array_to_flowers_mean():
     class Splitting(FedAvg):
         def aggregate_train(self, server_round, replies):
@@ -230,6 +285,43 @@ def test_one_node_cannot_spoil_such_a_round(hostile):
     assert app.strategy.means == [1, 2, 3, 4] and len(app.rejections) == 1
 
 
+class AskingSome(FedAvg):
+    """The last three nodes only describe their data."""
+
+    def __init__(self):
+        super().__init__(fraction_evaluate=0.0)
+
+    def configure_train(self, server_round, arrays, config, grid):
+        config["server-round"] = server_round
+        contents = [{"arrays": arrays, "config": config}] * 5 + [{"config": config}] * 3
+        nodes = zip(sorted(grid.get_node_ids()), contents, strict=True)
+        return [Message(RecordDict(content), dst_node_id=node, message_type="train") for node, content in nodes]
+
+    def aggregate_train(self, server_round, replies):
+        replies = [each for each in replies if each.has_content()]
+        self.means = sorted(each.content["about"]["mean"] for each in replies if "about" in each.content)
+        return super().aggregate_train(server_round, [each for each in replies if each.content.array_records])
+
+
+def test_a_round_may_hold_messages_with_and_without_a_model():
+    apps = [App(describing({}), 8, settings) for settings in (None, {})]
+    plain, ours = (app.run(AskingSome(), FIRST, 3)["w"] for app in apps)
+    assert apps[0].strategy.means == apps[1].strategy.means == [5, 6, 7] and not apps[1].rejections
+    assert np.std(ours - plain) < 0.3 * np.std(plain - FIRST["w"])
+
+
+@pytest.mark.parametrize("key", ["arrays", "other"])
+def test_a_node_that_was_sent_no_model_cannot_add_one(key):
+    def train(node, round_, content):
+        records = describing({})(node, round_, content)
+        if node == 7:
+            records |= {key: record({"w": 1e6 * FIRST["w"]}), "metrics": MetricRecord({"num-examples": 10})}
+        return records
+
+    honest = App(describing({}), 8, {}).run(AskingSome(), FIRST, 2)["w"]
+    np.testing.assert_allclose(App(train, 8, {}).run(AskingSome(), FIRST, 2)["w"], honest, atol=0.05)
+
+
 def test_the_strategys_own_error_in_such_a_round_ends_the_run():
     class Mistaken(AskingFirst):
         def aggregate_train(self, server_round, replies):
@@ -261,7 +353,7 @@ def test_empty_texts_and_lists_are_counted_in_both_directions():
 def test_the_stated_saving_is_that_of_all_bytes_and_a_small_one_names_its_record(seed, caplog):
     caplog.set_level(logging.INFO, "flwr")
     rng = np.random.default_rng(seed)
-    variate = np.ones(int(rng.integers(30_000, 60_000)), "f4")
+    variate = rng.normal(size=rng.integers(30_000, 60_000)).astype("f4")
     failing = int(rng.integers(1, 4))
 
     def train(node, round_, content):

@@ -5,10 +5,10 @@ import pickle
 
 import numpy as np
 import pytest
-from flwr.app import Message, RecordDict
+from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from flwr_robustcomp import Checkpointed, ConfigurationError
+from flwr_robustcomp import Checkpointed, ConfigurationError, wire
 from tests.support.any_app import App, reply
 from tests.support.effort import effort
 from tests.support.federation import noise, record, values
@@ -139,21 +139,127 @@ def test_a_node_with_a_personal_model_is_not_taken_for_climbing_because_the_glob
     assert not any(report.trimmed for report in app.strategy.reports)
 
 
-class Choosing(FedAvg):
+# -- nodes that choose their model ---------------------------------------------------------------------------------------------
+
+
+class Choosing(Clustered):
+    """IFCA. A reply names its cluster in a metric, in a config, or by the name of its record."""
+
+    names = "cluster-{}"
+
     def configure_train(self, server_round, arrays, config, grid):
-        content = RecordDict({"config": config, "first": arrays, "second": record({"w": drawn(5)})})
+        config["server-round"] = server_round
+        content = RecordDict({"config": config, **{self.names.format(k): record(model) for k, model in enumerate(self.models)}})
         return [Message(content, dst_node_id=node, message_type="train") for node in grid.get_node_ids()]
 
+    def aggregate_train(self, server_round, replies):
+        def label(content):
+            if "arrays" not in content:
+                return next(iter(content.array_records))
+            return content["notes"]["cluster"] if "notes" in content else content["metrics"]["cluster"]
 
-@pytest.mark.parametrize("key", ["arrays", "second"])
-def test_nodes_that_choose_among_models_in_training_are_refused_and_never_averaged_into_another(key):
+        replies = [each for each in replies if each.has_content()]
+        self.group_of = {
+            each.metadata.src_node_id: int(float(str(label(each.content)).removeprefix("cluster-"))) for each in replies
+        }
+        return super().aggregate_train(server_round, replies)
+
+
+def choosing(groups, label, *, names=Choosing.names, **attack):
+    train_one = training(groups, **attack)
+
     def train(node, round_, content):
-        records = reply(values(content["second"]))
-        records[key] = records.pop("arrays")
+        group = groups[node]
+        records = train_one(node, round_, {"arrays": content[names.format(group)]})
+        records["metrics"]["epochs"] = 7
+        if label == "record":
+            records[f"cluster-{group}"] = records.pop("arrays")
+        elif label == "config":
+            records["notes"] = ConfigRecord({"cluster": f"cluster-{group}"})
+        elif label is not None:
+            records["metrics"]["cluster"] = label(group)
         return records
 
-    with pytest.raises(ConfigurationError, match="choose its model in an evaluation"):
-        App(train, 5, {}).run(Choosing(fraction_evaluate=0.0), {"w": drawn(0)}, 3)
+    return train
+
+
+def errors_of_choosing(groups, settings, label=int, outer=(), **attack):
+    app = App(choosing(groups, label, **attack), len(groups), settings, outer=outer)
+    app.run(strategy := Choosing(groups), FIRST, 10)
+    return np.array([np.std(model["w"] - drawn(1, group)) for group, model in enumerate(strategy.models)]), app
+
+
+@pytest.mark.parametrize("label", [int, float, "config", "record"])
+@pytest.mark.parametrize("seed", range(effort(2, 20)))
+def test_nodes_that_choose_their_model_train_as_under_plain_flower(seed, label, caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    rng = np.random.default_rng(seed)
+    sizes = [int(rng.integers(5, 9)), int(rng.integers(1, 3)), *rng.integers(2, 5, seed % 2).tolist()]
+    groups = rng.permutation(np.repeat(rng.permutation(len(sizes)), sizes)).tolist()
+    ours, app = errors_of_choosing(groups, {}, label)
+    assert not app.rejections and "mixes the models" not in caplog.text
+    np.testing.assert_array_less(ours, 1.5 * errors_of_choosing(groups, None, label)[0])
+    assert [model["bn.running_mean"][0] for model in app.strategy.models] == pytest.approx(range(1, len(ours) + 1))
+
+
+@pytest.mark.parametrize("label", [int, "config", "record"])
+@pytest.mark.parametrize("honest_outsiders", [0, 3])
+def test_no_node_is_judged_in_a_small_group_and_averaged_into_the_large_one(label, honest_outsiders):
+    groups = [0] * 8 + [1] * (honest_outsiders + 2)
+
+    def relabel(message, context, call_next):
+        content = (answer := call_next(message, context)).content
+        if context.node_config["partition-id"] >= len(groups) - 2:
+            if label == "record":
+                content["cluster-0"] = content.pop("cluster-1")
+                wire.choice.write(content, "cluster-1")
+            else:
+                content["notes" if label == "config" else "metrics"]["cluster"] = 0
+        return answer
+
+    honest = errors_of_choosing(groups, None, label)[0][0]
+    ours, app = errors_of_choosing(groups, {}, label, outer=[relabel])
+    assert ours[0] < 1.3 * honest
+    assert {rejection.node_id for rejection in app.rejections} == set(sorted(app.grid.get_node_ids())[-2:])
+
+
+def test_attackers_among_nodes_that_choose_gain_nothing_against_the_large_group():
+    groups = [0] * 8 + [1] * 2
+    attack = {"attackers": (0, 8), "factor": 100.0}
+    assert errors_of_choosing(groups, {}, **attack)[0][0] < 1.2 * errors(groups[:8], {"strategy.trim": 2}, **attack)[0][0]
+
+
+def test_nodes_that_change_their_choice_are_not_taken_for_mixed_models(caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    groups = [0] * 6 + [1] * 3
+    before, after = choosing(groups, int), choosing([1 - group for group in groups], int)
+    app = App(lambda node, round_, content: (before if round_ < 8 else after)(node, round_, content), 9, {})
+    app.run(Choosing(groups), FIRST, 9)
+    assert not app.rejections and "mixes the models" not in caplog.text
+
+
+def test_a_metric_that_happens_to_have_a_models_number_changes_no_choice():
+    groups = [0] * 6 + [1] * 4
+    honest = choosing(groups, int)
+
+    def train(node, round_, content):
+        records = honest(node, round_, content)
+        records["metrics"].update({"epochs": 1, "failures": 0})
+        return records
+
+    app = App(train, 10, {})
+    app.run(strategy := Choosing(groups), FIRST, 10)
+    assert not app.rejections
+    assert all(np.std(model["w"] - drawn(1, k)) < 0.15 for k, model in enumerate(strategy.models))
+
+
+@pytest.mark.parametrize(("names", "label"), [("{}-cluster", int), ("cluster-{}", None)])
+def test_a_choice_that_the_server_cannot_follow_is_refused(names, label):
+    groups = [0] * 3 + [1] * 2
+    strategy = Choosing(groups)
+    strategy.names = names
+    with pytest.raises(ConfigurationError, match="chosen number in a metric"):
+        App(choosing(groups, label, names=names), 5, {}).run(strategy, FIRST, 3)
 
 
 def test_nodes_that_choose_in_an_evaluation_train_their_clusters():

@@ -88,7 +88,7 @@ class CompressionMod(TrainingMod):
 
     Notes
     -----
-    The model's ArrayRecord is replaced by compressed Arrays (`wire`); the other records are unchanged. They encode Q(p), where
+    The model's ArrayRecord is replaced by compressed Arrays (`wire`); the other records lose nothing. They encode Q(p), where
     Q is the compressor and p is the update x plus any residual. As in the paper, the server subtracts the update. x is computed
     in working precision (float32 for half-precision models) and cast to the model's dtype before compression; with error
     feedback the residual includes that rounding error.
@@ -202,6 +202,9 @@ class CompressionMod(TrainingMod):
         bound = clipping_norm(exchange.message)
         has_further_arrays = bound is None and _move_further_arrays(exchange)
         check_names(exchange.layout, exchange.arrays, partial=self.partial or has_further_arrays)
+        _deflate_further_records(exchange)
+        if exchange.received != exchange.key and exchange.received in wire.choice.choices(exchange.message.content):
+            wire.choice.write(exchange.answer.content, exchange.received)
         if bound is None and self._keeps_integers(exchange):
             return
         if self._subclassed:
@@ -227,6 +230,9 @@ class CompressionMod(TrainingMod):
         residuals = [part.residual for part in encoded if part.residual is not None]
         if residuals:
             context.state[RESIDUAL.record] = RESIDUAL.record_of(residuals)
+
+    def _may_choose(self, message: Message) -> bool:
+        return super()._may_choose(message) and bool(offer.offered(message.content, wire.choice.OFFER))
 
     def _keeps_integers(self, exchange: Exchange) -> bool:
         """Whether the reply is a small model of integers that can stay as it is. Its update would take floats."""
@@ -379,6 +385,14 @@ def _move_further_arrays(exchange: Exchange) -> bool:
     further = record_of((name, array) for name, array in arrays.items() if name not in names)
     exchange.answer.content[wire.exact.FURTHER_RECORD] = further
     return True
+
+
+def _deflate_further_records(exchange: Exchange) -> None:
+    """Compress the reply's other ArrayRecords without loss, if the server reads that. The app's own records stay dense."""
+    content = exchange.answer.content
+    if offer.reads(exchange.message.content, wire.deflated.STYPE):
+        for key in content.array_records.keys() - {exchange.key}:
+            content[key] = record_of((name, wire.deflated.write(array)) for name, array in content.array_records[key].items())
 
 
 def _moves_zeros(compressor: Compressor) -> bool:

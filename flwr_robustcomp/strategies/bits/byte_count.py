@@ -52,19 +52,25 @@ def of_records(contents: Iterable[RecordDict]) -> Bytes:
         for name, record in content.items():
             if id(record) not in sizes:
                 sizes[id(record)] = record_bytes(record)
-            parts[f"the record {printable(name, 64)!r}"] += sizes[id(record)]
+            parts[_record(name)] += sizes[id(record)]
     return Bytes(parts.total(), parts.total(), parts)
+
+
+def _record(name: str) -> str:
+    return f"the record {printable(name, 64)!r}"
 
 
 def of_replies(validated: ValidatedReplies, request: RoundRequest) -> Bytes:
     """Count a round's training replies. One that was rejected counts as it came on both sides."""
     updates = [update for update in (*validated.accepted, *validated.abstentions) if update.node_id not in validated.staleness]
-    beside = of_records(update.message.content for update in updates)
+    beside = of_records(update.message.content for update in (*updates, *validated.without_model))
     took = validated.bytes_received + validated.bytes_outside_arrays
     if not request.has_model:
         return Bytes(took, took, beside.uncompressed)
     model_bytes = sum(array.nbytes for array in request.model.values())
-    saved = sum(model_bytes - update.model_bytes for update in updates)
+    saved = sum(model_bytes - update.model_bytes + sum(update.deflated.values()) for update in updates)
+    for update in updates:
+        beside.uncompressed.subtract({_record(name): size for name, size in update.deflated.items()})
 
     exact: Counter[str] = Counter()
     compressor = request.spans[0].compressor

@@ -58,17 +58,25 @@ class MixingTest:
         return cls(groups[0].nodes, np.array(models), np.array([_sampled(layout.split(step), layout) for step in steps]))
 
     def shows_mixing(self, groups: Sequence[Group], layout: Layout) -> bool:
-        """Whether the model that most of the ``nodes`` now get, by the ``groups``, holds a part of another group's."""
-        group = max(groups, key=lambda group: len(group.nodes & self.nodes))
-        model = _sampled(group.model, layout)
-        if self.nodes.isdisjoint(group.nodes) or model.shape != self.models[0].shape:
-            return False
+        """Whether the first group's next model, which is among the new ``groups``, holds a part of another group's."""
         results = self.models - self.steps
+        model = self._next_model(groups, layout, results[0])
+        if model is None:
+            return False
         towards_others = [results[1:] - results[0], -self.steps[1:]]
         directions = np.vstack([*towards_others, *(rows.mean(axis=0) for rows in towards_others)])
         edges = [0, *accumulate(len(places) for _, places in _places(layout))]
         parts = [slice(None), *(slice(start, stop) for start, stop in pairwise(edges) if stop - start >= _FEWEST_PLACES)]
         return any(_follows((model - results[0])[part], directions[:, part], self.steps[0, part]) for part in parts)
+
+    def _next_model(self, groups: Sequence[Group], layout: Layout, expected: Doubles) -> Doubles | None:
+        """Return a sample of the first group's next model. Nodes that choose may have left it, so there it is the nearest."""
+        group = max(groups, key=lambda group: len(group.nodes & self.nodes))
+        if self.nodes.isdisjoint(group.nodes):
+            return None
+        candidates = [each for each in groups if each.is_chosen] if group.is_chosen else [group]
+        samples = [sample for each in candidates if (sample := _sampled(each.model, layout)).shape == expected.shape]
+        return min(samples, key=lambda sample: float(np.linalg.norm(sample - expected)), default=None)
 
     def save(self) -> RecordDict:
         """Return the record for a checkpoint."""

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from flwr_robustcomp.strategies.hosting.adapter import NO_RESULT, Aggregate, Combined, StrategyAdapter, attributes_of, reject
+from flwr_robustcomp.strategies.hosting.adapter import NO_RESULT, Aggregate, Combined, StrategyAdapter, attributes_of
 
-__all__ = ["NO_RESULT", "Aggregate", "Combined", "StrategyAdapter", "attributes_of", "reject"]
+__all__ = ["NO_RESULT", "Aggregate", "Combined", "StrategyAdapter", "attributes_of"]

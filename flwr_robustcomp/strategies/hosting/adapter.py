@@ -46,16 +46,17 @@ from flwr_robustcomp.strategies.flower.stopping import ends_run, is_own_error
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.hosting.widening import in_common_dtypes, narrowed, widened
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
+from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import MetricBound, median_metrics, medians
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
-from flwr_robustcomp.strategies.report import Reason, Rejection, listed
+from flwr_robustcomp.strategies.report import Reason, listed
 from flwr_robustcomp.wire.flower import LOG, means, private_copy
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.hosting.decoded_replies import DecodedReplies
 
-__all__ = ["NO_RESULT", "Aggregate", "Combined", "StrategyAdapter", "attributes_of", "reject"]
+__all__ = ["NO_RESULT", "Aggregate", "Combined", "StrategyAdapter", "attributes_of"]
 
 Aggregate = tuple[ArrayRecord | None, Any]
 """The return value of a strategy's ``aggregate_train``: arrays and metrics."""
@@ -234,17 +235,24 @@ class StrategyAdapter:
 
             warn_of_updates(validated.accepted, expected, self.wrapper)
         if trim and self.has_own_code and not self.private:
-            from flwr_robustcomp.strategies.hosting.attachments import clip_further_arrays  # noqa: PLC0415 - for own code
+            from flwr_robustcomp.strategies.hosting.without_model import spoilt  # noqa: PLC0415 - for own code
 
-            contents = [private_copy(update.message.content) for update in validated.accepted]
-            trusted = [index for index, update in enumerate(validated.accepted) if roster[update.node_id].trusted]
-            changed, faulty = clip_further_arrays(contents, trim, trusted)
-            validated.accepted = [
-                replace(update, message=with_content(update.message, content))
-                for update, content in zip(validated.accepted, contents, strict=True)
-            ]
-            reject(validated, {validated.accepted[index].node_id: why for index, why in faulty.items()})
-            self.warn_once("further records", changed)
+            validated.accepted, faulty = self._clip_further_arrays(validated.accepted, trim, roster)
+            faulty |= spoilt(validated.without_model, {update.key for update in validated.accepted}, trim)
+            validated.without_model, unreadable = self._clip_further_arrays(validated.without_model, trim, roster)
+            validated.reject(Reason.RECORDS, unreadable | faulty)
+
+    def _clip_further_arrays(self, replies: Sequence[Update], trim: int, roster: Roster) -> tuple[list[Update], dict[int, str]]:
+        """Return the replies with their outlying arrays clipped, and why some must be rejected, by node id."""
+        from flwr_robustcomp.strategies.hosting.attachments import clip_further_arrays  # noqa: PLC0415 - for own code
+
+        contents = [private_copy(update.message.content) for update in replies]
+        trusted = [index for index, update in enumerate(replies) if roster[update.node_id].trusted]
+        changed, faulty = clip_further_arrays(contents, trim, trusted)
+        self.warn_once("further records", changed)
+        pairs = zip(replies, contents, strict=True)
+        clipped = [replace(update, message=with_content(update.message, content)) for update, content in pairs]
+        return clipped, {replies[index].node_id: why for index, why in faulty.items()}
 
     def attempt(self, combine: Callable[[], Combined], *, may_retry: bool = False) -> Combined:
         """Aggregate once, and restore the strategy's attributes if that fails.
@@ -328,6 +336,7 @@ class StrategyAdapter:
             return self._metrics(decoded_replies.decoded, functools.partial(decoded_replies.as_sent, contents), key, function)
 
         replies = [reply for _, reply in decoded_replies.listed()]
+        replies.extend(decoded_replies.without_model())
         if self.wrapper is None and decoded_replies.replayed is None:
             replies.extend(decoded_replies.errors())
         with self._hooks({"train_metrics_aggr_fn": sum_up}, replies), means.shortcut(decoded_replies.mean):
@@ -456,9 +465,3 @@ class StrategyAdapter:
 def attributes_of(strategy: object) -> dict[str, Any]:
     """Return a strategy's attributes, with copies of its ArrayRecords: Flower empties some as it reads them."""
     return {name: value.copy() if isinstance(value, ArrayRecord) else value for name, value in vars(strategy).items()}
-
-
-def reject(validated: ValidatedReplies, reasons: Mapping[int, str]) -> None:
-    """Reject accepted replies for their records, in place. ``reasons`` is keyed by node id."""
-    validated.rejected += [Rejection(node, Reason.RECORDS, why) for node, why in reasons.items()]
-    validated.accepted = [update for update in validated.accepted if update.node_id not in reasons]

@@ -34,6 +34,10 @@ class _Magnitude(NamedTuple):
     has_negative: bool
 
 
+_Place = tuple[str, str]  # the names of a record and of an array in it
+_Limit = tuple[_Magnitude, float, bool]
+
+
 def clip_further_arrays(
     contents: Sequence[RecordDict], trim: int, trusted: Container[int] = ()
 ) -> tuple[set[str], dict[int, str]]:
@@ -43,37 +47,51 @@ def clip_further_arrays(
     with its largest array in that record. An array that is unreadable in more than ``trim`` replies is taken as non-numeric,
     and kept. If at most ``trim`` replies have negative entries in an array, it may hold weights, so those are set to zero.
 
-    A record found in at most ``trim`` replies is removed. The others are put in the order that most replies use. The replies
-    at the indices ``trusted`` keep their values.
+    Records that at most ``trim`` replies hold are judged as one, and removed unless more than ``trim`` replies hold any. The
+    others are put in the order that most replies use. The replies at the indices ``trusted`` keep their values.
 
     Returns the names of the changed records, and an error message by reply index for unreadable or non-finite arrays.
     """
+    holders: defaultdict[str, dict[int, ArrayRecord]] = defaultdict(dict)
+    for index, content in enumerate(contents):
+        for key, record in content.array_records.items():
+            holders[key][index] = record
+    rare = [key for key, records in holders.items() if len(records) <= trim]
+    common = [key for key, records in holders.items() if len(records) > trim]
+
     changed = set()
     faulty = {}
-    for key in dict.fromkeys(key for content in contents for key in content.array_records):
-        records = {index: content.array_records[key] for index, content in enumerate(contents) if key in content.array_records}
-        if len(records) <= trim:
-            for index in (index for index in records if index not in trusted):
-                changed.add(key)
-                del contents[index][key]
+    for keys in [rare, *([key] for key in common)]:
+        arrays: defaultdict[int, dict[_Place, Array]] = defaultdict(dict)
+        for key in keys:
+            for index, record in holders[key].items():
+                arrays[index] |= {(key, name): array for name, array in record.items()}
+        if len(arrays) <= trim:
+            for key in keys:
+                for index in (index for index in holders[key] if index not in trusted):
+                    changed.add(key)
+                    del contents[index][key]
             continue
-        for (index, name), (magnitude, limit, may_be_negative) in _limits(records, trim).items():
+        for (index, (key, name)), (magnitude, limit, may_be_negative) in _limits(arrays, trim).items():
             if index in trusted or (magnitude.rms <= limit and (may_be_negative or not magnitude.has_negative)):
                 continue
             if math.isinf(magnitude.rms):
                 faulty[index] = f"array {name[:64]!r} of {key[:64]!r} must be finite numbers, as most replies' arrays are"
                 continue
             changed.add(key)
-            records[index][name] = _clipped(records[index][name], magnitude.rms, limit, may_be_negative=may_be_negative)
-        usual = {name: place for place, name in enumerate(statistics.mode(map(tuple, records.values())))}
-        for index, record in records.items():  # a strategy may read the arrays by their places
+            record = holders[key][index]
+            record[name] = _clipped(record[name], magnitude.rms, limit, may_be_negative=may_be_negative)
+
+    for key in common:  # a strategy may read the arrays by their places
+        usual = {name: place for place, name in enumerate(statistics.mode(map(tuple, holders[key].values())))}
+        for index, record in holders[key].items():
             contents[index][key] = record_of(sorted(record.items(), key=lambda item: usual.get(item[0], len(usual))))
     return changed, faulty
 
 
-def _limits(records: Mapping[int, ArrayRecord], trim: int) -> dict[tuple[int, str], tuple[_Magnitude, float, bool]]:
-    """Return each array's magnitude, its limit, and whether it may be negative, by the index of its reply and its name."""
-    holders: defaultdict[str, dict[int, Array]] = defaultdict(dict)
+def _limits(records: Mapping[int, Mapping[_Place, Array]], trim: int) -> dict[tuple[int, _Place], _Limit]:
+    """Return each array's magnitude, its limit, and whether it may be negative, by the index of its reply and its place."""
+    holders: defaultdict[_Place, dict[int, Array]] = defaultdict(dict)
     for index, record in records.items():
         for name, array in record.items():
             holders[name][index] = array
@@ -85,7 +103,7 @@ def _limits(records: Mapping[int, ArrayRecord], trim: int) -> dict[tuple[int, st
         )
         for index, record in records.items()
     }
-    limits: dict[tuple[int, str], tuple[_Magnitude, float, bool]] = {}
+    limits: dict[tuple[int, _Place], _Limit] = {}
     for name, by_reply in magnitudes.items():
         peers = list((by_reply if len(by_reply) > trim else largest).values())
         limit = FACTOR * sorted(peer.rms for peer in peers)[-1 - trim]

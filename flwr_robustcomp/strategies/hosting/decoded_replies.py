@@ -28,7 +28,7 @@ from flwr_robustcomp.strategies.hosting.attachments import Outlier
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.replies.checks import RESERVED, Update
 from flwr_robustcomp.strategies.replies.metrics import medians
-from flwr_robustcomp.wire.flower import Parameters, reply_to
+from flwr_robustcomp.wire.flower import Parameters, private_copy, reply_to
 from flwr_robustcomp.wire.flower.callers import pending_aggregates
 from flwr_robustcomp.wire.npy import each_stored, record_of
 
@@ -91,7 +91,7 @@ class DecodedReplies:
 
     @functools.cached_property
     def key(self) -> str:
-        """The name of the model's record in every reply."""
+        """The name of the model's record in every reply that does not name its choice by it."""
         return model_key(self.decoded.updates, self.decoded.expected.arrays_key)
 
     @property
@@ -115,7 +115,8 @@ class DecodedReplies:
         return self._reply(node, message, None)
 
     def _reply(self, node: int, message: Message, update: Update | None) -> Message:
-        content = reply_content(message.content, self.key, self._arrays(node, update), alone=self._is_private)
+        key = update.key if update is not None and update.key == update.choice else self.key
+        content = reply_content(message.content, key, self._arrays(node, update), alone=self._is_private)
         if self._is_private:  # a private round is never retried, so fill in missing metrics
             key, typical_metrics = self._typical
             sent_metrics = _metrics(content)
@@ -230,6 +231,11 @@ class DecodedReplies:
             metrics[NORM_BIT] = 0
         key = statistics.mode(next(iter(update.message.content.metric_records), "metrics") for update in accepted)
         return key, metrics
+
+    def without_model(self) -> list[Message]:
+        """Return copies of the replies to the round's messages without a model."""
+        messages = (update.message for update in self.decoded.validated.without_model)
+        return [with_content(message, private_copy(message.content)) for message in messages]
 
     def errors(self) -> list[Message]:
         """Return a Flower error reply for each rejected node, unless it already has a placeholder reply (for privacy)."""

@@ -28,12 +28,13 @@ from flwr_robustcomp.strategies.flower.guards import odd_ones
 from flwr_robustcomp.strategies.flower.hooks import Hooks
 from flwr_robustcomp.strategies.flower.optimisers import Pin, follow, hold
 from flwr_robustcomp.strategies.flower.private import is_clipped
-from flwr_robustcomp.strategies.hosting import NO_RESULT, Combined, StrategyAdapter, attributes_of, reject
+from flwr_robustcomp.strategies.hosting import NO_RESULT, Combined, StrategyAdapter, attributes_of
 from flwr_robustcomp.strategies.hosting.attachments import Outlier, outliers, rare_texts
 from flwr_robustcomp.strategies.hosting.decoded_replies import DecodedReplies
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.hosting.widening import widened
 from flwr_robustcomp.strategies.replies.checks import RESERVED, Update
+from flwr_robustcomp.strategies.report import Reason
 from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["DenseAggregation"]
@@ -78,7 +79,8 @@ class DenseAggregation:
                 self._raise_if_own(combined.raised, decoded)
                 return combined
             why = combined.skipped
-            reject(validated, {node: f"its records differ from most, it {how}, and {why}" for node, how in odd.items()})
+            reasons = {node: f"its records differ from most, it {how}, and {why}" for node, how in odd.items()}
+            validated.reject(Reason.RECORDS, reasons)
             if (
                 shortfall := decoded.post_processor.round_.policy.shortfall(len(validated.accepted), validated.voters)
             ) is not None:
@@ -199,7 +201,8 @@ class DenseAggregation:
         contents = [update.message.content for update in accepted]
         detected = outliers(contents, min(trim, (len(accepted) - 1) // 2), self.adapter.nodes, weights)
         detected = [outlier for outlier in detected if not self.roster[accepted[outlier.index].node_id].trusted]
-        app_outliers = [o for o in detected if o.name != decoded.expected.weight_key and not o.name.startswith(RESERVED)]
+        judged = {decoded.expected.weight_key, *decoded.expected.labels}
+        app_outliers = [o for o in detected if o.name not in judged and not o.name.startswith(RESERVED)]
         return [outlier for outlier in app_outliers if self.adapter.has_own_code or outlier.name in weights]
 
     def _hands_differences(self) -> bool:

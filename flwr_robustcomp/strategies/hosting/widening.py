@@ -10,7 +10,7 @@ from flwr.app import Array, ArrayRecord, Message, RecordDict
 from flwr_robustcomp import wire
 from flwr_robustcomp.strategies.core.post_processing import in_dtype_of
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
-from flwr_robustcomp.strategies.replies.receiver import model_in
+from flwr_robustcomp.strategies.replies.receiver import models_in
 from flwr_robustcomp.wire.npy import record_of
 
 __all__ = ["in_common_dtypes", "narrowed", "widened"]
@@ -40,7 +40,7 @@ def widened(model: ArrayRecord) -> ArrayRecord:
 def narrowed(messages: Iterable[Message], model: ArrayRecord, key: str) -> list[Message]:
     """Undo `widened` in the messages that a strategy has made of ``model``, and leave the strategy's own records as they are.
 
-    A node's model, which is the record under ``key`` or the only one, gets bfloat16 in the arrays that have it in ``model``.
+    A node's model, or each that it may choose, gets bfloat16 in the arrays that have it in ``model``.
     In further records, only the copies of widened arrays do. Records and contents that were shared stay shared.
     """
     given = list(messages)
@@ -52,8 +52,9 @@ def narrowed(messages: Iterable[Message], model: ArrayRecord, key: str) -> list[
         if id(message.content) in contents:
             continue
         content = RecordDict(dict(message.content))
+        models = models_in(message, key)
         for name, record in message.content.array_records.items():
-            is_model = record is model_in(message, key)
+            is_model = any(record is each for each in models)
             if (id(record), is_model) not in records:
                 records[id(record), is_model] = _narrowed_record(record, model if is_model else {})
             content[name] = records[id(record), is_model]
@@ -63,7 +64,7 @@ def narrowed(messages: Iterable[Message], model: ArrayRecord, key: str) -> list[
 
 def in_common_dtypes(messages: Sequence[Message], model: ArrayRecord, key: str) -> list[Message]:
     """If the nodes get different models, give these the dtypes of ``model``. Flower's mean turns a counter into a float."""
-    sent = {id(record): record for message in messages if (record := model_in(message, key)) is not None}
+    sent = {id(record): record for message in messages for record in models_in(message, key)}
     if len(sent) < 2:
         return list(messages)
     converted = {identity: _in_dtypes_of(model, record) for identity, record in sent.items()}

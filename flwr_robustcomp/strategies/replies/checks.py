@@ -467,6 +467,10 @@ class Update:
         The masks of the arrays that the node returned with scattered zeros (`wire.zeros`).
     model_bytes : int
         The bytes of the model's record, as it travelled.
+    deflated : dict of str to int
+        The bytes that lossless compression saved in the other ArrayRecords, by their names.
+    choice : str
+        The name of the model that the node trained, if it could choose (`wire.choice`).
     """
 
     message: Message
@@ -484,6 +488,8 @@ class Update:
     padding: dict[str, Padding] = field(default_factory=dict)
     zeros: dict[str, bytes] = field(default_factory=dict)
     model_bytes: int = 0
+    deflated: dict[str, int] = field(default_factory=dict)
+    choice: str = ""
 
 
 @dataclass(frozen=True)

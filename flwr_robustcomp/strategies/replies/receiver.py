@@ -35,7 +35,7 @@ from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG, Metadata, addressed
 from flwr_robustcomp.wire.flower.announced import DownloadLimit
 
-__all__ = ["UpdateReceiver", "model_in", "same_model", "with_round"]
+__all__ = ["UpdateReceiver", "model_in", "models_in", "same_model", "with_round"]
 
 
 _NEEDS_KERNELS = 1 << 22
@@ -55,6 +55,12 @@ def model_in(message: Message, key: str) -> ArrayRecord | None:
     return records[0] if len(records) == 1 else None
 
 
+def models_in(message: Message, key: str) -> list[ArrayRecord]:
+    """Return the model that a node will train from, or those that it may choose among."""
+    model = model_in(message, key)
+    return list(wire.choice.choices(message.content).values()) if model is None else [model]
+
+
 def same_model(first: ArrayRecord, second: ArrayRecord) -> bool:
     """Whether two records hold equal bytes under the same names; shared bytes are not read."""
     return first is second or (
@@ -64,6 +70,13 @@ def same_model(first: ArrayRecord, second: ArrayRecord) -> bool:
 
 def _is_small_and_integer(layout: Layout) -> bool:
     return is_small_model(layout.shapes) and all(layout.app_dtypes.get(name) in INTEGERS for name in layout.order)
+
+
+def _choices_in(message: Message, key: str, arrays: ArrayRecord) -> dict[str, ArrayRecord]:
+    """Return the models that a node may choose among, if it has no single one, and they have the form of ``arrays``."""
+    choices = {} if model_in(message, key) else wire.choice.choices(message.content)
+    forms = {tuple((name, x.dtype, *x.shape) for name, x in model.items()) for model in (arrays, *choices.values())}
+    return choices if len(forms) == 1 else {}
 
 
 def _nodes_by_model(models: Mapping[int, ArrayRecord]) -> list[frozenset[int]]:
@@ -154,16 +167,19 @@ class UpdateReceiver:
         offers = {
             wire.exact.PADDING_FORMAT: self._offers_padding,
             wire.exact.FURTHER_FORMAT: self._offers_further_arrays,
+            wire.deflated.STYPE: self._offers_further_arrays,
             wire.exact.INTEGERS_FORMAT: self._offers_integers,
             wire.zeros.FORMAT: self._offers_zeros,
         }
         return ",".join([*formats, *(name for name, is_offered in offers.items() if is_offered)])
 
-    def _offer(self, plan: RoundPlan) -> dict[str, str | int]:
+    def _offer(self, plan: RoundPlan, *, has_choices: bool) -> dict[str, str | int]:
         """Return what each message tells its node: the run's number and branch, whether it resumed, and the reply's codec."""
         offer: dict[str, str | int] = {wire.offer.TRAINING: plan.training} if plan.training else {}
         if plan.resumed:
             offer[wire.offer.RESUMED] = 1
+        if has_choices:
+            offer[wire.choice.OFFER] = 1
         if plan.branch:
             offer[wire.offer.BRANCH] = plan.branch
         compressor = self.round_packing.compressor
@@ -205,43 +221,58 @@ class UpdateReceiver:
         self._offers_padding = plan.reads_padding and self._reads_whole_models
         self._offers_further_arrays = plan.runs_own_code and plan.has_named_arrays and not plan.private
         sent = list(messages)
-        if plan.runs_own_code and sent and not any(message.content.array_records for message in sent):
+        passing = [message for message in sent if plan.runs_own_code and not message.content.array_records]
+        if sent and len(passing) == len(sent):
             return self._ask_without_model(server_round, arrays, sent)
+        if self._offers_further_arrays and passing:
+            sent = [message for message in sent if message.content.array_records]
+        else:
+            passing = []
         if self.packing.changing or self.packing.randomized:
             sent = [with_round(message, server_round, override=bool(self.packing.changing)) for message in sent]
+        choices = self._choices(sent, arrays)
         models = {message.metadata.dst_node_id: model_in(message, self.arrays_key) or arrays for message in sent}
-        distinct = {id(model): model for model in models.values()}
         first = next(iter(models.values()), arrays)
+        distinct = {id(model): model for model in models.values()}
         common = first if not arrays or all(same_model(model, first) for model in distinct.values()) else arrays
         if self.packing.folds > 1 and choose_subspace is not None:
             self._subspace = choose_subspace(self._layout(common))
         self._offers_zeros = self._reads_whole_models and not (plan.private or plan.has_wrapper)
         self._offers_integers = self._offers_zeros and plan.has_named_arrays and _is_small_and_integer(self._layout(common))
-        if offer := self._offer(plan):
+        if offer := self._offer(plan, has_choices=bool(choices)):
             contents = {id(message.content): message.content for message in sent}  # shared contents stay shared
             offering = {identity: wire.offer.with_offer(content, offer) for identity, content in contents.items()}
             sent = [addressed(offering[id(message.content)], message.metadata) for message in sent]
-        requests = {message.metadata.dst_node_id: message.metadata for message in sent}
-        if len(requests) < len(sent):
+        requests = {message.metadata.dst_node_id: message.metadata for message in (*sent, *passing)}
+        if len(requests) < len(sent) + len(passing):
             LOG.warning("configure_train asks a node twice, and both its replies will be rejected: sample without replacement")
-        others = {
-            identity: self._request(server_round, model, requests)
-            for identity, model in distinct.items()
-            if not same_model(model, common)
-        }
-        personal = {node: others[id(model)] for node, model in models.items() if id(model) in others}
-        beside = _records_beside(sent, models)
+
+        others = {identity: model for identity, model in distinct.items() if not same_model(model, common)}
+        offered = {id(model): model for named in choices.values() for model in named.values()}
+        by_model = {identity: self._request(server_round, model, requests) for identity, model in (others | offered).items()}
+        personal = {node: by_model[id(model)] for node, model in models.items() if id(model) in others}
         shared = self._request(server_round, common, requests)
-        groups = _nodes_by_model(models) if personal else [frozenset(models)]
+        assigned = {node: model for node, model in models.items() if node not in choices}
+        groups = _nodes_by_model(assigned) if personal or choices else [frozenset(assigned)]
+        beside = _records_beside([message for message in sent if message.metadata.dst_node_id in assigned], models)
         expected = replace(
             shared,
             personal=personal,
             groups=[Group(nodes, personal.get(min(nodes, default=0), shared).model) for nodes in groups],
+            choices={node: {name: by_model[id(model)] for name, model in named.items()} for node, named in choices.items()},
+            without_model={message.metadata.dst_node_id for message in passing},
             other_records=tuple(beside),
             has_correction=any(_is_shaped_like(record, common) for record in beside.values()),
         )
         self._expect(server_round, expected)
-        return sent
+        return [*sent, *passing]
+
+    def _choices(self, messages: Sequence[Message], arrays: ArrayRecord) -> dict[int, dict[str, ArrayRecord]]:
+        """Return the models that each node may choose among. Only the app's own aggregation can keep them apart."""
+        if not self._offers_further_arrays:
+            return {}
+        found = {message.metadata.dst_node_id: _choices_in(message, self.arrays_key, arrays) for message in messages}
+        return {node: choices for node, choices in found.items() if choices}
 
     def _ask_without_model(self, server_round: int, arrays: ArrayRecord, messages: list[Message]) -> list[Message]:
         """Record a round whose messages pass as they are. The global model sets only the size limits of its replies."""
@@ -309,8 +340,16 @@ class UpdateReceiver:
         return validated
 
     def is_answer(self, reply: Message) -> bool:
-        """Whether a reply is valid, and does not abstain."""
-        return bool(validate([reply], self.expected).accepted)
+        """Whether a reply is valid, and does not report zero examples."""
+        validated = validate([reply], self.expected)
+        return bool(validated.accepted or validated.without_model)
+
+    def choose(self, validated: ValidatedReplies, trim: int) -> None:
+        """Take the models that the nodes have chosen for those that they were sent, assuming ``trim`` attackers."""
+        if self.expected.choices:
+            from flwr_robustcomp.strategies.replies.choices import apply_choices  # noqa: PLC0415 - not for the default
+
+            self._expected = apply_choices(validated, self.expected, trim)
 
     def rebase(self, validated: ValidatedReplies, model_of: Callable[[int], ArrayRecord | None]) -> bool:
         """Handle arrays that most clients overwrite, such as SCAFFOLD's control variates; return whether there are any.

@@ -75,7 +75,7 @@ class StaleUpdates:
         self._latest = {node: latest for node, latest in self._latest.items() if latest[0] in self._past}
         self._round, self._now = round_, now
         self._past[round_] = _Past(now.spans, self._sketch(now.layout.flatten_finite(now.model)))
-        if now.personal:
+        if now.personal or now.choices or now.without_model:
             self.suspend("the nodes get different models")
 
     def suspend(self, why: str) -> None:

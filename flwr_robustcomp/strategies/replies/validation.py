@@ -46,7 +46,6 @@ from flwr_robustcomp.strategies.replies.checks import (
     training_limits,
 )
 from flwr_robustcomp.strategies.report import Reason, Rejection
-from flwr_robustcomp.wire.exact import ONE_MODEL
 from flwr_robustcomp.wire.flower import LOG, Metadata
 
 __all__ = [
@@ -63,10 +62,11 @@ __all__ = [
 
 
 class Group(NamedTuple):
-    """The nodes that were sent one model."""
+    """The nodes that were sent one model, or have chosen it."""
 
     nodes: frozenset[int]
     model: Mapping[str, Tensor]
+    is_chosen: bool = False
 
 
 @dataclass(frozen=True)
@@ -85,11 +85,14 @@ class RoundRequest:
     model: Mapping[str, Tensor] = field(default_factory=dict)  # w_t
     personal: Mapping[int, RoundRequest] = field(default_factory=dict)  # for the nodes that were sent another model
     groups: Sequence[Group] = ()  # one for each distinct model
+    choices: Mapping[int, Mapping[str, RoundRequest]] = field(default_factory=dict)  # for the nodes that choose their model
+    labels: Collection[str] = ()  # the entries in which their replies name it
     reads_padding: bool = False  # whether the nodes were offered zero padding
-    reads_further_arrays: bool = False  # likewise, other arrays in the model's record
+    reads_further_arrays: bool = False  # likewise, other arrays in the model's record, and deflated ones
     reads_zeros: bool = False  # likewise, masks of zeros
     reads_integers: bool = False  # likewise, a model of integers as it is
     has_model: bool = True  # false if no message has one, so that the replies hold no update
+    without_model: Collection[int] = ()  # otherwise, the nodes whose messages have none
     other_records: Collection[str] = ()  # the names of the messages' ArrayRecords that are not the model
     has_correction: bool = False  # whether one of those is shaped like the model, as SCAFFOLD's control variate is
     _equal: dict[tuple[str, str], bool] = field(default_factory=dict, init=False, repr=False, compare=False)
@@ -168,6 +171,7 @@ class ValidatedReplies:
     came: dict[int, float] = field(default_factory=dict)  # when each asked node first replied, by `time.monotonic`
     timing: Timing | None = None
     abstentions: list[Update] = field(default_factory=list)
+    without_model: list[Update] = field(default_factory=list)  # from the nodes of `RoundRequest.without_model`
     older: set[int] = field(default_factory=set)  # nodes that name no release, or an older one (`wire.release`)
     too_old: set[int] = field(default_factory=set)  # nodes whose release is so old that they are rejected instead
     full_norms: dict[int, float] = field(default_factory=dict)  # the l2 norms of shortened stale updates, as they were sent
@@ -176,8 +180,8 @@ class ValidatedReplies:
 
     @property
     def abstained(self) -> tuple[int, ...]:
-        """The ids of the nodes that reported zero examples, or are left out."""
-        return (*(update.node_id for update in self.abstentions), *self.left_out)
+        """The ids of the nodes that reported zero examples, were sent no model, or are left out."""
+        return (*(update.node_id for update in (*self.abstentions, *self.without_model)), *self.left_out)
 
     @property
     def voters(self) -> int:
@@ -193,6 +197,12 @@ class ValidatedReplies:
     def dropped_metrics(self) -> dict[str, int]:
         """For each metric, the number of accepted replies from which it was dropped as non-finite."""
         return counted_drops(name for update in self.accepted for name in update.dropped)
+
+    def reject(self, reason: Reason, details: Mapping[int, str]) -> None:
+        """Reject replies that had passed, in place. ``details`` is keyed by node id."""
+        self.rejected += [Rejection(node, reason, why) for node, why in details.items()]
+        self.accepted = [update for update in self.accepted if update.node_id not in details]
+        self.without_model = [update for update in self.without_model if update.node_id not in details]
 
 
 def validate(
@@ -218,9 +228,13 @@ def validate(
             validated.older.add(node_id)
         check_asked(message, node_id, request.requests)
         check_size(size, request.limits)  # before anything walks the content
-        if not request.has_model:
+        if not request.has_model or node_id in expected.without_model:
             return _read_without_model(node_id, message, size, request)
-        update = _read_update(node_id, message, size, request)
+        choice = ""
+        if node_id in expected.choices:
+            choice = _choice_in(message, size, expected.choices[node_id])
+            request = expected.choices[node_id][choice]
+        update = _read_update(node_id, message, size, request, choice)
         if expected.sort_order is not None:
             validated.norms[node_id] = request.norm(update, expected.sort_order)
         return overflow.put(update)
@@ -229,7 +243,9 @@ def validate(
     inbox.take_all(replies, enough)
     accepted, validated.rejected = inbox.close()
     for update in accepted:
-        if expected.abstains(update):
+        if update.node_id in expected.without_model:
+            validated.without_model.append(update)
+        elif expected.abstains(update):
             validated.abstentions.append(update)
         else:
             validated.accepted.append(update)
@@ -248,10 +264,20 @@ def _read_without_model(node_id: int, message: Message, size: Size, expected: Ro
     return Update(message, node_id, (), {}, None, metrics, dropped=tuple(dropped))
 
 
-def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequest) -> Update:
-    key, metrics = _model_and_metrics(size, expected.arrays_key)
+def _choice_in(message: Message, size: Size, choices: Collection[str]) -> str:
+    """Return the name of the model that a reply has trained; `Rejected` unless that is one of the ``choices``."""
+    named = [name for name in (wire.choice.read(message.content), *size.array_records) if name in choices]
+    if len(named) != 1:
+        raise Rejected(Reason.RECORDS, f"the reply must hold one of the models {list(choices)[:8]}. {wire.choice.REMEDY}")
+    return named[0]
+
+
+def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequest, choice: str) -> Update:
+    key, metrics = _model_and_metrics(size, choice if choice in size.array_records else expected.arrays_key)
+    if not choice and wire.choice.RECORD in message.content:
+        raise Rejected(Reason.RECORDS, f"the server has offered this node no choice. {wire.choice.REMEDY}")
     if key in expected.other_records and key != expected.arrays_key:
-        remedy = f"name it in the strategy's arrayrecord_key. If the node chooses among several, {ONE_MODEL}"
+        remedy = f"name it in the strategy's arrayrecord_key. {wire.choice.REMEDY}"
         raise Rejected(Reason.RECORDS, f"the reply trains {key!r}, which is not the model: {remedy}")
     if wire.exact.FURTHER_RECORD in message.content and not expected.reads_further_arrays:
         raise Rejected(Reason.RECORDS, "the model's record may hold other arrays only if the server offers to read them")
@@ -278,6 +304,8 @@ def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequ
         zeros = wire.zeros.read(message.content, arrays[wire.zeros.ARRAY], expected.layout) if has_zeros else {}
         for name in (name for name, mask in zeros.items() if mask):
             read_zeros(zeros[name], as_view(expected.model[name]))
+        rest = _without_model(message, size.array_records[key])
+        deflated = _inflate(rest.content, size, expected.limits) if expected.reads_further_arrays else {}
     except WireError as error:
         raise Rejected(Reason.WIRE, str(error)) from error
     norm = None
@@ -290,13 +318,30 @@ def _read_update(node_id: int, message: Message, size: Size, expected: RoundRequ
         delta = float(reported_delta)
     weight = float(str(reported.get(expected.weight_key, 0)))
     tied = {name: source for name, source in tied.items() if expected.are_equal(name, source)}
-    sent = size.array_records[key]
     return Update(
-        _without_model(message, sent),
-        *(node_id, payloads, buffers, norm, reported, delta, tuple(dropped), weight, exact, tied, key, padding),
+        *(rest, node_id, payloads, buffers, norm, reported, delta, tuple(dropped), weight, exact, tied, key, padding),
         zeros=zeros,
-        model_bytes=sum(map(len, wire.npy.each_stored(sent))),
+        model_bytes=sum(map(len, wire.npy.each_stored(size.array_records[key]))),
+        deflated=deflated,
+        choice=choice,
     )
+
+
+def _inflate(content: RecordDict, size: Size, limits: Limits) -> dict[str, int]:
+    """Decode a reply's deflated arrays in place, if it then keeps its size limits. Return the bytes saved, by record."""
+    deflated = {
+        key: arrays
+        for key, record in content.array_records.items()
+        if (arrays := {name: array for name, array in record.items() if array.stype == wire.deflated.STYPE})
+    }
+    if not deflated:
+        return {}
+    saved = {key: sum(wire.deflated.size_of(x) - len(x.data) for x in arrays.values()) for key, arrays in deflated.items()}
+    check_size(replace(size, arrays=size.arrays + sum(saved.values())), limits)
+    for key, arrays in deflated.items():
+        dense = {name: wire.deflated.read(array) for name, array in arrays.items()}
+        content[key] = wire.npy.record_of({**content.array_records[key], **dense}.items())
+    return saved
 
 
 def _packed_integers(arrays: ArrayRecord, expected: RoundRequest) -> ArrayRecord:
@@ -316,7 +361,7 @@ def _without_model(message: Message, arrays: ArrayRecord) -> Message:
     rest = object.__new__(type(message))
     content = message.content.copy()
     vars(rest).update(vars(message))  # `copy.copy` would go through the slower pickle protocol
-    ours = (wire.NORM_RECORD, wire.exact.RECORD, wire.release.RECORD)
+    ours = (wire.NORM_RECORD, wire.exact.RECORD, wire.release.RECORD, wire.choice.RECORD)
     for name in [name for name, record in content.items() if record is arrays or name in ours]:
         del content[name]
     rest.content = content

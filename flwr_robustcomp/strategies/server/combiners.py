@@ -86,6 +86,7 @@ class AppStrategy:
         is_first_round = not self.transport.history.reports
         has_model = receiver.expected.has_model
         warn = has_model and is_first_round and plan.step_size == 1
+        receiver.choose(validated, trim)
         self.adapter.screen(validated, receiver.expected, trim, self.transport.history.nodes.known, warn=warn)
         arrays_replaced = False
         if has_model and self.adapter.may_sum and plan.step_size == 1 and not plan.private:

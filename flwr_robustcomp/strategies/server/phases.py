@@ -79,7 +79,7 @@ def admit(replies: Replies, transport: Transport) -> Round:
     if replies.bits.overshoots:  # before the defence and the app's strategy, which would remember the round
         raise Skip(replies.report, "the step overshoots at so few bits")
 
-    asked = {*validated.asked, *validated.late}
+    asked = {*validated.asked, *validated.late}.difference(request.without_model)
     if replies.plan.adds_noise:  # every node that was asked counts, if only with a zero update
         missing = len(asked) - len(validated.accepted)
         absent = 0

@@ -225,6 +225,7 @@ class Transport:
         left_out = validated.left_out = {node for node in validated.asked if node in self.history.nodes.exclusion}
         validated.accepted = [update for update in validated.accepted if update.node_id not in left_out]
         validated.abstentions = [update for update in validated.abstentions if update.node_id not in left_out]
+        validated.without_model = [update for update in validated.without_model if update.node_id not in left_out]
         validated.rejected = [rejection for rejection in validated.rejected if rejection.node_id not in left_out]
 
     @property
