@@ -310,6 +310,16 @@ def test_a_round_may_hold_messages_with_and_without_a_model():
     assert np.std(ours - plain) < 0.3 * np.std(plain - FIRST["w"])
 
 
+@pytest.mark.parametrize("hostile", [{"mean": math.nan}, {"mean": "text"}, {}], ids=range(3))
+def test_a_node_without_a_model_cannot_spoil_the_others_training(hostile):
+    def train(node, round_, content):
+        return {"about": ConfigRecord(hostile)} if node == 7 else describing({})(node, round_, content)
+
+    app = App(train, 8, {})
+    app.run(AskingSome(), FIRST, 1)
+    assert app.strategy.means == [5, 6] and len(app.rejections) == 1 and app.strategy.reports[0].kept
+
+
 @pytest.mark.parametrize("key", ["arrays", "other"])
 def test_a_node_that_was_sent_no_model_cannot_add_one(key):
     def train(node, round_, content):

@@ -33,6 +33,7 @@ from flwr_robustcomp.strategies.hosting.attachments import Outlier, outliers, ra
 from flwr_robustcomp.strategies.hosting.decoded_replies import DecodedReplies
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.hosting.widening import widened
+from flwr_robustcomp.strategies.hosting.without_model import odd_nodes
 from flwr_robustcomp.strategies.replies.checks import RESERVED, Update
 from flwr_robustcomp.strategies.report import Reason
 from flwr_robustcomp.wire.flower import LOG
@@ -65,7 +66,7 @@ class DenseAggregation:
         while True:
             suspect = self._outliers(decoded, trim)
             clipped = [outlier for outlier in suspect if labels or not outlier.label]
-            odd = self._odd_ones(decoded, trim)
+            odd = self._odd_ones(decoded, trim) or odd_nodes(validated.without_model)
             unclipped = len(clipped) < len(suspect)
             has_suspects = bool(odd) or unclipped
             undo = self.adapter.undoing(decoded.expected.layout.dim, needed=has_suspects)
@@ -88,8 +89,11 @@ class DenseAggregation:
             labels, retries = not odd or retries == 1, retries - 1
 
     def _raise_if_own(self, error: Exception | None, decoded: AcceptedUpdates) -> None:
-        """End the run if no node has caused the strategy's exception. A replay would void differential privacy."""
-        if error is None or self.adapter.private:
+        """End the run if no node has caused the strategy's exception. A replay would void differential privacy.
+
+        Nor can it rule out the nodes that were sent no model.
+        """
+        if error is None or self.adapter.private or decoded.expected.without_model:
             return
 
         def replay(update: Update) -> None:

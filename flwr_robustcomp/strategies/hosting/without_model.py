@@ -16,7 +16,7 @@ from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import Reason
 
-__all__ = ["pass_on", "spoilt"]
+__all__ = ["odd_nodes", "pass_on", "spoilt"]
 
 
 def spoilt(replies: Sequence[Update], model_keys: Collection[str], trim: int) -> dict[int, str]:
@@ -27,6 +27,12 @@ def spoilt(replies: Sequence[Update], model_keys: Collection[str], trim: int) ->
         if not update.message.content.array_records.keys().isdisjoint(model_keys):  # it would bypass the defence
             reasons[update.node_id] = "it was sent no model, so its arrays must have another name than the updates"
     return reasons
+
+
+def odd_nodes(replies: Sequence[Update]) -> dict[int, str]:
+    """Return the nodes that may have broken a round of updates, and how they differ: those unlike most, or else all."""
+    odd = odd_ones([update.message.content for update in replies])
+    return {replies[index].node_id: how for index, how in (odd or dict.fromkeys(range(len(replies)), "has no model")).items()}
 
 
 def pass_on(
