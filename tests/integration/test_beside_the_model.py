@@ -310,6 +310,24 @@ def test_a_round_may_hold_messages_with_and_without_a_model():
     assert np.std(ours - plain) < 0.3 * np.std(plain - FIRST["w"])
 
 
+@pytest.mark.parametrize("strategy", [AskingFirst, AskingSome])
+@pytest.mark.parametrize("largest", [1e6, math.inf])
+def test_sums_of_very_unequal_nodes_arrive_unclipped_if_they_are_finite(strategy, largest):
+    class Summing(strategy):
+        def aggregate_train(self, server_round, replies):
+            contents = [each.content for each in replies if each.has_content()]
+            self.sums = sorted(values(content.pop("sums"))["x"][0] for content in contents if "sums" in content)
+            return super().aggregate_train(server_round, replies)
+
+    def train(node, round_, content):
+        sums = {} if "arrays" in content else {"sums": record({"x": np.full(4, largest if node == 7 else 1.0)})}
+        return describing({"mean": 0.0})(node, round_, content) | sums
+
+    app = App(train, 8, {})
+    app.run(Summing(), FIRST, 1)
+    assert (app.strategy.sums[-1], len(app.rejections)) == ((largest, 0) if math.isfinite(largest) else (1, 1))
+
+
 @pytest.mark.parametrize("hostile", [{"mean": math.nan}, {"mean": "text"}, {}], ids=range(3))
 def test_a_node_without_a_model_cannot_spoil_the_others_training(hostile):
     def train(node, round_, content):

@@ -51,8 +51,8 @@ _BUFFER_MARGIN = 5.0
 """There, a buffer may move this many times as far as the (t + 1)-th farthest node moves it."""
 
 _TOO_SMALL = (
-    "\t> the nodes %s share a model, and are too few to outvote a Byzantine one. Their updates are only limited in length, "
-    "as are those of any other such group (docs/reference/integration.md#several-models)"
+    "\t> too few nodes train one of the models to outvote a Byzantine one: %s. Its updates are only limited in length, "
+    "as are those of any other such model (docs/reference/integration.md#several-models)"
 )
 _MIXED = "\t> the strategy mixes the models of its groups, so the defence compares all updates together from now on"
 
@@ -127,7 +127,8 @@ class GroupedDefence:
         test = MixingTest.of(groups, steps, round_.layout)
         next_states = {**next_pasts[0].states, _NAME: _State(pasts=next_pasts, test=test)}
         notices = [notice for group in defended for notice in group.result.notices]
-        return DefenceResult(outcome, next_states, _joined_evidence([group.result.evidence for group in defended]), notices)
+        evidence = _joined_evidence([group.result.evidence for group in defended], outcome.sizes)
+        return DefenceResult(outcome, next_states, evidence, notices)
 
     def _groups_in(self, round_: Round) -> list[Group]:
         """Return the groups that have updates, the largest first. There are none if the step is no plain mean."""
@@ -251,11 +252,11 @@ def _distance(first: Tensor, second: Tensor) -> float:
     return finite_norm((first.double() - second.double()).reshape(-1))
 
 
-def _joined_evidence(by_group: Sequence[Evidence]) -> Evidence:
-    """Return the largest group's evidence, with the nodes that the stages have named or excused in any."""
+def _joined_evidence(by_group: Sequence[Evidence], sizes: Mapping[int, float]) -> Evidence:
+    """Return the largest group's evidence, with all nodes' ``sizes``, and those that the stages have named or excused."""
     symptoms = _merged(evidence.from_stages or {} for evidence in by_group)
     excused = [node for evidence in by_group for node in evidence.excused]
-    return replace(by_group[0], from_stages=symptoms or by_group[0].from_stages, excused=excused, sizes=None)
+    return replace(by_group[0], from_stages=symptoms or by_group[0].from_stages, excused=excused, sizes=sizes)
 
 
 # -- checkpoints ---------------------------------------------------------------------------------------------------------

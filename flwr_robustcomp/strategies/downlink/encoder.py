@@ -237,7 +237,8 @@ class DownlinkEncoder:
         if plain and self._packs(arrays):
             step = None if hides_step and self.negotiates else longest_step
             forms = self._pack_model(arrays, step, self._first_choice(arrays, folded or {}, step_gain))
-            self.traffic.forms.update([*forms, *[Form.DENSE] * (len(every) - len(forms))])
+            with_arrays = sum(bool(sent.plain.array_records) for sent in every)
+            self.traffic.forms.update([*forms, *[Form.DENSE] * (with_arrays - len(forms))])
         packed = [sent.message for sent in every]
         self.traffic.count(packed, plain)
         self.traffic.count_unpacked(every)

@@ -46,7 +46,6 @@ from flwr_robustcomp.strategies.flower.stopping import ends_run, is_own_error
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.hosting.widening import in_common_dtypes, narrowed, widened
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
-from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import MetricBound, median_metrics, medians
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
@@ -234,25 +233,20 @@ class StrategyAdapter:
             from flwr_robustcomp.strategies.flower.reply_advice import warn_of_updates  # noqa: PLC0415 - for own code
 
             warn_of_updates(validated.accepted, expected, self.wrapper)
-        if trim and self.has_own_code and not self.private:
-            from flwr_robustcomp.strategies.hosting.without_model import spoilt  # noqa: PLC0415 - for own code
+        if trim and self.has_own_code and not self.private and expected.has_model:
+            from flwr_robustcomp.strategies.hosting.attachments import clip_further_arrays  # noqa: PLC0415 - for own code
+            from flwr_robustcomp.strategies.hosting.without_model import reject_spoilt  # noqa: PLC0415 - likewise
 
-            validated.accepted, faulty = self._clip_further_arrays(validated.accepted, trim, roster)
-            faulty |= spoilt(validated.without_model, {update.key for update in validated.accepted}, trim)
-            validated.without_model, unreadable = self._clip_further_arrays(validated.without_model, trim, roster)
-            validated.reject(Reason.RECORDS, unreadable | faulty)
-
-    def _clip_further_arrays(self, replies: Sequence[Update], trim: int, roster: Roster) -> tuple[list[Update], dict[int, str]]:
-        """Return the replies with their outlying arrays clipped, and why some must be rejected, by node id."""
-        from flwr_robustcomp.strategies.hosting.attachments import clip_further_arrays  # noqa: PLC0415 - for own code
-
-        contents = [private_copy(update.message.content) for update in replies]
-        trusted = [index for index, update in enumerate(replies) if roster[update.node_id].trusted]
-        changed, faulty = clip_further_arrays(contents, trim, trusted)
-        self.warn_once("further records", changed)
-        pairs = zip(replies, contents, strict=True)
-        clipped = [replace(update, message=with_content(update.message, content)) for update, content in pairs]
-        return clipped, {replies[index].node_id: why for index, why in faulty.items()}
+            contents = [private_copy(update.message.content) for update in validated.accepted]
+            trusted = [index for index, update in enumerate(validated.accepted) if roster[update.node_id].trusted]
+            changed, faulty = clip_further_arrays(contents, trim, trusted)
+            validated.accepted = [
+                replace(update, message=with_content(update.message, content))
+                for update, content in zip(validated.accepted, contents, strict=True)
+            ]
+            validated.reject(Reason.RECORDS, {validated.accepted[index].node_id: why for index, why in faulty.items()})
+            reject_spoilt(validated, expected, trim)
+            self.warn_once("further records", changed)
 
     def attempt(self, combine: Callable[[], Combined], *, may_retry: bool = False) -> Combined:
         """Aggregate once, and restore the strategy's attributes if that fails.
@@ -459,7 +453,8 @@ class StrategyAdapter:
         """Warn once a run that the named metrics or records (``what``) had outliers."""
         if names and self.is_news(what):
             shown = listed([repr(printable(name, 64)) for name in sorted(names)])
-            LOG.warning("\t> outliers in these %s are clipped or removed for %s: %s", what, type(self.strategy).__name__, shown)
+            text = "\t> outliers in these %s are clipped or removed for %s: %s. Those of a node that the roster trusts are not"
+            LOG.warning(text, what, type(self.strategy).__name__, shown)
 
 
 def attributes_of(strategy: object) -> dict[str, Any]:

@@ -227,12 +227,15 @@ def _rare_outliers(rare: Sequence[Outlier], trim: int) -> list[Outlier]:
 
 
 def not_finite(contents: Sequence[RecordDict], trim: int) -> list[int]:
-    """Return the indices of the replies with NaN or infinity outside their arrays, unless one of them must be honest."""
-    indices = []
-    for index, content in enumerate(contents):
-        records = (record for record in content.values() if not isinstance(record, ArrayRecord))
-        if not all(are_finite(_numbers(value)) for record in records for value in record.values()):
-            indices.append(index)
+    """Return the indices of the replies with NaN, infinity or an unreadable array, unless one of them must be honest."""
+
+    def is_finite(value: object) -> bool:
+        if isinstance(value, Array):
+            return math.isfinite(_measure(value, may_be_complex=True)[0])
+        return are_finite(_numbers(value))
+
+    values = ([value for record in content.values() for value in record.values()] for content in contents)
+    indices = [index for index, of_reply in enumerate(values) if not all(map(is_finite, of_reply))]
     return indices if len(indices) <= trim else []
 
 

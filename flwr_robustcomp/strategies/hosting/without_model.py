@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 from flwr.app import Message
 
@@ -16,17 +16,20 @@ from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import Reason
 
-__all__ = ["odd_nodes", "pass_on", "spoilt"]
+__all__ = ["odd_nodes", "pass_on", "reject_spoilt"]
 
 
-def spoilt(replies: Sequence[Update], model_keys: Collection[str], trim: int) -> dict[int, str]:
-    """Return why to reject some of the replies, by node id. The round's updates, if any, stand under ``model_keys``."""
+def reject_spoilt(validated: ValidatedReplies, request: RoundRequest, trim: int) -> None:
+    """Reject such replies that are not finite, or that the strategy could take for one of the round's updates, in place."""
+    replies = validated.without_model if request.has_model else validated.accepted
     contents = [update.message.content for update in replies]
-    reasons = {replies[i].node_id: "its numbers must be finite, as most replies' are" for i in not_finite(contents, trim)}
-    for update in replies:
-        if not update.message.content.array_records.keys().isdisjoint(model_keys):  # it would bypass the defence
-            reasons[update.node_id] = "it was sent no model, so its arrays must have another name than the updates"
-    return reasons
+    reasons = {replies[i].node_id: "its numbers and arrays must be finite" for i in not_finite(contents, trim)}
+    model_keys = {update.key for update in validated.accepted}
+    for update in validated.without_model:
+        records = update.message.content.array_records
+        if any(key in model_keys or not request.model.keys().isdisjoint(record) for key, record in records.items()):
+            reasons[update.node_id] = "it was sent no model, so its records and arrays must have other names than the model's"
+    validated.reject(Reason.RECORDS, reasons)
 
 
 def odd_nodes(replies: Sequence[Update]) -> dict[int, str]:
@@ -49,7 +52,7 @@ def pass_on(
             return Combined(skipped=shortfall, quorum=False)
         return adapter.attempt(functools.partial(adapter.aggregate_without_model, server_round, replies()), may_retry=may_retry)
 
-    validated.reject(Reason.RECORDS, spoilt(validated.accepted, (), trim))
+    reject_spoilt(validated, request, trim)
 
     odd = odd_ones([update.message.content for update in validated.accepted])
     may_retry = 0 < len(odd) < len(validated.accepted) / 2
