@@ -32,7 +32,7 @@ _FREE = {
     # Whatever ranks the updates, one node changes the kept ones by one clipped update.
     *("trim", "norm", "norm_order", "weight_required"),
     # These decide who replies, and whether the round or the run goes on.
-    *("quorum", "patience", "quarantine_after", "quarantine_rounds", "keep_best", "stop_after"),
+    *("quorum", "patience", "quarantine_after", "quarantine_rounds", "models_per_reply", "keep_best", "stop_after"),
     *("straggler_factor", "deadline", "surplus", "memory_limit", "on_round"),
     # These are checked part by part, or by `check_wrapped`.
     *("strategy", "policy", "arrivals", "downlink"),
