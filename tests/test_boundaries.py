@@ -41,7 +41,7 @@ READS_BYTES = {
     "ast.literal_eval": {"wire/npy.py"},
     # Foreign bodies are checked by `wire` before a compressor looks at them; the parcels of Ray and random bytes are our own.
     "np.frombuffer": {
-        "wire/rounded.py",
+        *("wire/rounded.py", "wire/deflated.py"),
         *("wire/npy.py", "simulations/engines/parcel.py", _FOLDER, "randomness.py", "compressors/arraywise/form.py"),
         *("compressors/coding/bits.py", "compressors/coding/entropy.py", "compressors/coding/ternary.py"),
         *("compressors/coding/levels.py", "compressors/_rotated.py", "compressors/coding/positions.py"),
@@ -61,6 +61,7 @@ READS_BYTES = {
 TOUCHES_ARRAY_DATA = {
     *(
         "wire/bundle.py",
+        "wire/deflated.py",
         "wire/packed.py",
         "wire/plain.py",
         "wire/npy.py",

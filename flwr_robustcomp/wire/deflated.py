@@ -15,7 +15,7 @@ from flwr_robustcomp.compressors.packing.layout import INTEGERS
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire import npy
 
-__all__ = ["STYPE", "read", "size_of", "write"]
+__all__ = ["STYPE", "growth", "read", "write"]
 
 STYPE = "robustcomp/deflated/1"
 
@@ -39,8 +39,12 @@ def write(array: Array) -> Array:
     return Array(array.dtype, entries.shape, STYPE, data) if len(data) < entries.nbytes else array
 
 
-def size_of(array: Array) -> int:
-    """Return the bytes that `read` would allocate for an untrusted Array; `WireError` if its dtype or shape is invalid."""
+def growth(array: Array) -> int:
+    """Return by how many bytes `read` would enlarge an untrusted Array; `WireError` if its dtype or shape is invalid."""
+    return _dense_bytes(array) - len(array.data)
+
+
+def _dense_bytes(array: Array) -> int:
     shape = tuple(array.shape)
     if array.dtype not in _DTYPES or len(shape) > npy.MAX_SIDES or not all(type(n) is int and n > 0 for n in shape):
         raise WireError(f"a deflated array must have entries of plain numbers, got {shape[:8]} of {array.dtype[:32]!r}")
@@ -48,8 +52,8 @@ def size_of(array: Array) -> int:
 
 
 def read(array: Array) -> Array:
-    """Return the dense Array, or raise `WireError`. Check `size_of` first."""
-    size = size_of(array)
+    """Return the dense Array, or raise `WireError`. Check its `growth` first."""
+    size = _dense_bytes(array)
     coder = zlib.decompressobj()
     try:
         data = coder.decompress(array.data, size + 1)

@@ -15,7 +15,7 @@ HERE = Path(__file__).parent
 
 LATEST = RELEASES[-1]
 
-GONE = (".sparing", ".requantised", ".writer_of", ".conclude", ".handed", ".check_shapes", "Sign.check_shape")
+GONE = (".sparing", ".requantised", ".writer_of", ".conclude", ".handed", ".remember", ".check_shapes", "Sign.check_shape")
 """Methods outside the manual that the latest release still called. For the signs, only `check_shapes` led to `check_shape`."""
 
 BYPASSED = ("Arraywise.accumulate", "L1Sign.accumulate", "L1Sign.columns")

@@ -47,5 +47,5 @@ class RunContext:
     caps_sizes: bool = False  # whether the weighting is "vouched"
     screened: bool = False  # whether the length screen or a root limits the norms
     reads_sizes: bool = False  # whether the weighting is other than "equal"
-    corrected: bool = False  # whether the nodes may correct their training by arrays from the server, as in SCAFFOLD
     root: Root | None = None
+    corrected: bool = False  # whether the nodes may correct their training by arrays from the server, as in SCAFFOLD

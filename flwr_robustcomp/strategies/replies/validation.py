@@ -336,7 +336,7 @@ def _inflate(content: RecordDict, size: Size, limits: Limits) -> dict[str, int]:
     }
     if not deflated:
         return {}
-    saved = {key: sum(wire.deflated.size_of(x) - len(x.data) for x in arrays.values()) for key, arrays in deflated.items()}
+    saved = {key: sum(map(wire.deflated.growth, arrays.values())) for key, arrays in deflated.items()}
     check_size(replace(size, arrays=size.arrays + sum(saved.values())), limits)
     for key, arrays in deflated.items():
         dense = {name: wire.deflated.read(array) for name, array in arrays.items()}
