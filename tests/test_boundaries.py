@@ -41,11 +41,10 @@ READS_BYTES = {
     "ast.literal_eval": {"wire/npy.py"},
     # Foreign bodies are checked by `wire` before a compressor looks at them; the parcels of Ray and random bytes are our own.
     "np.frombuffer": {
-        *("wire/rounded.py", "wire/deflated.py"),
         *("wire/npy.py", "simulations/engines/parcel.py", _FOLDER, "randomness.py", "compressors/arraywise/form.py"),
         *("compressors/coding/bits.py", "compressors/coding/entropy.py", "compressors/coding/ternary.py"),
         *("compressors/coding/levels.py", "compressors/_rotated.py", "compressors/coding/positions.py"),
-        *("compressors/coding/values.py", "compressors/coding/zeros.py", "wire/zeros.py"),
+        *("compressors/coding/values.py", "compressors/coding/inflate.py", "wire/zeros.py"),
     },
     "torch.frombuffer": {"compressors/coding/values.py", "strategies/replies/validation.py"},
     "np.load": set(),

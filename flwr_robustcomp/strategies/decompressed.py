@@ -117,7 +117,9 @@ class Decompressed(RunsWrappedLoop, PackedStrategy):
     def _wrap(self, transport: Transport, adapter: StrategyAdapter, step_size: float, reply: str) -> None:
         check_step_size(step_size)
         require(reply in ("weights", "update"), "reply", reply, "one of weights, update")
-        self.step_size, adapter.differences, transport.receiver.weight_required = step_size, reply == "update", True
+        self.step_size = step_size
+        adapter.differences = reply == "update"
+        transport.receiver.weight_required = True
         self._serve(transport)
         self._serve_app(adapter)
         check_wrapped(self)

@@ -11,6 +11,7 @@ import zlib
 import numpy as np
 from flwr.app import Array
 
+from flwr_robustcomp.compressors.coding.inflate import inflate
 from flwr_robustcomp.compressors.packing.layout import INTEGERS
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.wire import npy
@@ -19,7 +20,7 @@ __all__ = ["STYPE", "growth", "read", "write"]
 
 STYPE = "robustcomp/deflated/1"
 
-_DTYPES = frozenset({*INTEGERS, "bool", "float16", "float32", "float64"})
+_DTYPES = frozenset({*INTEGERS, "float16", "float32", "float64"})
 _FEWEST_BYTES = 1 << 16
 
 
@@ -53,14 +54,6 @@ def _dense_bytes(array: Array) -> int:
 
 def read(array: Array) -> Array:
     """Return the dense Array, or raise `WireError`. Check its `growth` first."""
-    size = _dense_bytes(array)
-    coder = zlib.decompressobj()
-    try:
-        data = coder.decompress(array.data, size + 1)
-    except zlib.error as error:
-        raise WireError(f"a deflated array cannot be decoded: {error}") from error
-    if len(data) != size or not coder.eof or coder.unused_data:
-        raise WireError(f"a deflated array must be one zlib stream of {size} bytes")
-    planes = np.frombuffer(data, np.uint8).reshape(np.dtype(array.dtype).itemsize, -1)
+    planes = inflate(array.data, _dense_bytes(array), "a deflated array").reshape(np.dtype(array.dtype).itemsize, -1)
     entries = np.ascontiguousarray(planes.T).view(array.dtype).reshape(array.shape)
     return npy.write(npy.Stored(entries, array.dtype))

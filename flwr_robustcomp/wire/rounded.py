@@ -13,6 +13,7 @@ from enum import IntEnum
 import numpy as np
 from flwr.app import Array
 
+from flwr_robustcomp.compressors.coding.inflate import inflate
 from flwr_robustcomp.compressors.coding.values import Values, narrowed, numpy_dtype
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, working_name
 from flwr_robustcomp.errors import WireError
@@ -121,11 +122,4 @@ def _planes(data: bytes, count: int, size: int) -> Values:
     total = count * size
     if total > 8 * len(data):
         raise WireError(f"a rounded array of {len(data)} bytes has at most {8 * len(data) // count} entries, got {size}")
-    try:
-        coder = zlib.decompressobj()
-        planes = coder.decompress(memoryview(data)[1:], total + 1)
-    except zlib.error as error:
-        raise WireError(f"a rounded array cannot be decoded: {error}") from error
-    if len(planes) != total or not coder.eof or coder.unused_data:
-        raise WireError(f"a rounded array must end with one zlib stream of {total} bytes")
-    return np.frombuffer(planes, np.uint8).reshape(count, size)
+    return inflate(memoryview(data)[1:], total, "a rounded array").reshape(count, size)

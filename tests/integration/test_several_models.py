@@ -253,6 +253,24 @@ def test_a_metric_that_happens_to_have_a_models_number_changes_no_choice():
     assert all(np.std(model["w"] - drawn(1, k)) < 0.15 for k, model in enumerate(strategy.models))
 
 
+def test_the_remedy_for_a_constant_that_is_taken_for_a_label_works():
+    groups = [1] * 8 + [0] * 2
+    honest = choosing(groups, int)
+
+    def rejections(**constants):
+        def train(node, round_, content):
+            records = honest(node, round_, content)
+            records["metrics"].update(constants)
+            return records
+
+        app = App(train, 10, {})
+        app.run(Choosing(groups), FIRST, 1)
+        return app.rejections
+
+    assert ["'passes'" in rejection.detail for rejection in rejections(passes=1)] == [True, True]
+    assert not rejections()
+
+
 @pytest.mark.parametrize(("names", "label"), [("{}-cluster", int), ("cluster-{}", None)])
 def test_a_choice_that_the_server_cannot_follow_is_refused(names, label):
     groups = [0] * 3 + [1] * 2

@@ -88,7 +88,7 @@ class CompressionMod(TrainingMod):
 
     Notes
     -----
-    The model's ArrayRecord is replaced by compressed Arrays (`wire`); the other records lose nothing. They encode Q(p), where
+    The other records lose nothing. The model's ArrayRecord is replaced by compressed Arrays (`wire`). They encode Q(p), where
     Q is the compressor and p is the update x plus any residual. As in the paper, the server subtracts the update. x is computed
     in working precision (float32 for half-precision models) and cast to the model's dtype before compression; with error
     feedback the residual includes that rounding error.

@@ -10,9 +10,9 @@ import zlib
 
 import numpy as np
 
+from flwr_robustcomp.compressors.coding.inflate import inflate
 from flwr_robustcomp.compressors.coding.masks import Mask
 from flwr_robustcomp.compressors.coding.values import Values
-from flwr_robustcomp.errors import WireError
 
 __all__ = ["read_zeros", "write_zeros"]
 
@@ -29,12 +29,5 @@ def read_zeros(mask: bytes, before: Values) -> Mask:
     """Return where an array is zero, in the shape of ``before``; `WireError` if the mask is malformed."""
     if not mask:
         return np.asarray(before == 0)
-    size = -(-before.size // 8)
-    coder = zlib.decompressobj()
-    try:
-        bits = coder.decompress(mask, size + 1)
-    except zlib.error as error:
-        raise WireError(f"a mask of zeros cannot be decoded: {error}") from error
-    if len(bits) != size or not coder.eof or coder.unused_data:
-        raise WireError(f"a mask of zeros must be one zlib stream of {size} bytes")
-    return np.unpackbits(np.frombuffer(bits, np.uint8), count=before.size).view(np.bool_).reshape(before.shape)
+    bits = inflate(mask, -(-before.size // 8), "a mask of zeros")
+    return np.unpackbits(bits, count=before.size).view(np.bool_).reshape(before.shape)

@@ -33,7 +33,7 @@ _FEWEST_PLACES = 64
 """With so many entries, an array is also tested by itself, because groups may share only some layers."""
 
 _COSINE = 0.7
-"""Chance reaches this cosine in 64 dimensions about once in a billion times."""
+"""A random direction in 64 dimensions reaches this cosine less than once in a billion times."""
 
 _SHARE = 1e-3
 """A smaller share of another group's model is taken for rounding."""

@@ -453,7 +453,7 @@ class StrategyAdapter:
         """Warn once a run that the named metrics or records (``what``) had outliers."""
         if names and self.is_news(what):
             shown = listed([repr(printable(name, 64)) for name in sorted(names)])
-            text = "\t> outliers in these %s are clipped or removed for %s: %s. Those of a node that the roster trusts are not"
+            text = "\t> outliers in these %s are clipped or removed for %s: %s. Trust a node in the roster to exempt it"
             LOG.warning(text, what, type(self.strategy).__name__, shown)
 
 

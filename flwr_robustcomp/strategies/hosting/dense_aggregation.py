@@ -62,7 +62,9 @@ class DenseAggregation:
         decoded.differences, decoded.clipped = self._hands_differences(), is_clipped(self.adapter.strategy)
         if isinstance(decoded, KeptUpdates):
             self._check_defence(decoded)
-        validated, labels, retries = decoded.validated, False, 0 if self.adapter.private else _RETRIES
+        validated = decoded.validated
+        labels = False
+        retries = 0 if self.adapter.private else _RETRIES
         while True:
             suspect = self._outliers(decoded, trim)
             clipped = [outlier for outlier in suspect if labels or not outlier.label]
@@ -82,9 +84,8 @@ class DenseAggregation:
             why = combined.skipped
             reasons = {node: f"its records differ from most, it {how}, and {why}" for node, how in odd.items()}
             validated.reject(Reason.RECORDS, reasons)
-            if (
-                shortfall := decoded.post_processor.round_.policy.shortfall(len(validated.accepted), validated.voters)
-            ) is not None:
+            shortfall = decoded.post_processor.round_.policy.shortfall(len(validated.accepted), validated.voters)
+            if shortfall is not None:
                 return Combined(skipped=shortfall, quorum=False, counted=False)
             labels, retries = not odd or retries == 1, retries - 1
 
@@ -151,11 +152,10 @@ class DenseAggregation:
 
     def _finish(self, decoded_replies: DecodedReplies, arrays: ArrayRecord) -> NextModel | None:
         """Post-process the strategy's model (`PostProcessor`), unless its names or shapes changed; None if it is not finite."""
-        decoded, tensors = decoded_replies.decoded, wire.float_tensors(arrays)
-        start, defended = (
-            decoded.post_processor.start,
-            decoded if isinstance(decoded, KeptUpdates) and not self.adapter.private else None,
-        )
+        decoded = decoded_replies.decoded
+        tensors = wire.float_tensors(arrays)
+        start = decoded.post_processor.start
+        defended = decoded if isinstance(decoded, KeptUpdates) and not self.adapter.private else None
         if tensors.keys() != start.keys() or any(tensors[name].shape != start[name].shape for name in start):
             further = [RecordDict(dict(update.message.content.array_records)) for update in decoded.updates]
             if defended and 0 < len(odd_ones(further)) < len(further) / 2:  # NumPy may have broadcast the model to one of them

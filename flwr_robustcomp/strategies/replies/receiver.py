@@ -221,13 +221,12 @@ class UpdateReceiver:
         self._offers_padding = plan.reads_padding and self._reads_whole_models
         self._offers_further_arrays = plan.runs_own_code and plan.has_named_arrays and not plan.private
         sent = list(messages)
-        passing = [message for message in sent if plan.runs_own_code and not message.content.array_records]
-        if sent and len(passing) == len(sent):
+        if plan.runs_own_code and sent and not any(message.content.array_records for message in sent):
             return self._ask_without_model(server_round, arrays, sent)
-        if self._offers_further_arrays and passing:
+        passing = []
+        if self._offers_further_arrays:
+            passing = [message for message in sent if not message.content.array_records]
             sent = [message for message in sent if message.content.array_records]
-        else:
-            passing = []
         if self.packing.changing or self.packing.randomized:
             sent = [with_round(message, server_round, override=bool(self.packing.changing)) for message in sent]
         choices = self._choices(sent, arrays)
