@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
@@ -24,7 +23,7 @@ from flwr_robustcomp.clients.update import Reply, check_reply, read_exact
 from flwr_robustcomp.compressors.packing.layout import Layout, checked_patterns, shared_layout
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.wire.downlink.records import has_downlink
-from flwr_robustcomp.wire.flower import allow_time_to_end
+from flwr_robustcomp.wire.flower import allow_time_to_end, with_content
 from flwr_robustcomp.wire.npy import for_numpy
 from flwr_robustcomp.wire.protocol.old_api_records import FIT_MODEL
 
@@ -156,8 +155,7 @@ class TrainingMod(ABC):
     def ask(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         """Call the app and return its reply; the app gets a copy of the request without the records that this mod hides."""
         # The app gets its own containers: it may empty or overwrite them, and the update is taken against what was sent.
-        request = copy.copy(message)
-        request.content = message.content.copy()
+        request = with_content(message, message.content.copy())
         request.content.update({key: record.copy() for key, record in array_records(message.content).items()})
         for name in self.hidden:
             request.content.pop(name, None)

@@ -6,7 +6,6 @@ back. With a new-API server, the mod `old_client` translates between server and 
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -19,6 +18,7 @@ from flwr_robustcomp.clients.node import check_sender, only_arrays
 from flwr_robustcomp.compressors.coding.values import rounded
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.wire import npy
+from flwr_robustcomp.wire.flower import with_content
 from flwr_robustcomp.wire.protocol.old_api_records import (
     EVALUATE_CONFIG,
     EVALUATE_MODEL,
@@ -71,7 +71,7 @@ def through_old_api(
         request = message
         if hidden := config.keys() - _values(passed_on.content, "config").keys():
             shown = ConfigRecord({key: value for key, value in config.items() if key not in hidden})
-            request = _with_content(message, RecordDict({**message.content, FIT_CONFIG: shown}))
+            request = with_content(message, RecordDict({**message.content, FIT_CONFIG: shown}))
         reply = call_next(request, inner_context)
         if reply.has_error() or _status(reply) != 0:
             raise _AsItIs(reply)
@@ -81,10 +81,10 @@ def through_old_api(
         content = RecordDict({"arrays": _like(_arrays(reply.content, FIT_REPLY), received), "metrics": metrics})
         if norms:  # reported by an inner mod; an attack listed before it rewrites them
             content[wire.NORM_RECORD] = ConfigRecord({name.removeprefix(NORM_METRIC): x for name, x in norms.items()})
-        return _with_content(reply, content)
+        return with_content(reply, content)
 
     try:
-        answer = mod(_with_content(message, view), context, train)
+        answer = mod(with_content(message, view), context, train)
     except _AsItIs as failure:
         return failure.reply
     if answer.has_error() or not replies:
@@ -102,7 +102,7 @@ def through_old_api(
     if stypes := stypes_to_text([array.stype for array in arrays.values()]):
         added[STYPES_METRIC] = stypes
     content[FIT_METRICS] = ConfigRecord({**metrics, **added})
-    return _with_content(old, content)
+    return with_content(old, content)
 
 
 class _AsItIs(Exception):
@@ -181,12 +181,6 @@ def _cast(after: npy.Stored, before: npy.Stored, name: str) -> Array:
     return npy.write(npy.Stored.of(rounded(values, before.dtype), before.dtype))
 
 
-def _with_content(message: Message, content: RecordDict) -> Message:
-    other = copy.copy(message)
-    other.content = content
-    return other
-
-
 # -- a new server, an old client ------------------------------------------------------------------------------------------
 
 
@@ -225,7 +219,7 @@ def _fit(message: Message, context: Context, call_next: ClientAppCallable) -> Me
     _check_status(reply, "fitres")
     metrics = numbers_of(_values(reply.content, FIT_METRICS))
     metrics[WEIGHT_KEY] = _examples(reply)
-    return _with_content(reply, RecordDict({key: _like(_arrays(reply.content, FIT_REPLY), model), "metrics": metrics}))
+    return with_content(reply, RecordDict({key: _like(_arrays(reply.content, FIT_REPLY), model), "metrics": metrics}))
 
 
 def _evaluate(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
@@ -237,7 +231,7 @@ def _evaluate(message: Message, context: Context, call_next: ClientAppCallable) 
     metrics = numbers_of(_values(reply.content, "evaluateres.metrics"))
     for record in reply.content.metric_records.values():  # the loss and the number of examples
         metrics.update({name.replace("_", "-"): value for name, value in record.items()})
-    return _with_content(reply, RecordDict({"metrics": metrics}))
+    return with_content(reply, RecordDict({"metrics": metrics}))
 
 
 def _in_old_words(message: Message, model: ArrayRecord, arrays: str, config: str) -> Message:
@@ -249,7 +243,7 @@ def _in_old_words(message: Message, model: ArrayRecord, arrays: str, config: str
             if isinstance(value, _SCALARS)
         }
     )
-    return _with_content(message, RecordDict({arrays: ArrayRecord(dict(model.items())), config: merged}))
+    return with_content(message, RecordDict({arrays: ArrayRecord(dict(model.items())), config: merged}))
 
 
 def _check_status(reply: Message, record: str) -> None:

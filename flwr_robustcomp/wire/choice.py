@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import string
 from collections import defaultdict
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 
-__all__ = ["OFFER", "RECORD", "REMEDY", "Label", "choices", "labels", "read", "write"]
+from flwr_robustcomp.wire.flower import private_copy
+
+__all__ = ["OFFER", "RECORD", "REMEDY", "Label", "choices", "labels", "read", "without", "write"]
 
 OFFER = "robustcomp.choices"
 """Key in the server's message: present if the server reads `RECORD`."""
@@ -55,6 +58,15 @@ def labels(reply: RecordDict, choice: str) -> set[Label]:
         for name, value in record.items()
         if not isinstance(value, bool) and value in (choice, number, int(number))
     }
+
+
+def without(reply: RecordDict, labels: Iterable[Label]) -> RecordDict:
+    """Return a copy of a reply that has no entry in the places of these ``labels``."""
+    copied = private_copy(reply)
+    for label in labels:
+        if label.record in copied:
+            copied[label.record].pop(label.name, None)
+    return copied
 
 
 def write(reply: RecordDict, choice: str) -> None:

@@ -73,14 +73,27 @@ def test_a_key_of_its_own_lets_no_node_send_a_huge_or_non_finite_array(value, pl
     assert all(abs(array).max() <= 5 for got in app.strategy.got for array in got.values())
 
 
-def test_a_record_that_one_node_sends_arrives_only_if_that_node_is_trusted():
+def sending_alone(arrays, place):
     def train(node, round_, content):
-        return reply(trained(node, round_, content), **({"more": record({"a": np.ones(3)})} if node == 0 else {}))
+        return sending([arrays], place)(node, round_, content) if node == 0 else reply(trained(node, round_, content))
 
-    for settings, arrived in [({}, 0), ({"strategy.roster.partition-0.trusted": True}, 1)]:
-        app = App(train, 5, settings)
-        app.run(Collecting(), FIRST, 1)
-        assert sum(map(len, app.strategy.got)) == arrived
+    return train
+
+
+@pytest.mark.parametrize("place", ["model", "record"])
+@pytest.mark.parametrize(("sent", "got"), [(-3e7, [-3e7]), (3e38, [1e15]), (math.inf, []), (math.nan, [])])
+def test_an_array_that_one_node_alone_sends_arrives_if_it_is_finite(sent, got, place):
+    app = App(sending_alone({"a": np.full(3, sent, "f4")}, place), 5, {})
+    app.run(Collecting(), FIRST, 1)
+    assert [arrays["a"][0] for arrays in app.strategy.got if arrays] == pytest.approx(got)
+    assert len(app.rejections) == (not got)
+
+
+@pytest.mark.parametrize("trusted", [False, True])
+def test_such_an_array_may_have_a_name_of_the_models_only_if_its_node_is_trusted(trusted):
+    app = App(sending_alone({"w": np.ones(3)}, "record"), 5, {"strategy.roster.partition-0.trusted": trusted})
+    app.run(Collecting(), FIRST, 1)
+    assert sum(map(len, app.strategy.got)) == trusted
 
 
 @pytest.mark.parametrize("value", [1.0, 1e30, math.nan])

@@ -165,13 +165,13 @@ class Choosing(Clustered):
         return super().aggregate_train(server_round, replies)
 
 
-def choosing(groups, label, *, names=Choosing.names, **attack):
+def choosing(groups, label, *, names=Choosing.names, constants=(), **attack):
     train_one = training(groups, **attack)
 
     def train(node, round_, content):
         group = groups[node]
         records = train_one(node, round_, {"arrays": content[names.format(group)]})
-        records["metrics"]["epochs"] = 7
+        records["metrics"].update({"epochs": 7, **dict(constants)})
         if label == "record":
             records[f"cluster-{group}"] = records.pop("arrays")
         elif label == "config":
@@ -204,12 +204,14 @@ def test_nodes_that_choose_their_model_train_as_under_plain_flower(seed, label, 
 
 @pytest.mark.parametrize("label", [int, "config", "record"])
 @pytest.mark.parametrize("honest_outsiders", [0, 3])
-def test_no_node_is_judged_in_a_small_group_and_averaged_into_the_large_one(label, honest_outsiders):
+@pytest.mark.parametrize("constants", [{}, {"failures": 0}], ids=str)
+def test_no_node_is_judged_in_a_small_group_and_averaged_into_the_large_one(label, honest_outsiders, constants):
     groups = [0] * 8 + [1] * (honest_outsiders + 2)
 
     def relabel(message, context, call_next):
         content = (answer := call_next(message, context)).content
         if context.node_config["partition-id"] >= len(groups) - 2:
+            content["metrics"].update(dict.fromkeys(constants, 1))
             if label == "record":
                 content["cluster-0"] = content.pop("cluster-1")
                 wire.choice.write(content, "cluster-1")
@@ -218,7 +220,7 @@ def test_no_node_is_judged_in_a_small_group_and_averaged_into_the_large_one(labe
         return answer
 
     honest = errors_of_choosing(groups, None, label)[0][0]
-    ours, app = errors_of_choosing(groups, {}, label, outer=[relabel])
+    ours, app = errors_of_choosing(groups, {}, label, outer=[relabel], constants=constants)
     assert ours[0] < 1.3 * honest
     assert {rejection.node_id for rejection in app.rejections} == set(sorted(app.grid.get_node_ids())[-2:])
 
@@ -238,37 +240,13 @@ def test_nodes_that_change_their_choice_are_not_taken_for_mixed_models(caplog):
     assert not app.rejections and "mixes the models" not in caplog.text
 
 
-def test_a_metric_that_happens_to_have_a_models_number_changes_no_choice():
-    groups = [0] * 6 + [1] * 4
-    honest = choosing(groups, int)
-
-    def train(node, round_, content):
-        records = honest(node, round_, content)
-        records["metrics"].update({"epochs": 1, "failures": 0})
-        return records
-
-    app = App(train, 10, {})
-    app.run(strategy := Choosing(groups), FIRST, 10)
+@pytest.mark.parametrize("label", [int, "config", "record"])
+@pytest.mark.parametrize("groups", [[0] * 6 + [1] * 4, [1] * 8 + [0] * 2, [0] * 9 + [1]], ids=str)
+def test_a_constant_that_happens_to_be_a_models_number_changes_nothing(groups, label):
+    without, _ = errors_of_choosing(groups, {}, label)
+    ours, app = errors_of_choosing(groups, {}, label, constants={"passes": 1, "failures": 0})
     assert not app.rejections
-    assert all(np.std(model["w"] - drawn(1, k)) < 0.15 for k, model in enumerate(strategy.models))
-
-
-def test_the_remedy_for_a_constant_that_is_taken_for_a_label_works():
-    groups = [1] * 8 + [0] * 2
-    honest = choosing(groups, int)
-
-    def rejections(**constants):
-        def train(node, round_, content):
-            records = honest(node, round_, content)
-            records["metrics"].update(constants)
-            return records
-
-        app = App(train, 10, {})
-        app.run(Choosing(groups), FIRST, 1)
-        return app.rejections
-
-    assert ["'passes'" in rejection.detail for rejection in rejections(passes=1)] == [True, True]
-    assert not rejections()
+    np.testing.assert_allclose(ours, without, rtol=1e-3)
 
 
 @pytest.mark.parametrize(("names", "label"), [("{}-cluster", int), ("cluster-{}", None)])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import math
 import threading
 from collections.abc import Mapping
@@ -19,7 +18,7 @@ from flwr_robustcomp.clients.attacks.labels import LabelAttack
 from flwr_robustcomp.clients.attacks.updates import Scaling, UpdateAttack
 from flwr_robustcomp.clients.node import is_training, partition_of
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.wire.flower import private_copy
+from flwr_robustcomp.wire.flower import private_copy, with_content
 
 __all__ = ["InputScale", "LearningRate", "StaleModel"]
 
@@ -140,8 +139,7 @@ class StaleModel(UpdateAttack):
 
     def train(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         """Run the node's training on the arrays of its first request."""
-        stale = copy.copy(message)
-        stale.content = private_copy(message.content)
+        stale = with_content(message, private_copy(message.content))
         for key in [self.key] if self.key else list(stale.content.array_records):
             stale.content[key] = context.state.setdefault(_FIRST_MODEL + key, stale.content[key])
         return self.ask(stale if self.lies_to(message, context) else message, context, call_next)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import copy
-
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp.typing import ClientAppCallable
 
 from flwr_robustcomp._internal.heap import trim_heap
 from flwr_robustcomp.clients.state.folder import in_memory, is_mapped
 from flwr_robustcomp.wire.downlink.records import array_bytes
+from flwr_robustcomp.wire.flower import with_content
 
 __all__ = ["call_with_own_copy"]
 
@@ -19,8 +18,9 @@ def call_with_own_copy(call_next: ClientAppCallable, message: Message, context: 
     mapped = {key: record for key, record in message.content.array_records.items() if is_mapped(record)}
     if not mapped:
         return call_next(message, context)
-    request = copy.copy(message)
-    request.content = RecordDict({**message.content, **{key: in_memory(record) for key, record in mapped.items()}})
+    request = with_content(
+        message, RecordDict({**message.content, **{key: in_memory(record) for key, record in mapped.items()}})
+    )
     reply = call_next(request, context)
     del request
     trim_heap(array_bytes(message.content))  # the update is now measured against the file's pages

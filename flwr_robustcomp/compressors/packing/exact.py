@@ -1,7 +1,9 @@
 """Selection of the arrays that travel exactly, because lossy compression would break them or would save nothing.
 
 Normalisation statistics, masks and infinite constants go uncompressed with any compressor. `Arraywise` also leaves small and
-fragile arrays unquantised, on both uplink and downlink.
+fragile arrays unquantised, on both uplink and downlink. It does not rescale their rows and columns instead: the server sums
+and compares updates in their rotated form, which needs the same scales for all nodes. Only the model could give those, and a
+new or zero row does not show its units there. Nor would scales keep a variance positive.
 
 PyTorch's statistics are excluded by name (`layout.DEFAULT_UNCOMPRESSED`). This module covers other frameworks and lists of
 arrays without names. A false positive costs the bytes of a vector; a miss can make a variance negative.

@@ -20,10 +20,9 @@ from flwr_robustcomp.simulations.apps.metric import better_of
 from flwr_robustcomp.simulations.attacks.base import AttackerData, Model
 from flwr_robustcomp.simulations.scenario.attacker_data import loss_of
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
-from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.flower.variables import Traced
 from flwr_robustcomp.strategies.streaming.grid import kind_of
-from flwr_robustcomp.wire.flower import private_copy
+from flwr_robustcomp.wire.flower import private_copy, with_content
 
 __all__ = ["AppData", "model_key"]
 

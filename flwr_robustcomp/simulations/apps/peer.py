@@ -9,8 +9,7 @@ from typing import Any
 from flwr.app import Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedTrimmedAvg
 
-from flwr_robustcomp.strategies.flower.dense_replies import with_content
-from flwr_robustcomp.wire.flower import private_copy
+from flwr_robustcomp.wire.flower import private_copy, with_content
 
 __all__ = ["TrimmedFirst", "with_trimmed_mean"]
 

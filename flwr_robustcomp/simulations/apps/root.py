@@ -16,9 +16,8 @@ from flwr_robustcomp.simulations.apps.attacker_data import model_key
 from flwr_robustcomp.simulations.attacks.isolation import unnoticed
 from flwr_robustcomp.simulations.engines.shard import node_id_of
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
-from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.flower.variables import Traced, Variables
-from flwr_robustcomp.wire.flower import private_copy
+from flwr_robustcomp.wire.flower import private_copy, with_content
 from flwr_robustcomp.wire.protocol.old_api_records import FIT_MODEL, FIT_REPLY
 
 __all__ = ["AppRoot"]

@@ -18,9 +18,8 @@ from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, pa
 from flwr_robustcomp.compressors import Arraywise, Compressor, Payload
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.packing.layout import Layout
-from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.replies.validation import combine_norms, sort_norm
-from flwr_robustcomp.wire.flower import private_copy
+from flwr_robustcomp.wire.flower import private_copy, with_content
 from flwr_robustcomp.wire.protocol.ef21_estimate import ESTIMATE, Estimate
 
 __all__ = ["Form", "Sent", "read_sent"]

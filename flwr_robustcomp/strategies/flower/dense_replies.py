@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import functools
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -29,7 +28,6 @@ __all__ = [
     "mark_packed",
     "model_key",
     "reply_content",
-    "with_content",
 ]
 
 
@@ -96,13 +94,6 @@ def error_replies(rejected: Iterable[Rejection], requests: Mapping[int, Metadata
         error_reply(requests[node], Error(UNKNOWN_ERROR, f"rejected ({rejection.reason}): {rejection.detail}"))
         for node, rejection in by_node.items()
     ]
-
-
-def with_content(message: Message, content: RecordDict) -> Message:
-    """Return a shallow copy of a message with its content replaced."""
-    other = copy.copy(message)
-    other.content = content
-    return other
 
 
 def reply_content(content: RecordDict, key: str, dense: ArrayRecord, *, alone: bool) -> RecordDict:

@@ -10,11 +10,10 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp._internal.signatures import signature_of
 from flwr_robustcomp.errors import in_words, printable
-from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.flower.stopping import ends_run, is_own_error
 from flwr_robustcomp.strategies.replies.checks import Metrics, common_to_most, shown
 from flwr_robustcomp.strategies.replies.metrics import MetricBound, all_finite, filled_contents, finite_metrics, median_metrics
-from flwr_robustcomp.wire.flower import LOG, private_copy, warn_once
+from flwr_robustcomp.wire.flower import LOG, private_copy, warn_once, with_content
 from flwr_robustcomp.wire.npy import record_of
 
 __all__ = [

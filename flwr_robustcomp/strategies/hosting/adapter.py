@@ -28,7 +28,6 @@ from flwr_robustcomp.strategies.flower.builtin import (
     layers_of,
     sampling_of,
 )
-from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.flower.guards import (
     CHECK,
     FLOWERS_MEAN,
@@ -50,7 +49,7 @@ from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import MetricBound, median_metrics, medians
 from flwr_robustcomp.strategies.replies.validation import RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import Reason, listed
-from flwr_robustcomp.wire.flower import LOG, means, private_copy
+from flwr_robustcomp.wire.flower import LOG, means, private_copy, with_content
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.hosting.decoded_replies import DecodedReplies
@@ -239,7 +238,8 @@ class StrategyAdapter:
 
             contents = [private_copy(update.message.content) for update in validated.accepted]
             trusted = [index for index, update in enumerate(validated.accepted) if roster[update.node_id].trusted]
-            changed, faulty = clip_further_arrays(contents, trim, trusted)
+            # Of several models, the strategy returns only one for the server to check.
+            changed, faulty = clip_further_arrays(contents, trim, trusted, None if expected.personal else expected.model)
             validated.accepted = [
                 replace(update, message=with_content(update.message, content))
                 for update, content in zip(validated.accepted, contents, strict=True)

@@ -2,7 +2,7 @@
 
 With t Byzantine nodes, any t + 1 include an honest one. So an entry is clipped to a multiple of the (t + 1)-th most extreme
 value. A *rare* entry is one that at most t nodes send, such as the prototype of a class that few hold. It is measured against
-other entries, and removed if too few nodes send any.
+other entries, if enough nodes send any.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections import Counter, defaultdict
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -28,6 +28,9 @@ __all__ = ["FACTOR", "Outlier", "clip_further_arrays", "not_finite", "outliers",
 FACTOR = 5.0
 """A reply's metric or non-model array is clipped if it lies beyond the majority's range by more than this factor."""
 
+_LARGEST = 1e15
+"""The limit of an array that there is nothing to compare with. Sums of its squares stay finite in float32."""
+
 
 class _Magnitude(NamedTuple):
     rms: float  # infinite if the array is unreadable or not finite
@@ -39,7 +42,7 @@ _Limit = tuple[_Magnitude, float, bool]
 
 
 def clip_further_arrays(
-    contents: Sequence[RecordDict], trim: int, trusted: Container[int] = ()
+    contents: Sequence[RecordDict], trim: int, trusted: Container[int] = (), model: Collection[str] | None = None
 ) -> tuple[set[str], dict[int, str]]:
     """Clip, in place, the arrays that replies carry besides the model, assuming up to ``trim`` Byzantine senders.
 
@@ -47,31 +50,24 @@ def clip_further_arrays(
     with its largest array in that record. An array that is unreadable in more than ``trim`` replies is taken as non-numeric,
     and kept. If at most ``trim`` replies have negative entries in an array, it may hold weights, so those are set to zero.
 
-    Records that at most ``trim`` replies hold are judged as one, and removed unless more than ``trim`` replies hold any. The
-    others are put in the order that most replies use. The replies at the indices ``trusted`` keep their values.
+    Records that at most ``trim`` replies hold are judged as one, and come last. If no more replies hold any, they have no
+    peers, and need only be finite. Such a record is removed if it shares an array's name with a common record or the ``model``.
+    That is None if the server cannot check the strategy's result, and then all such records are removed.
+
+    Other records are put in the order that most replies use. The replies at the indices ``trusted`` keep their values.
 
     Returns the names of the changed records, and an error message by reply index for unreadable or non-finite arrays.
     """
-    holders: defaultdict[str, dict[int, ArrayRecord]] = defaultdict(dict)
-    for index, content in enumerate(contents):
-        for key, record in content.array_records.items():
-            holders[key][index] = record
+    changed = _remove_lone_records(contents, trim, trusted, model)
+    holders = _holders(contents)
     rare = [key for key, records in holders.items() if len(records) <= trim]
     common = [key for key, records in holders.items() if len(records) > trim]
-
-    changed = set()
     faulty = {}
     for keys in [rare, *([key] for key in common)]:
         arrays: defaultdict[int, dict[_Place, Array]] = defaultdict(dict)
         for key in keys:
             for index, record in holders[key].items():
                 arrays[index] |= {(key, name): array for name, array in record.items()}
-        if len(arrays) <= trim:
-            for key in keys:
-                for index in (index for index in holders[key] if index not in trusted):
-                    changed.add(key)
-                    del contents[index][key]
-            continue
         for (index, (key, name)), (magnitude, limit, may_be_negative) in _limits(arrays, trim).items():
             if index in trusted or (magnitude.rms <= limit and (may_be_negative or not magnitude.has_negative)):
                 continue
@@ -86,7 +82,40 @@ def clip_further_arrays(
         usual = {name: place for place, name in enumerate(statistics.mode(map(tuple, holders[key].values())))}
         for index, record in holders[key].items():
             contents[index][key] = record_of(sorted(record.items(), key=lambda item: usual.get(item[0], len(usual))))
+    for key in rare:
+        for index in holders[key]:
+            contents[index][key] = contents[index].pop(key)
     return changed, faulty
+
+
+def _holders(contents: Sequence[RecordDict]) -> dict[str, dict[int, ArrayRecord]]:
+    """Return the ArrayRecords by their name and the index of their reply."""
+    holders: defaultdict[str, dict[int, ArrayRecord]] = defaultdict(dict)
+    for index, content in enumerate(contents):
+        for key, record in content.array_records.items():
+            holders[key][index] = record
+    return holders
+
+
+def _remove_lone_records(
+    contents: Sequence[RecordDict], trim: int, trusted: Container[int], model: Collection[str] | None
+) -> set[str]:
+    """Remove the records that have no peers to limit them, and could slip into a mean of other arrays; return their names.
+
+    Flower's mean adds up the arrays of all records by name. A new name shows in the result, which the server checks.
+    """
+    holders = _holders(contents)
+    rare = [(key, index) for key, records in holders.items() if len(records) <= trim for index in records]
+    if len({index for _, index in rare}) > trim:
+        return set()
+    taken = {name for records in holders.values() if len(records) > trim for record in records.values() for name in record}
+    taken.update(model or ())
+    removed = set()
+    for key, index in rare:
+        if index not in trusted and (model is None or not taken.isdisjoint(holders[key][index])):
+            removed.add(key)
+            del contents[index][key]
+    return removed
 
 
 def _limits(records: Mapping[int, Mapping[_Place, Array]], trim: int) -> dict[tuple[int, _Place], _Limit]:
@@ -106,7 +135,7 @@ def _limits(records: Mapping[int, Mapping[_Place, Array]], trim: int) -> dict[tu
     limits: dict[tuple[int, _Place], _Limit] = {}
     for name, by_reply in magnitudes.items():
         peers = list((by_reply if len(by_reply) > trim else largest).values())
-        limit = FACTOR * sorted(peer.rms for peer in peers)[-1 - trim]
+        limit = FACTOR * sorted(peer.rms for peer in peers)[-1 - trim] if len(peers) > trim else _LARGEST
         signed = sum(peer.has_negative for peer in peers)
         may_be_negative = not signed <= trim < len(peers) - signed
         limits |= {(index, name): (magnitude, limit, may_be_negative) for index, magnitude in by_reply.items()}

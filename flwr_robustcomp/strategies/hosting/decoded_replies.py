@@ -20,7 +20,6 @@ from flwr_robustcomp.strategies.flower.dense_replies import (
     error_replies,
     model_key,
     reply_content,
-    with_content,
 )
 from flwr_robustcomp.strategies.flower.optimisers import Pin
 from flwr_robustcomp.strategies.flower.private import NORM_BIT
@@ -28,7 +27,7 @@ from flwr_robustcomp.strategies.hosting.attachments import Outlier
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
 from flwr_robustcomp.strategies.replies.checks import RESERVED, Update
 from flwr_robustcomp.strategies.replies.metrics import medians
-from flwr_robustcomp.wire.flower import Parameters, private_copy, reply_to
+from flwr_robustcomp.wire.flower import Parameters, private_copy, reply_to, with_content
 from flwr_robustcomp.wire.flower.callers import pending_aggregates
 from flwr_robustcomp.wire.npy import each_stored, record_of
 

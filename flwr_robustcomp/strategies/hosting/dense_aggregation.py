@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -44,6 +44,11 @@ _RETRIES = 2
 """How often a failed aggregation is retried: first excluding replies with missing fields, then those with extra fields."""
 
 
+def _named_by(error: Exception | None, odd: Mapping[int, str]) -> dict[int, str]:
+    """Return those of the ``odd`` nodes that lack the very entry that the strategy has missed."""
+    return {node: how for node, how in odd.items() if isinstance(error, KeyError) and how.startswith(f"lacks {error} ")}
+
+
 @dataclass(frozen=True)
 class DenseAggregation:
     """Calls the ``aggregate_train`` of an adapter's strategy on replies that are decoded when read, and finishes its model."""
@@ -63,7 +68,7 @@ class DenseAggregation:
         if isinstance(decoded, KeptUpdates):
             self._check_defence(decoded)
         validated = decoded.validated
-        labels = False
+        labels = narrowed = False
         retries = 0 if self.adapter.private else _RETRIES
         while True:
             suspect = self._outliers(decoded, trim)
@@ -81,13 +86,17 @@ class DenseAggregation:
             if not (combined.failed and retries and (odd or unclipped)):
                 self._raise_if_own(combined.raised, decoded)
                 return combined
+            named = {} if narrowed else _named_by(combined.raised, odd)
             why = combined.skipped
-            reasons = {node: f"its records differ from most, it {how}, and {why}" for node, how in odd.items()}
+            reasons = {node: f"its records differ from most, it {how}, and {why}" for node, how in (named or odd).items()}
             validated.reject(Reason.RECORDS, reasons)
             shortfall = decoded.post_processor.round_.policy.shortfall(len(validated.accepted), validated.voters)
             if shortfall is not None:
                 return Combined(skipped=shortfall, quorum=False, counted=False)
-            labels, retries = not odd or retries == 1, retries - 1
+            if 0 < len(named) < len(odd):  # the others get one more chance
+                narrowed = True
+            else:
+                labels, retries = not odd or retries == 1, retries - 1
 
     def _raise_if_own(self, error: Exception | None, decoded: AcceptedUpdates) -> None:
         """End the run if no node has caused the strategy's exception. A replay would void differential privacy.

@@ -9,8 +9,8 @@ from flwr.app import Array, ArrayRecord, Message, RecordDict
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.strategies.core.post_processing import in_dtype_of
-from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.replies.receiver import models_in
+from flwr_robustcomp.wire.flower import with_content
 from flwr_robustcomp.wire.npy import record_of
 
 __all__ = ["in_common_dtypes", "narrowed", "widened"]

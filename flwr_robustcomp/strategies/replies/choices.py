@@ -11,6 +11,7 @@ from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import Group, RoundRequest, ValidatedReplies
 from flwr_robustcomp.strategies.report import Reason
 from flwr_robustcomp.wire.choice import Label
+from flwr_robustcomp.wire.flower import with_content
 
 __all__ = ["apply_choices"]
 
@@ -23,13 +24,23 @@ def apply_choices(validated: ValidatedReplies, request: RoundRequest, trim: int)
 
     A node could otherwise be judged in a small group, and be averaged into a large one. An entry counts as a label if it names
     the choice in all but ``trim`` replies, or else in the most.
+
+    A constant such as ``epochs = 1`` looks like a label if most nodes choose model 1, and the replies cannot tell which of the
+    two the strategy reads. So a reply that has one true label only loses the entries that contradict it. A strategy that needs
+    one of those raises, and that rejects the reply.
     """
     held = {update.node_id: _labels_of(update) for update in validated.accepted}
     counts = Counter(label for labels in held.values() for label in labels)
     enough = min(len(held) - trim, max(counts.values(), default=0))
     labels = {label for label, count in counts.items() if count >= enough}
-    false = {update.node_id: update for update in validated.accepted if update.choice and labels - held[update.node_id]}
-    validated.reject(Reason.RECORDS, {node: _why(update, min(labels - held[node])) for node, update in false.items()})
+    false = {update.node_id: labels - held[update.node_id] for update in validated.accepted if update.choice}
+    reasons = {
+        update.node_id: _why(update, min(wrong))
+        for update in validated.accepted
+        if (wrong := false.get(update.node_id)) and (wrong == labels or _KEY in wrong)
+    }
+    validated.reject(Reason.RECORDS, reasons)
+    validated.accepted = [_without(update, false.get(update.node_id, set())) for update in validated.accepted]
 
     replied = [update for update in (*validated.accepted, *validated.abstentions) if update.choice]
     chosen = {update.node_id: request.choices[update.node_id][update.choice] for update in replied}
@@ -53,6 +64,12 @@ def _labels_of(update: Update) -> set[Label]:
     return labels | {_KEY} if update.key == update.choice else labels
 
 
+def _without(update: Update, labels: set[Label]) -> Update:
+    if not labels:
+        return update
+    return replace(update, message=with_content(update.message, wire.choice.without(update.message.content, labels)))
+
+
 def _why(update: Update, label: Label) -> str:
     what = "the name of its model" if label == _KEY else f"its entry {printable(label.name, 64)!r}"
-    return f"it trains {update.choice!r}, so {what} must say so, as in most replies; if that has another meaning, leave it out"
+    return f"it trains {update.choice!r}, so {what} must say so, as in most replies"

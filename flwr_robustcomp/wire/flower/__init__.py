@@ -73,6 +73,7 @@ __all__ = [
     "wanted_ids",
     "warn_once",
     "warn_renamed",
+    "with_content",
     "with_sender",
 ]
 
@@ -205,6 +206,13 @@ def answering(reply: Message, first: Mapping[str, Metadata]) -> Message:
     if (asked := first.get(reply.metadata.reply_to_message_id)) is not None:
         _overwrite(reply.metadata, reply_to_message_id=asked.message_id)
     return reply
+
+
+def with_content(message: Message, content: RecordDict) -> Message:
+    """Return a shallow copy of a message with its content replaced."""
+    other = copy.copy(message)
+    other.content = content
+    return other
 
 
 def private_copy(content: RecordDict) -> RecordDict:

@@ -49,6 +49,24 @@ def test_a_record_that_one_node_adds_is_removed():
     assert len(strategy.reports[0].kept) == 10
 
 
+def test_a_node_adds_no_array_to_the_model_through_a_mean_of_all_records():
+    model, strategy = run(
+        Summing(fraction_evaluate=0.0), lambda node, _: ({}, {} if node else {"more": record({"x": np.ones(3)})})
+    )
+    assert abs(model - 0.01).max() < 0.005
+    assert [rejection.reason for rejection in strategy.reports[0].rejected] == ["records"]
+
+
+@pytest.mark.parametrize(
+    ("model", "name", "keys"), [({"w"}, "x", ["control", "own"]), ({"w"}, "c", ["control"]), (None, "x", ["control"])]
+)
+def test_a_record_without_peers_comes_last_and_stays_out_of_any_mean(model, name, keys):
+    contents = [RecordDict({"control": record({"c": np.ones(3)})}) for _ in range(5)]
+    contents[0] = RecordDict({"own": record({name: np.ones(3)}), **contents[0]})
+    clip_further_arrays(contents, 1, model=model)
+    assert list(contents[0]) == keys
+
+
 def test_a_record_that_all_nodes_send_arrives_whole_unless_it_is_not_finite():
     def attach(node, _):
         return {}, {"control": record({"c": np.full(3, 1.0 + node if node else np.nan)})}
