@@ -26,7 +26,7 @@ from torch import Tensor
 from benchmarks.harness import trained
 from benchmarks.harness.report import Section, Table, milliseconds, times
 from benchmarks.harness.worker import Measurement, Step, Worker
-from flwr_robustcomp import Arraywise, CompressionMod, Drive, NonZeros, Settings, TrustedRoot, configured_strategy, wire
+from flwr_robustcomp import Arraywise, CompressionMod, Drive, Settings, TrustedRoot, configured_strategy, wire
 from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.compressors.by_array import PackedArrays
 from flwr_robustcomp.compressors.packing.layout import Layout
@@ -76,7 +76,7 @@ _SERVER_FEDERATIONS = (
     ("minilm", 20),
 )
 _QUICK = {"mlp-100": 20}
-_COSTLY = {"exact arrays": Arraywise(), "drive": Drive(), "non-zeros of drive": NonZeros(Drive())}
+_COSTLY = {"exact arrays": Arraywise(), "drive": Drive()}
 REPETITIONS = 5
 
 _FIRST_ROUNDS = 4
