@@ -3,8 +3,8 @@
 A round asks four questions, and each stage answers one. In the formulas, t is the number of attackers that ``trim`` expects.
 
 - How long may an update be? `NormLimit` and `ArrayLimit`.
-- How much does each node count? `Leniency`, `SizeFading`, `Lookalikes` or `LookalikeScreen`, `Response`, `Reputation`, and
-  `InputWatch` or `InputScreen`. `Comparison` measures the cosines for them. With clean examples, `RootWitness` runs first.
+- How much does each node count? `Leniency`, `SizeFading`, `Lookalikes` or `LookalikeScreen`, `Response`, `Reputation`,
+  `TriggerScreen` and `InputScreen`. `Comparison` measures the cosines for them. With clean examples, `RootWitness` runs first.
 - What is their sum? `CoordinateLimit` and `Overreach`.
 - How far does the model move? `CatchUp`.
 
@@ -28,7 +28,7 @@ from flwr_robustcomp.strategies.defence.notes import Directions
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.stages.catch_up import CatchUp
 from flwr_robustcomp.strategies.defence.stages.comparison import Comparison
-from flwr_robustcomp.strategies.defence.stages.inputs import InputScreen, InputWatch
+from flwr_robustcomp.strategies.defence.stages.inputs import InputScreen
 from flwr_robustcomp.strategies.defence.stages.leniency import Leniency
 from flwr_robustcomp.strategies.defence.stages.limits import ArrayLimit, CoordinateLimit, NormLimit
 from flwr_robustcomp.strategies.defence.stages.lookalikes import Lookalikes, LookalikeScreen
@@ -36,6 +36,7 @@ from flwr_robustcomp.strategies.defence.stages.overreach import Overreach
 from flwr_robustcomp.strategies.defence.stages.reputation import Reputation
 from flwr_robustcomp.strategies.defence.stages.response import Response
 from flwr_robustcomp.strategies.defence.stages.size_fading import SizeFading
+from flwr_robustcomp.strategies.defence.stages.triggers import TriggerScreen
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.root.judge import Judge
 from flwr_robustcomp.strategies.root.witness import RootWitness
@@ -47,7 +48,6 @@ __all__ = [
     "CoordinateLimit",
     "Directions",
     "InputScreen",
-    "InputWatch",
     "Judge",
     "Leniency",
     "LookalikeScreen",
@@ -61,5 +61,6 @@ __all__ = [
     "SizeFading",
     "Stage",
     "Survivors",
+    "TriggerScreen",
     "default_defence",
 ]

@@ -101,6 +101,7 @@ class SiteFederation:
         app.train()(self._train)
         app.evaluate()(self._evaluate)
         with _LateSites(app, len(self.sites), run_config=config) as grid:
+            self.partition_of = grid.partition_of
 
             def after_round(round_: int, arrays: ArrayRecord) -> MetricRecord | None:
                 grid.absent = {number for number, first in self.joins.items() if round_ + 1 < first}

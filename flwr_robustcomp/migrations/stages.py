@@ -15,11 +15,12 @@ SUCCESSORS = {
     "coordinate-clipping": "coordinate-limit",
     "excess": "overreach",
     "extrapolation": "catch-up",
+    "input-watch": "trigger-screen",
     "learnt-weights": "root-witness",
     "length-clipping": "norm-limit",
     "strict-coordinate-clipping": "coordinate-limit",
 }
-"""The stages that take the place of those of releases up to 0.5.0. They start with their defaults, and without a state."""
+"""The stages that take the place of those of earlier releases. They start with their defaults, and without a state."""
 
 _PREFIX = "robustcomp.stage."
 

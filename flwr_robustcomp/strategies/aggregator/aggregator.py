@@ -12,6 +12,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
@@ -40,14 +41,13 @@ from flwr_robustcomp.strategies.aggregator.whole_models import (
     within_both_bounds,
 )
 from flwr_robustcomp.strategies.core.next_model import as_dense, new_buffers
-from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.defence.chain import Defence, States
+from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round, SkippedRound
+from flwr_robustcomp.strategies.defence.chain import Correction, Defence, States
 from flwr_robustcomp.strategies.defence.changes import StageChanges
 from flwr_robustcomp.strategies.defence.checks import check_filters, checked_seed
 from flwr_robustcomp.strategies.defence.default import Chain, default_defence
 from flwr_robustcomp.strategies.defence.stage import log_new
 from flwr_robustcomp.strategies.defence.stages.catch_up import CatchUp
-from flwr_robustcomp.strategies.defence.stages.inputs import InputWatch
 from flwr_robustcomp.strategies.monitoring.symptoms import Evidence
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.checks import Update
@@ -134,8 +134,7 @@ class Aggregator:
         require(isinstance(strict, bool | np.bool_), "strict", strict, "True or False")
         require(isinstance(momentum, bool | np.bool_), "momentum", momentum, "True or False")
         if filters is None:
-            default_stages = [stage for stage in default_defence(strict=strict) if momentum or not isinstance(stage, CatchUp)]
-            filters = [stage for stage in default_stages if stage.name != InputWatch.name]  # nobody would read its findings
+            filters = [stage for stage in default_defence(strict=strict) if momentum or not isinstance(stage, CatchUp)]
         else:
             require(not momentum, "momentum", momentum, 'left out beside filters, which can list "catch-up"')
             require(not strict, "strict", strict, "left out beside filters, which can list the strict stages")
@@ -359,13 +358,16 @@ class Aggregator:
         round_ = self._round(reader, inputs, [ids[node] for node in senders])
         states = self._states if last_model is None else self._model_states
         plan = RoundPlan(round_.number, sampled=len(given) < len(ids))
-        outcome, states = self._aggregate(round_, plan, states)
+        outcome, states, correct = self._aggregate(round_, plan, states)
         step = as_dense(outcome.step)
         position = round_.layout.flatten(start) - step
         if last_model is not None and any(outcome.weights):
             accepted = [arrays for i, arrays in inputs.arrays.items() if ids[senders[i]] in round_.nodes]
             position = self._bounded_as_update(position, accepted, round_, plan)
         arrays = round_.layout.join(position if whole else step, outcome.buffers or {})
+        if model is not None and correct is not None:  # only a whole model shows what the steps have taught
+            corrected, states = correct(NextModel(wire.to_arrays(arrays), None), states)
+            arrays = wire.from_arrays(corrected.arrays)
         result = form.write(arrays, like)
 
         weight_of = dict(zip(round_.nodes, outcome.weights, strict=True))
@@ -388,19 +390,19 @@ class Aggregator:
             self._last_result = {name: array.clone() for name, array in arrays.items()}  # a buffer may be a node's own
         return result
 
-    def _aggregate(self, round_: Round, plan: RoundPlan, states: States) -> tuple[Outcome, States]:
+    def _aggregate(self, round_: Round, plan: RoundPlan, states: States) -> tuple[Outcome, States, Correction | None]:
         """Run the stages, and aggregate the buffers. Where a server would skip the round, the step is zero."""
         trim = self._defence.trim
         if not round_.updates:
             why = "no vector is finite" if round_.asked else "all nodes abstain"
-            return _zero_step(round_, trim, why), states
+            return _zero_step(round_, trim, why), states, None
         result = self._defence.run(round_, plan, states, {}, Evidence())
         if isinstance(result.outcome, ConfigurationError):
             raise result.outcome
         if isinstance(result.outcome, SkippedRound):
-            return _zero_step(round_, trim, str(result.outcome)), result.states
+            return _zero_step(round_, trim, str(result.outcome)), result.states, None
         log_new(result.notices, self._logged)
-        return _with_buffers(result.outcome, round_, defended=bool(trim)), result.states
+        return _with_buffers(result.outcome, round_, defended=bool(trim)), result.states, result.correct
 
     def _last_model(self, inputs: Inputs) -> tuple[bool, Mapping[str, Tensor] | None]:
         """Return whether this run's inputs have looked like whole models, and the last result if these are changes to it."""

@@ -48,7 +48,7 @@ STAGES: Registry[Any] = Registry.of(
         "lookalikes": "strategies.defence.stages.lookalikes:Lookalikes",
         "response": "strategies.defence.stages.response:Response",
         "reputation": "strategies.defence.stages.reputation:Reputation",
-        "input-watch": "strategies.defence.stages.inputs:InputWatch",
+        "trigger-screen": "strategies.defence.stages.triggers:TriggerScreen",
         "coordinate-limit": "strategies.defence.stages.limits:CoordinateLimit",
         "overreach": "strategies.defence.stages.overreach:Overreach",
         "catch-up": "strategies.defence.stages.catch_up:CatchUp",
@@ -70,7 +70,7 @@ _DEFAULT = (
     "lookalikes",
     "response",
     "reputation",
-    "input-watch",
+    "trigger-screen",
     # What is their sum?
     "coordinate-limit",
     "overreach",
@@ -78,9 +78,9 @@ _DEFAULT = (
     "catch-up",
 )
 
-_STRICT_FORMS = {"lookalikes": "lookalike-screen", "input-watch": "input-screen"}
+_STRICT_FORMS = {"leniency": (), "lookalikes": ("lookalike-screen",), "trigger-screen": ("trigger-screen", "input-screen")}
 
-_STRICT = tuple(_STRICT_FORMS.get(name, name) for name in _DEFAULT if name != "leniency")
+_STRICT = tuple(form for name in _DEFAULT for form in _STRICT_FORMS.get(name, (name,)))
 
 DEFENCE = "+".join(_DEFAULT)
 """The default chain of filters and stages, as names joined by "+"."""
@@ -129,7 +129,7 @@ def limited_recipe(*, mean: bool) -> str:
 def is_strict(names: str) -> bool:
     """Whether a chain has the stages that make a run strict, as far as they apply to sparse updates, and no `Leniency`."""
     stages = set(names.split("+"))
-    required = set(default_chain(sparse=True, rooted=False, strict=True).split("+")) - {Response.name}
+    required = set(default_chain(sparse=True, rooted=False, strict=True).split("+")) - {Response.name, "trigger-screen"}
     return stages >= required and Leniency.name not in stages
 
 

@@ -10,7 +10,6 @@ import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from itertools import compress
 from numbers import Integral, Real
 from pathlib import Path
 from typing import Any, ClassVar, Literal, NamedTuple, TypeVar
@@ -269,7 +268,7 @@ def _run_user_stage(stage: Stage, survivors: Survivors, state: Any) -> tuple[Sur
         raise
     except Exception as error:
         culprits = _culprits(nodes, survivors.expected(stage.trim), passes)
-        if not culprits or _trusted(survivors).intersection(culprits):
+        if not culprits or survivors.trusted_nodes.intersection(culprits):
             failure = f"The stage {stage.name!r} failed in round {survivors.round_.number}"
             if isinstance(error, ConfigurationError):  # a server would take it for a round with too few replies
                 raise RuntimeError(f"{failure}: {error}") from error
@@ -309,11 +308,6 @@ def _culprits(nodes: Sequence[int], attackers: int, passes: _Test) -> list[int]:
     # If leaving out as many others helps too, the cause is the number of updates.
     any_would_do = passes(culprits + kept[count:]) and passes(culprits + kept[:-count])
     return [] if any_would_do else culprits
-
-
-def _trusted(survivors: Survivors) -> set[int]:
-    weights = survivors.updates.weights
-    return set() if weights is None else set(compress(survivors.round_.nodes, weights.trusted))
 
 
 def _log(error: Exception, stage: Stage, round_: Round, culprits: Sequence[int]) -> None:

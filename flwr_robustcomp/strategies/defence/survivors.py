@@ -6,6 +6,7 @@ import functools
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
+from itertools import compress
 from typing import Any, TypeVar
 
 import numpy as np
@@ -167,6 +168,12 @@ class Survivors:
     def claimed_sizes(self) -> Matrix:
         """The example count that each node reports, or 1 if it reports none; shape (m,)."""
         return np.array([update.weight or 1.0 for update in self.round_.updates])
+
+    @property
+    def trusted_nodes(self) -> set[int]:
+        """The ids of the nodes that the roster trusts."""
+        weights = self.updates.weights
+        return set() if weights is None else set(compress(self.round_.nodes, weights.trusted))
 
     def expected(self, trim: int | float) -> int:
         """Return how many of the round's updates are assumed Byzantine: ``trim`` (a count or fraction), capped below half.

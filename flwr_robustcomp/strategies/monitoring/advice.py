@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.roster import Roster, quoted
 from flwr_robustcomp.strategies.finding import ROOT, Finding
-from flwr_robustcomp.strategies.monitoring.symptoms import OTHER_INPUTS
+from flwr_robustcomp.strategies.monitoring.symptoms import OTHER_INPUTS, TRIGGER
 
 __all__ = ["USE_DEFAULTS", "Remedies"]
 
@@ -30,7 +30,13 @@ _CHECKS = {
 
 _TELL_INPUTS = (
     "The first round is an estimate. Look at its examples: a trigger is on some that share one label, a watermark on those of "
-    "any label, and another device changes them all. A trigger, or harm to the model, is a reason to go back."
+    "any label, and another device changes them all. A trigger, or harm to the model, is a reason to go back. "
+    "This strict run drops the node, unless the roster trusts it."
+)
+
+_FOR_TRIGGER = (
+    "The run drops the node, unless the roster trusts it. Look for a mark on those of its examples that share one label, and "
+    "test the model with that mark."
 )
 
 _FOR_LONE_ARRAY = (
@@ -56,7 +62,6 @@ class Remedies:
     roster: Roster | None = None
     has_root: bool = False
     takes_root: bool = False
-    strict: bool = False  # whether the run already drops the nodes with other inputs
 
     def for_node(
         self, finding: Finding, trustable: Collection[int], held: Collection[int] = (), new: Collection[int] = ()
@@ -79,7 +84,9 @@ class Remedies:
 
     def _checks(self, finding: Finding, trustable: Collection[int]) -> str:
         if finding.kind == OTHER_INPUTS:
-            return self._for_inputs()
+            return _TELL_INPUTS
+        if finding.kind == TRIGGER:
+            return _FOR_TRIGGER
         if finding.kind == "lone array":
             return _FOR_LONE_ARRAY
         checks = [_CHECKS[cause] for cause in finding.causes]
@@ -103,11 +110,6 @@ class Remedies:
         if self.takes_root:
             return f"{check}: clean examples of every kind of site, passed as root=, can help to tell."
         return f"{check}."
-
-    def _for_inputs(self) -> str:
-        if self.strict:
-            return f"{_TELL_INPUTS} This strict run drops the node, unless the roster trusts it."
-        return f"{_TELL_INPUTS} A run with robustcomp.strategy.strict = true drops such nodes."
 
     def for_sizes(self, examples: float, *, proven: bool) -> str:
         """Return the advice for large nodes that lack weight. Their sizes may be believed only once they are ``proven``."""

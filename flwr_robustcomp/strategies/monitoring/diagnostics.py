@@ -123,7 +123,7 @@ class NodeWatch(BaseModel):
         if plan.private:
             remedies = Remedies()
         else:
-            remedies = Remedies(roster, plan.root_sets_weights, plan.could_use_root, evidence.strict)
+            remedies = Remedies(roster, plan.root_sets_weights, plan.could_use_root)
         news = self.findings.update(
             report.round_,
             evidence,

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.finding import Finding, Level, ranked
-from flwr_robustcomp.strategies.monitoring.symptoms import CLIMBS, FAR_OUT, HUGE_NORM, OTHER_INPUTS, Evidence, Symptom
+from flwr_robustcomp.strategies.monitoring.symptoms import CLIMBS, FAR_OUT, HUGE_NORM, OTHER_INPUTS, TRIGGER, Evidence, Symptom
 
 __all__ = ["KINDS", "SymptomTracker", "times"]
 
@@ -58,6 +58,11 @@ KINDS = {
         "unusual",
         "its updates of {array} show inputs that the other nodes lack",
         ("a backdoor's trigger", "a watermark", "a new site or another device"),
+    ),
+    TRIGGER: _Kind(
+        "unusual",
+        "it has taught {array} a strong response to one pattern that the other nodes' inputs lack",
+        ("a backdoor's trigger", "a mark on some of its examples"),
     ),
     "root fails": _Kind("broken", "{detail}", ("root function",), replies=1),
     "root opposed": _Kind(

@@ -24,13 +24,16 @@ from flwr_robustcomp.strategies.replies.checks import Update
 from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RoundReport
 
-__all__ = ["CLIMBS", "FAR_OUT", "HUGE_NORM", "OTHER_INPUTS", "Evidence", "Move", "Symptom"]
+__all__ = ["CLIMBS", "FAR_OUT", "HUGE_NORM", "OTHER_INPUTS", "TRIGGER", "Evidence", "Move", "Symptom"]
 
 FAR_OUT = ("huge", "statistics")
 """The symptoms of which one reply can ruin the model."""
 
 OTHER_INPUTS = "other inputs"
-"""The symptom of a node that `InputWatch` has named."""
+"""The symptom of a node that `InputScreen` has named."""
+
+TRIGGER = "trigger"
+"""The symptom of a node that `TriggerScreen` has named."""
 
 CLIMBS = "climbs"
 """The symptom of a node that `Response` has dropped."""
@@ -110,7 +113,6 @@ class Evidence:
     sizes: Mapping[int, float] | None = None  # as counted, if stages have made the report's weights differ from them
     heard_root: bool = False
     from_stages: Mapping[int, Symptom] | None = None  # those that the defence has noticed
-    strict: bool = False  # whether it drops the nodes with other inputs
     excused: Collection[int] = ()  # the nodes that a stage has dropped for a cause that is no symptom
     moves: Mapping[int, Move] | None = None  # for `ChangeWatch`
     new_sites: Collection[int] = ()  # the nodes whose updates have been overlong from the first, as a new site's are

@@ -1,4 +1,4 @@
-"""`InputWatch` and `InputScreen`, the stages that find nodes whose inputs the others lack, such as a backdoor's trigger."""
+"""`InputScreen`, the strict stage that drops nodes whose inputs the others lack, such as a backdoor's trigger."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import logging
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import compress
 from typing import ClassVar, NamedTuple
 
 import numpy as np
@@ -22,7 +21,7 @@ from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.defence.witnesses import unit_updates
 from flwr_robustcomp.strategies.monitoring.symptoms import OTHER_INPUTS, Evidence, Symptom
 
-__all__ = ["InputScreen", "InputWatch", "watched_in"]
+__all__ = ["InputScreen", "watched_in"]
 
 # A finding's first round.
 _ORDINARY = 0.5  # a novelty that shows nothing
@@ -66,8 +65,8 @@ class _State(NamedTuple):
 
 
 @dataclass(frozen=True)
-class InputWatch(Stage):
-    """Name the nodes whose inputs the others lack, for the finding "other inputs". It changes no weight.
+class InputScreen(Stage):
+    """Drop the nodes whose inputs the others lack, and name them for the finding "other inputs". Strict runs have this stage.
 
     A trigger, a watermark and another device all look like this. The rows of a layer's update are combinations of that layer's
     inputs. A node's *profile* p has each input's share of their span, summed over rounds (`input_profiles`). With a the
@@ -75,15 +74,20 @@ class InputWatch(Stage):
 
         sum_j p_j log max(1, p_j / a_j),
 
-    in units of what chance and the other nodes reach (`novelty`). A node is named once that has stayed above ``notable``.
-    Trusted nodes are not watched.
+    in units of what chance and the other nodes reach (`novelty`). Trusted nodes are not watched.
 
     The multiple is min(2.5, 1.3 + 8 c^2), where the *contrast* c is the profiles' median L1 distance from equal shares. So it
     is smaller where Adam has evened them out. In each array, at most t nodes have a novelty above 1.
 
-    A look reads 32 consecutive rows of each watched array, from a secret offset. The stage looks in the first four rounds, then
-    in a secret one of every four, and while evidence is building up. It keeps one number for each node and input, up to 16 MiB
-    and 4,096 nodes. Beyond that it forgets the nodes that it has not seen for longest, and the named ones last.
+    The stage drops up to t updates with max(novelty, the remembered novelty) > 1. A node is named once its novelty has stayed
+    above ``notable``. All named nodes are dropped too, if most of the round and over 2t updates remain, and no size is declared
+    or believed.
+
+    A sample can hold more attackers by chance. So among sampled nodes, the allowance comes from the (2t + 1)-th largest share,
+    or from the median if that is larger, and a ``notable`` novelty counts as being named.
+
+    A round reads 32 consecutive rows of each watched array, from a secret offset. The stage keeps one number for each node and
+    input, up to 16 MiB and 4,096 nodes. Beyond that it forgets the nodes that it has not seen for longest, the named ones last.
 
     Parameters
     ----------
@@ -98,54 +102,62 @@ class InputWatch(Stage):
 
     Examples
     --------
-    >>> from flwr_robustcomp import Arraywise, RobustCompressed
-    >>> strategy = RobustCompressed(compressor=Arraywise(), stages={"input-watch": {"notable": 8.0}})
-    >>> [stage.notable for stage in strategy.defence_stages if stage.name == "input-watch"]
-    [8.0]
+    >>> import numpy as np
+    >>> from flwr_robustcomp import Aggregator
+    >>> from flwr_robustcomp.stages import InputScreen
+    >>> updates = np.random.default_rng(0).normal(size=(5, 64, 400))  # of a layer with 400 inputs
+    >>> updates[1:, :, :16] = 0  # only node 0 has ever seen the first 16
+    >>> aggregate = Aggregator(trim=1, filters=[InputScreen()])
+    >>> _ = aggregate([{"weight": update} for update in updates])
+    >>> aggregate.weights
+    {0: 0.0, 1: 0.25, 2: 0.25, 3: 0.25, 4: 0.25}
     """
 
     memory: float = tuned(0.9, least=0, most=1)
     notable: float = tuned(4.0, least=1)
     fading: float = tuned(0.99, least=0, most=1)
 
-    name: ClassVar[str] = "input-watch"
-    period: ClassVar[int] = 4  # it looks in so many first rounds, then in one of so many, and while evidence is building up
+    name: ClassVar[str] = "input-screen"
 
     def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
-        """Update the suspicions, and add a symptom for each named node."""
-        if self._is_due(survivors, state):
-            state = self._look(survivors, state)
+        """Update the suspicions, and name and drop such nodes."""
+        state = self._look(survivors, state)
+        suspicions = _of_round(survivors, state)
         symptoms = {
             node: Symptom(OTHER_INPUTS, suspicion.peak, survivors.array_names[suspicion.array], since=suspicion.since)
-            for node, suspicion in _of_round(survivors, state).items()
+            for node, suspicion in suspicions.items()
             if suspicion.named
         }
-        if not symptoms:
-            return survivors, state
-        return survivors.with_note(_Named(symptoms)), state
+        if symptoms:
+            survivors = survivors.with_note(_Named(symptoms))
+        blatant = {node: suspicion.array for node, suspicion in suspicions.items() if self._is_blatant(suspicion, survivors)}
+        if self._can_do_without(survivors, blatant):
+            survivors = survivors.dropped_for(blatant, self.name)
+        excess = {node: max(suspicion.novelty, suspicion.peak) - 1 for node, suspicion in suspicions.items()}
+        suspects = {node: suspicions[node].array for node in survivors.suspects(excess, self.trim)}
+        return survivors.dropped_for(suspects, self.name), state
 
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
-        """Give the findings the named nodes."""
+        """Give the findings the named nodes, and excuse the drops, which take weaker evidence than a finding needs."""
         named = survivors.note(_Named)
         evidence.from_stages = {**(evidence.from_stages or {}), **({} if named is None else named.symptoms)}
+        dropped = [node for node, verdict in outcome.filtered.items() if verdict.filter == self.name]
+        evidence.excused = {*evidence.excused, *dropped}
         return outcome
 
     def round_notices(self, survivors: Survivors) -> Iterable[Notice]:
-        """Say if folding hides every layer's inputs."""
-        if survivors.directions is None or not survivors.round_.folding.arrays or watched_in(survivors):
+        """Say what the stage drops, or warn that it cannot see this model's inputs."""
+        if survivors.directions is None:
             return ()
-        text = f"{self.name} cannot name a backdoor's sites: below one bit, it sees no layer's inputs"
-        return [Notice("folded", text, logging.INFO)]
-
-    def _is_due(self, survivors: Survivors, state: _State) -> bool:
-        cycle, phase = divmod(survivors.round_.number - 1, self.period)
-        drawn = generator(survivors.context.seed, "input rounds", round_=cycle).integers(self.period)
-        undecided = any(0 < suspicion.evidence < 1 for suspicion in _of_round(survivors, state).values())
-        return bool(cycle == 0 or phase == drawn or undecided)
+        link = "(docs/guide/defence.md#strict-limits)"
+        if not watched_in(survivors):
+            return [Notice("blind", f"strict cannot look for triggers, because no array's shape shows a layer's inputs {link}")]
+        text = f"The run is strict: it drops nodes whose inputs the others lack, also sound ones {link}"
+        return [Notice("strict", text, logging.INFO)]
 
     def _most_marking(self, survivors: Survivors) -> int:
         """Return how many of the round's nodes may share a trigger."""
-        return survivors.expected(self.trim)
+        return (2 if survivors.context.sampled else 1) * survivors.expected(self.trim)
 
     def _look(self, survivors: Survivors, state: _State) -> _State:
         """Add the round's updates to their nodes' profiles, and judge these."""
@@ -200,7 +212,7 @@ class InputWatch(Stage):
 
     @property
     def record(self) -> str:
-        """One record for both stages, so that a run that resumes as a strict one knows the named nodes."""
+        """The name of the checkpoint record."""
         return "robustcomp.stage.inputs"
 
     def save(self, state: _State) -> RecordDict:
@@ -226,67 +238,6 @@ class InputWatch(Stage):
             for node, (last, array, peak, evidence, looked, calm) in zip(nodes, state["suspicions"].tolist(), strict=True)
         }
         return _State(int(state["looked"]), tuple(state["arrays"].tolist()), profiles, suspicions)
-
-
-@dataclass(frozen=True)
-class InputScreen(InputWatch):
-    """Drop the nodes whose inputs the others lack. This is the strict form of `InputWatch`, and has its parameters.
-
-    A backdoor takes hold faster than a node is named. So the stage looks in every round, and drops up to t updates with
-
-        max(novelty, the remembered novelty) > 1.
-
-    All named nodes are dropped too, if most of the round and over 2t updates remain, and no size is declared or believed.
-
-    A sample can hold more attackers by chance. So among sampled nodes, the allowance comes from the (2t + 1)-th largest share,
-    or from the median if that is larger, and a ``notable`` novelty counts as being named.
-
-    Examples
-    --------
-    >>> import numpy as np
-    >>> from flwr_robustcomp import Aggregator
-    >>> from flwr_robustcomp.stages import InputScreen
-    >>> updates = np.random.default_rng(0).normal(size=(5, 64, 400))  # of a layer with 400 inputs
-    >>> updates[1:, :, :16] = 0  # only node 0 has ever seen the first 16
-    >>> aggregate = Aggregator(trim=1, filters=[InputScreen()])
-    >>> _ = aggregate([{"weight": update} for update in updates])
-    >>> aggregate.weights
-    {0: 0.0, 1: 0.25, 2: 0.25, 3: 0.25, 4: 0.25}
-    """
-
-    name: ClassVar[str] = "input-screen"
-    period: ClassVar[int] = 1
-
-    def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
-        """Name and drop such nodes."""
-        survivors, state = super().__call__(survivors, state)
-        suspicions = _of_round(survivors, state)
-        blatant = {node: suspicion.array for node, suspicion in suspicions.items() if self._is_blatant(suspicion, survivors)}
-        if self._can_do_without(survivors, blatant):
-            survivors = survivors.dropped_for(blatant, self.name)
-        excess = {node: max(suspicion.novelty, suspicion.peak) - 1 for node, suspicion in suspicions.items()}
-        suspects = {node: suspicions[node].array for node in survivors.suspects(excess, self.trim)}
-        return survivors.dropped_for(suspects, self.name), state
-
-    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
-        """Tell the findings that this stage drops nodes, and on weaker evidence than a finding needs."""
-        evidence.strict = True
-        dropped = [node for node, verdict in outcome.filtered.items() if verdict.filter == self.name]
-        evidence.excused = {*evidence.excused, *dropped}
-        return super().add_to_report(round_, survivors, outcome, evidence)
-
-    def round_notices(self, survivors: Survivors) -> Iterable[Notice]:
-        """Say what the stage drops, or warn that it cannot see this model's inputs."""
-        if survivors.directions is None:
-            return ()
-        link = "(docs/guide/defence.md#strict-limits)"
-        if not watched_in(survivors):
-            return [Notice("blind", f"strict cannot look for triggers, because no array's shape shows a layer's inputs {link}")]
-        text = f"The run is strict: it drops nodes whose inputs the others lack, also sound ones {link}"
-        return [Notice("strict", text, logging.INFO)]
-
-    def _most_marking(self, survivors: Survivors) -> int:
-        return (2 if survivors.context.sampled else 1) * survivors.expected(self.trim)
 
     def _is_blatant(self, suspicion: _Suspicion, survivors: Survivors) -> bool:
         return suspicion.named or (survivors.context.sampled and suspicion.novelty > self.notable)
@@ -317,9 +268,7 @@ def _repliers(survivors: Survivors) -> set[int]:
 
 def _of_round(survivors: Survivors, state: _State) -> dict[int, _Suspicion]:
     """Return the suspicions of the round's nodes, unless they are trusted by now."""
-    nodes = _repliers(survivors)
-    if survivors.updates.weights is not None:
-        nodes -= set(compress(survivors.round_.nodes, survivors.updates.weights.trusted))
+    nodes = _repliers(survivors) - survivors.trusted_nodes
     arrays = len(survivors.round_.layout.shapes)
     return {node: past for node, past in state.suspicions.items() if node in nodes and past.array < arrays}
 

@@ -1,0 +1,145 @@
+"""The test that tells a backdoor's trigger from a site that differs, by what each node has taught one dense layer.
+
+The rows of a layer's update are combinations of that layer's inputs. A trigger is *one* direction among them, which at most t
+nodes use, and to which the layer has learnt to respond strongly. A site that differs has many directions of its own, and the
+layer responds weakly to each.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from flwr_robustcomp.filters.vectors import Matrix
+
+__all__ = ["RANK", "Basis", "Suspicion", "leading_inputs", "suspicion", "taught_alone", "unlearnt"]
+
+RANK = 24
+"""The nodes are compared in so many directions of the inputs."""
+
+_RIDGE = 1e-5
+"""Every direction counts as having at least this share of the other nodes' use."""
+
+_MOST_SHARED = 0.01
+"""A direction with a larger share of the other nodes' use is theirs too, and no trigger."""
+
+_LEAST_USUAL_GAP = 3.0
+"""Chance gives gaps of about this size."""
+
+_FULL_GAIN = 0.4
+"""From this share of the layer's strongest response on, a response counts as strong."""
+
+_NORMAL_KURTOSIS = 3.0
+_MOST_LOCAL = 5.0
+"""A direction that lies on few inputs, as a patch does, counts up to this many times. Classes and devices touch them all."""
+
+_ONE_INPUT = 0.5
+"""A direction with this share of its square on one input is a feature that only some sites record."""
+
+_ALONE = 10.0
+"""Nodes have taught a direction alone if they use it so many times as much as the others."""
+
+_DISTINCT = 0.5
+"""The least singular value, among triggers of unit length, of a direction that is taken out."""
+
+_TINY = 1e-30
+
+
+class Basis(NamedTuple):
+    """The directions of the inputs to which a layer's response has changed most."""
+
+    directions: Matrix  # (RANK, inputs), orthonormal or zero
+    gains: Matrix  # (RANK,): each one's singular value over the largest
+
+
+class Suspicion(NamedTuple):
+    """How much each of m nodes looks like teaching a trigger, and which."""
+
+    scores: Matrix  # (m,)
+    directions: Matrix  # (m, inputs), of unit length
+
+
+def leading_inputs(change: npt.NDArray[np.floating]) -> Basis:
+    """Return the leading right singular vectors of a finite, nonzero ``change`` of shape (outputs, inputs)."""
+    scaled = change.astype(np.float64) / np.abs(change).max()
+    squares, outputs = np.linalg.eigh(scaled @ scaled.T)
+    squares, outputs = squares[: -RANK - 1 : -1], outputs[:, : -RANK - 1 : -1]
+    lengths = np.sqrt(np.where(squares > 1e-12 * squares[0], squares, np.inf))
+    return Basis(outputs.T @ scaled / lengths[:, None], np.sqrt(squares.clip(min=0) / squares[0]))
+
+
+def suspicion(taught: Matrix, latest: Matrix, biases: npt.NDArray[np.floating], basis: Basis, trim: int) -> Suspicion:
+    """Judge the nodes by the sums of their updates and by the ``latest`` ones, in the ``basis``: both (m, outputs, RANK).
+
+    A node's direction d is the leading generalised eigenvector of its use of the inputs against the others'. Its *gap* is the
+    first eigenvalue over the second. Nodes with classes of their own have gaps too, so the score is
+
+        gap / max(3, the (t + 1)-th largest gap) * min(1, gain / 0.4)^2 * locality * (1 - b^2)^2.
+
+    The *gain* is the layer's learnt response to d, over its strongest. The *locality* is the kurtosis of d over 3, from 1 to 5.
+    And b is the cosine between the latest update along d and that of the ``biases``, shape (m, outputs). It is near 1 for what
+    all of a site's inputs share, such as a logo or a paler background.
+    """
+    uses = _uses(taught)
+    others = _others(uses, trim)
+    values, vectors = _against(uses, others)
+    leading = _unit(vectors[:, -1])
+    directions = leading @ basis.directions
+
+    gaps = values[:, -1] / values[:, -2].clip(min=1)
+    usual = max(_LEAST_USUAL_GAP, np.sort(gaps)[-1 - trim])
+    strength = (np.linalg.norm(leading * basis.gains, axis=1) / _FULL_GAIN).clip(max=1) ** 2
+    squares = directions**2
+    locality = (directions.shape[1] * (squares**2).sum(axis=1) / _NORMAL_KURTOSIS).clip(1, _MOST_LOCAL)
+    like_bias = (_unit(np.einsum("kor,kr->ko", latest, leading)) * _unit(biases.astype(np.float64))).sum(axis=1)
+    is_private = np.einsum("kr,krs,ks->k", leading, others, leading) < _MOST_SHARED
+    is_pattern = squares.max(axis=1) < _ONE_INPUT
+    return Suspicion(gaps / usual * strength * locality * (1 - like_bias**2) ** 2 * is_private * is_pattern, directions)
+
+
+def taught_alone(taught: Matrix, group: npt.NDArray[np.bool_], basis: Basis) -> Matrix:
+    """Return the directions, shape (k, inputs), that a ``group`` of the nodes uses and the others hardly do."""
+    uses = _uses(taught)
+    others = uses[~group].mean(axis=0)
+    values, vectors = _against(uses[group].mean(axis=0), others)
+    directions = _unit(vectors)
+    is_private = np.einsum("kr,rs,ks->k", directions, others, directions) < _MOST_SHARED
+    return np.asarray(directions[is_private & (values > _ALONE)] @ basis.directions)
+
+
+def unlearnt(change: npt.NDArray[np.floating], triggers: Matrix) -> npt.NDArray[np.floating]:
+    """Return the part of a layer's ``change``, shape (outputs, inputs), that responds to the span of the ``triggers``.
+
+    Nearly equal directions count as one, because their difference may be one that all nodes use.
+    """
+    _, lengths, span = np.linalg.svd(triggers, full_matrices=False)
+    span = span[lengths > _DISTINCT].astype(change.dtype)
+    return np.asarray(change @ span.T @ span)
+
+
+def _uses(taught: Matrix) -> Matrix:
+    """Return each node's Gram matrix of the inputs, shape (m, RANK, RANK), with a trace of 1, or 0."""
+    grams = taught.swapaxes(1, 2) @ taught
+    return np.asarray(grams / np.trace(grams, axis1=1, axis2=2).clip(min=_TINY)[:, None, None])
+
+
+def _others(uses: Matrix, trim: int) -> Matrix:
+    """Return, for each node, the mean use without the ``trim`` nodes that use its direction most, which may collude."""
+    _, vectors = _against(uses, uses.mean(axis=0))
+    first = vectors[:, -1]
+    use_by_node = ((first @ uses) * first).sum(axis=2).T  # (direction, node)
+    is_other = use_by_node.argsort(axis=1).argsort(axis=1) < len(uses) - trim
+    return np.asarray(np.tensordot(is_other / (len(uses) - trim), uses, axes=1))
+
+
+def _against(own: Matrix, others: Matrix) -> tuple[Matrix, Matrix]:
+    """Return the ascending generalised eigenvalues of ``own`` against ``others``, and the eigenvectors as rows."""
+    whitening = np.linalg.inv(np.linalg.cholesky(others + _RIDGE * np.eye(RANK)))
+    values, vectors = np.linalg.eigh(whitening @ own @ whitening.swapaxes(-1, -2))
+    return values, vectors.swapaxes(-1, -2) @ whitening
+
+
+def _unit(vectors: Matrix) -> Matrix:
+    return np.asarray(vectors / np.linalg.norm(vectors, axis=-1, keepdims=True).clip(min=_TINY))

@@ -1,0 +1,91 @@
+"""`DenseLayer`, which finds a model's first dense layer by the arrays' shapes, and reads some of its rows from updates."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Self
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.filters.input_profiles import has_inputs_first
+from flwr_robustcomp.randomness import generator
+from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
+from flwr_robustcomp.strategies.core.round import Round
+
+__all__ = ["DenseLayer"]
+
+_ROWS = 64
+"""So many consecutive outputs are read."""
+
+_MOST_DECODED = 1 << 21
+"""The most entries of an update that are decoded."""
+
+
+@dataclass(frozen=True)
+class DenseLayer:
+    """A matrix of weights and its bias, by their indices among the compressed arrays."""
+
+    name: str  # of the weights
+    weight: int
+    bias: int
+    inputs: int
+    outputs: int
+    inputs_first: bool  # whether it is stored as in Keras
+    rows: slice  # the outputs to read
+
+    @classmethod
+    def first_in(cls, round_: Round, fewest: int, seed: int) -> Self | None:
+        """Return the first layer that most nodes train, with at least ``fewest`` inputs and outputs, and rows by ``seed``.
+
+        It must stand next to a bias, which tells it from an embedding. The last matrix is left out, because its inputs
+        encode the labels.
+        """
+        shapes = round_.layout.shapes
+        inputs_first = has_inputs_first(shapes)
+        for weight in [array for array, shape in enumerate(shapes) if len(shape) > 1][:-1]:
+            if len(shapes[weight]) > 2 or min(shapes[weight]) < fewest:
+                continue
+            outputs, inputs = shapes[weight][:: -1 if inputs_first else 1]
+            count = cls.rows_read(outputs)
+            beside = [array for array in (weight + 1, weight - 1) if array >= 0 and tuple(shapes[array]) == (outputs,)]
+            if not beside or inputs * (outputs if inputs_first else count) > _MOST_DECODED:
+                continue
+            if 2 * np.count_nonzero(round_.array_norms()[:, weight]) > len(round_):
+                start = int(generator(seed, "dense layer").integers(outputs - count + 1))
+                name = round_.layout.compressed[weight].name
+                return cls(name, weight, beside[0], inputs, outputs, inputs_first, slice(start, start + count))
+        return None
+
+    @staticmethod
+    def rows_read(outputs: int) -> int:
+        """Return how many of a layer's outputs are read."""
+        return min(outputs, _ROWS)
+
+    def weights_in(self, model: Mapping[str, Tensor]) -> Tensor:
+        """Return the layer's weights in at least float32, shape (outputs, inputs); not to be written to."""
+        weights = model[self.name]
+        weights = weights.to(torch.promote_types(weights.dtype, torch.float32))
+        return weights.T if self.inputs_first else weights
+
+    def as_stored(self, weights: Tensor, dtype: torch.dtype) -> Tensor:
+        """Undo `weights_in`."""
+        return (weights.T if self.inputs_first else weights).to(dtype).contiguous()
+
+    def read(self, updates: PackedUpdates) -> tuple[Floats, Floats]:
+        """Return the ``rows`` of m updates: of the weights, shape (m, rows, inputs), and of the bias, shape (m, rows)."""
+        rows = np.arange(self.rows.start, self.rows.stop)
+        if self.inputs_first:
+            places = np.add.outer(self.outputs * np.arange(self.inputs), rows)
+        else:
+            places = np.add.outer(self.inputs * rows, np.arange(self.inputs))
+        weights = updates.decoded_at({self.weight: places.ravel()}).reshape(len(updates), *places.shape)
+        biases = updates.decoded_at({self.bias: rows})
+        for values in (weights, biases):
+            if not math.isfinite(values.sum()):  # a hostile update can overflow as it is decoded
+                np.nan_to_num(values, copy=False, posinf=0, neginf=0)
+        return weights.swapaxes(1, 2) if self.inputs_first else weights, biases

@@ -1,0 +1,238 @@
+"""`TriggerScreen`, the stage that finds a backdoor's trigger, drops the nodes that teach it, and takes it out of the model."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from itertools import compress
+from typing import ClassVar, NamedTuple
+
+import numpy as np
+import torch
+from flwr.app import ArrayRecord, RecordDict
+from torch import Tensor
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.errors import printable
+from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.filters.triggers import RANK, Basis, leading_inputs, suspicion, taught_alone, unlearnt
+from flwr_robustcomp.randomness import generator
+from flwr_robustcomp.strategies.core.dense_layer import DenseLayer
+from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
+from flwr_robustcomp.strategies.defence.stage import Notice, Stage, StepCorrection, ids_from_bytes, ids_to_bytes, tuned
+from flwr_robustcomp.strategies.defence.survivors import Survivors
+from flwr_robustcomp.strategies.defence.witnesses import unit_updates
+from flwr_robustcomp.strategies.monitoring.symptoms import TRIGGER, Evidence, Symptom
+from flwr_robustcomp.strategies.report import listed, node_label
+
+__all__ = ["TriggerScreen"]
+
+_MOST_READ = 32
+"""A round reads the updates of so many nodes."""
+
+_MOST_KNOWN = 1024
+"""The state has the sums of so many nodes, which is 6 MiB."""
+
+_MOST_TRIGGERS = 16
+_SAME_TRIGGER = 0.5
+_ACCOMPLICE = 1 / 3
+"""A node whose direction has that cosine with one of the latest triggers needs only this share of the score, and only once."""
+
+
+class _Node(NamedTuple):
+    taught: Matrix  # (rows, RANK): the decaying sum of its updates
+    score: float  # when it was last read
+
+
+class _Watch(NamedTuple):
+    """What the stage knows about the layer."""
+
+    first: Tensor  # (outputs, inputs): its weights when the stage began
+    basis: Matrix  # (RANK, inputs): the coordinates of the nodes' sums
+    nodes: Mapping[int, _Node]  # the most recently read ones come last
+    triggers: Matrix  # (k, inputs): the latest directions that named nodes have taught
+    pending: Matrix  # (j, inputs): the directions that are yet to be taken out
+
+
+class _State(NamedTuple):
+    watch: _Watch | None = None
+    named: Mapping[int, int] = {}  # the round in which each node was named
+
+
+@dataclass(frozen=True)
+class _Found:
+    """The note of the round's named nodes, each with the round of its naming."""
+
+    layer: DenseLayer
+    named: Mapping[int, int]
+    has_triggers: bool
+
+
+@dataclass(frozen=True)
+class TriggerScreen(Stage):
+    """Drop the nodes that teach a backdoor's trigger, and take it out of the model.
+
+    The stage watches the model's first dense layer (`DenseLayer`). It sums each node's updates of some secret rows, and scores
+    these sums by `filters.triggers.suspicion`. A node is named once its score is above ``notable`` in two of its rounds
+    running. A third of that is enough for a node that teaches the same direction as a named one. Named nodes are dropped until
+    the roster trusts them.
+
+    The layer's response to the directions that these nodes alone have taught then goes back to what it was when the stage
+    began. The other nodes hardly use those directions, so they lose nothing by that.
+
+    A round reads up to 32 nodes: the suspect ones, and a secret sample of the rest.
+
+    Parameters
+    ----------
+    memory : float
+        The factor by which a node's sum decays each time that it is read.
+    notable : float
+        The score from which a node is named.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp import Arraywise, RobustCompressed
+    >>> strategy = RobustCompressed(compressor=Arraywise(), stages={"trigger-screen": {"notable": 12.0}})
+    >>> [stage.notable for stage in strategy.defence_stages if stage.name == "trigger-screen"]
+    [12.0]
+    """
+
+    memory: float = tuned(0.97, least=0, most=1)
+    notable: float = tuned(6.5, least=1)
+
+    name: ClassVar[str] = "trigger-screen"
+
+    def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
+        """Judge the round's nodes, and drop the named ones."""
+        layer = DenseLayer.first_in(survivors.round_, fewest=RANK, seed=survivors.context.seed)
+        if layer is None or not survivors.expected(self.trim):
+            return survivors, state
+        trusted = survivors.trusted_nodes
+        state = state._replace(named={node: round_ for node, round_ in state.named.items() if node not in trusted})
+        weights = layer.weights_in(survivors.round_.model)
+        if not weights[layer.rows].isfinite().all():
+            return survivors, state
+        watch = state.watch
+        if watch is None or watch.first.shape != weights.shape:
+            none = np.zeros((0, layer.inputs))
+            watch = _Watch(weights.nan_to_num().contiguous(), np.zeros((RANK, layer.inputs)), {}, none, none)
+        change = (weights[layer.rows] - watch.first[layer.rows]).numpy()
+        state = state._replace(watch=watch)
+        if change.any() and np.isfinite(change).all():
+            state = self._look(survivors, layer, leading_inputs(change), watch, state.named)
+
+        repliers = {*survivors.round_.nodes, *survivors.causes}
+        named = {node: round_ for node, round_ in state.named.items() if node in repliers}
+        has_triggers = state.watch is not None and len(state.watch.pending) > 0
+        if not (named or has_triggers):
+            return survivors, state
+        dropped = dict.fromkeys(named, layer.weight)
+        if not any(weight > 0 and node not in named for node, weight in survivors.by_node(survivors.weights).items()):
+            dropped = {}
+        return survivors.dropped_for(dropped, self.name).with_note(_Found(layer, named, has_triggers)), state
+
+    def _look(self, survivors: Survivors, layer: DenseLayer, basis: Basis, watch: _Watch, named: Mapping[int, int]) -> _State:
+        """Add the round's updates to their nodes' sums, and name the nodes whose sums show a trigger."""
+        round_ = survivors.round_
+        senders, updates = unit_updates(survivors)
+        drawn = generator(survivors.context.seed, self.name, round_=round_.number).permutation(len(senders)).tolist()
+        suspects = {node for node, past in watch.nodes.items() if past.score > _ACCOMPLICE * self.notable}
+        rows = sorted((i for i in drawn if senders[i] not in named), key=lambda i: senders[i] not in suspects)[:_MOST_READ]
+        nodes = [senders[i] for i in rows]
+        share = len(nodes) / max(1, sum(node not in named for node in senders))
+        attackers = survivors.expected(self.trim)
+        trim = min(math.ceil(share * attackers) + len(suspects.intersection(nodes)), attackers, (len(nodes) - 1) // 2)
+        if trim < 1:
+            return _State(watch, named)
+
+        turn = watch.basis @ basis.directions.T
+        known = {node: past._replace(taught=past.taught @ turn) for node, past in watch.nodes.items()}
+        weights, biases = layer.read(updates.take(np.array(rows)))
+        fresh = (weights @ basis.directions.T.astype(weights.dtype)).astype(np.float64)
+        pasts = [known.pop(node, _Node(np.zeros(fresh.shape[1:]), 0.0)) for node in nodes]
+        taught = fresh + self.memory * np.array([past.taught for past in pasts])
+        scores, directions = suspicion(taught, fresh, biases, basis, trim)
+        known |= {node: _Node(sum_, score) for node, sum_, score in zip(nodes, taught, scores.tolist(), strict=True)}
+
+        caught = np.minimum(scores, [past.score for past in pasts]) > self.notable
+        cosines = np.abs(directions @ np.concatenate([watch.triggers, directions[caught]]).T).max(axis=1, initial=0)
+        caught |= (cosines > _SAME_TRIGGER) & (scores > _ACCOMPLICE * self.notable)
+        caught[np.argsort(-scores * caught)[trim:]] = False
+        if caught.any():
+            named = {**named, **dict.fromkeys(compress(nodes, caught), round_.number)}
+            watch = watch._replace(
+                triggers=np.concatenate([watch.triggers, directions[caught]])[-_MOST_TRIGGERS:],
+                pending=np.concatenate([watch.pending, directions[caught], taught_alone(taught, caught, basis)]),
+            )
+        kept = [(node, past) for node, past in known.items() if node not in named][-_MOST_KNOWN:]
+        return _State(watch._replace(basis=basis.directions, nodes=dict(kept)), named)
+
+    def step_correction(self, survivors: Survivors) -> StepCorrection | None:
+        """Return the function that takes new triggers out of the next model, if there are any."""
+        found = survivors.note(_Found)
+        if found is None or not found.has_triggers:
+            return None
+        return functools.partial(_without_triggers, found.layer, survivors.round_)
+
+    def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
+        """Give the findings the named nodes."""
+        found = survivors.note(_Found)
+        if found is not None:
+            symptoms = {node: Symptom(TRIGGER, array=found.layer.name, since=since) for node, since in found.named.items()}
+            evidence.from_stages = {**(evidence.from_stages or {}), **symptoms}
+            evidence.excused = {*evidence.excused, *found.named}
+        return outcome
+
+    def round_notices(self, survivors: Survivors) -> Iterable[Notice]:
+        """Say which nodes the round has named."""
+        round_ = survivors.round_
+        found = survivors.note(_Found)
+        if found is None or round_.number not in found.named.values():
+            return ()
+        new = sorted(node for node, since in found.named.items() if since == round_.number)
+        text = (
+            f"\t> round {round_.number}: {self.name} has found a backdoor's trigger in {printable(found.layer.name)!r}, "
+            f"and drops {listed([node_label(node, round_.labels) for node in new])} from now on (docs/guide/defence.md#backdoors)"
+        )
+        return [Notice(f"trigger in round {round_.number}", text)]
+
+    def save(self, state: _State) -> RecordDict:
+        """Serialise the layer's first weights, the nodes' sums and the named nodes for a checkpoint."""
+        watch = state.watch
+        if watch is None:
+            return RecordDict()
+        arrays = {**watch._asdict(), "first": watch.first.numpy(), "nodes": ids_to_bytes(watch.nodes)}
+        arrays["taught"] = np.reshape([node.taught for node in watch.nodes.values()], (-1, RANK))
+        arrays["scores"] = np.array([node.score for node in watch.nodes.values()], float)
+        return super().save({**arrays, "named": ids_to_bytes(state.named), "rounds": np.array([*state.named.values()], int)})
+
+    def load(self, records: RecordDict) -> _State:
+        """Load and validate the state from a checkpoint; return the initial state if there is none."""
+        state = super().load(records)
+        if not state:
+            return _State()
+        inputs = max(1, np.size(state.get("basis")) // RANK)
+        by_inputs = {name: (np.size(state.get(name)) // inputs, inputs) for name in ("first", "triggers", "pending")}
+        m, named = (np.size(state.get(name)) for name in ("scores", "rounds"))
+        rows = DenseLayer.rows_read(by_inputs["first"][0])
+        signed = {**by_inputs, "basis": (RANK, inputs), "taught": (m * rows, RANK)}
+        self.finite(state, signed, **signed, nodes=(m, 8), scores=(m,), named=(named, 8), rounds=(named,))
+        sums = map(_Node, state["taught"].reshape(m, rows, RANK), state["scores"].tolist())
+        nodes = dict(zip(ids_from_bytes(state["nodes"]), sums, strict=True))
+        watch = _Watch(torch.from_numpy(state["first"]), state["basis"], nodes, state["triggers"], state["pending"])
+        return _State(watch, dict(zip(ids_from_bytes(state["named"]), state["rounds"].tolist(), strict=True)))
+
+
+def _without_triggers(layer: DenseLayer, round_: Round, model: NextModel, state: _State) -> tuple[NextModel, _State]:
+    """Return the model with the layer's response to the triggers as it was at first."""
+    watch = state.watch
+    if watch is None:
+        return model, state
+    weights = layer.weights_in(wire.shared_tensors(model.arrays))
+    clean = weights - torch.from_numpy(unlearnt((weights - watch.first).numpy(), watch.pending))
+    array = layer.as_stored(clean, round_.model[layer.name].dtype)
+    corrected = wire.for_app(wire.to_arrays({layer.name: array}), round_.layout.app_dtypes)
+    state = state._replace(watch=watch._replace(pending=watch.pending[:0]))
+    return replace(model, arrays=ArrayRecord({**model.arrays, **corrected})), state
