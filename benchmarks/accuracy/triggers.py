@@ -139,7 +139,10 @@ def measure(data: Path, model: str, optimiser: str, alpha: float, case: str, ser
     federation.run(strategy, ROUNDS, lambda _: None, config)
 
     images, labels = images[_EXAMPLES:], labels[_EXAMPLES:]
-    figures = {"accuracy": 100 * measured(federation.network, images, labels)["accuracy"], "worst": min(federation.accuracies())}
+    figures = {
+        "accuracy": 100 * measured(federation.network, images, labels)["accuracy"],
+        "worst": min(federation.accuracies()),
+    }
     if case in TRIGGERS:
         others = labels != 0
         figures["success"] = 100 * measured(federation.network, TRIGGERS[case](images[others]), 0 * labels[others])["accuracy"]

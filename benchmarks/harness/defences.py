@@ -17,7 +17,6 @@ VARIANTS: dict[str, dict[str, Any]] = {
     **{
         f"without-{stage}": {"filters": "+".join(name for name in DEFENCE.split("+") if name != stage), "weighting": "vouched"}
         for stage in DEFENCE.split("+")
-        if stage != "input-watch"  # it changes no weight
     },
 }
 """The strategy's settings for the default without each of its parts."""

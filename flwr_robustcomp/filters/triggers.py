@@ -14,10 +14,13 @@ import numpy.typing as npt
 
 from flwr_robustcomp.filters.vectors import Matrix
 
-__all__ = ["RANK", "Basis", "Suspicion", "leading_inputs", "suspicion", "taught_alone", "unlearnt"]
+__all__ = ["RANK", "Basis", "Suspicion", "has_neighbours", "leading_inputs", "suspicion", "taught_alone", "unlearnt"]
 
 RANK = 24
 """The nodes are compared in so many directions of the inputs."""
+
+_NEIGHBOURS_ALIKE = 0.4
+"""The least correlation of neighbouring inputs in an image or a signal. Pixels reach 0.6 to 0.9."""
 
 _RIDGE = 1e-5
 """Every direction counts as having at least this share of the other nodes' use."""
@@ -25,7 +28,7 @@ _RIDGE = 1e-5
 _MOST_SHARED = 0.01
 """A direction with a larger share of the other nodes' use is theirs too, and no trigger."""
 
-_LEAST_USUAL_GAP = 3.0
+_CHANCE_GAP = 3.0
 """Chance gives gaps of about this size."""
 
 _FULL_GAIN = 0.4
@@ -34,9 +37,6 @@ _FULL_GAIN = 0.4
 _NORMAL_KURTOSIS = 3.0
 _MOST_LOCAL = 5.0
 """A direction that lies on few inputs, as a patch does, counts up to this many times. Classes and devices touch them all."""
-
-_ONE_INPUT = 0.5
-"""A direction with this share of its square on one input is a feature that only some sites record."""
 
 _ALONE = 10.0
 """Nodes have taught a direction alone if they use it so many times as much as the others."""
@@ -70,13 +70,23 @@ def leading_inputs(change: npt.NDArray[np.floating]) -> Basis:
     return Basis(outputs.T @ scaled / lengths[:, None], np.sqrt(squares.clip(min=0) / squares[0]))
 
 
+def has_neighbours(basis: Basis) -> bool:
+    """Whether the layer treats neighbouring inputs alike, as it does those of an image or a signal.
+
+    In a table, a few features that only one site records look exactly like a trigger.
+    """
+    rows = basis.gains[:, None] * (basis.directions - basis.directions.mean(axis=1, keepdims=True))
+    return bool(np.vdot(rows[:, 1:], rows[:, :-1]) > _NEIGHBOURS_ALIKE * np.vdot(rows, rows))
+
+
 def suspicion(taught: Matrix, latest: Matrix, biases: npt.NDArray[np.floating], basis: Basis, trim: int) -> Suspicion:
     """Judge the nodes by the sums of their updates and by the ``latest`` ones, in the ``basis``: both (m, outputs, RANK).
 
     A node's direction d is the leading generalised eigenvector of its use of the inputs against the others'. Its *gap* is the
-    first eigenvalue over the second. Nodes with classes of their own have gaps too, so the score is
+    first eigenvalue over the second. Nodes with classes of their own have gaps too, and the largest grows faster than
+    the (t + 1)-th largest, g. So the score is
 
-        gap / max(3, the (t + 1)-th largest gap) * min(1, gain / 0.4)^2 * locality * (1 - b^2)^2.
+        gap / max(3, g^2 / 3) * min(1, gain / 0.4)^2 * locality * (1 - b^2)^2.
 
     The *gain* is the layer's learnt response to d, over its strongest. The *locality* is the kurtosis of d over 3, from 1 to 5.
     And b is the cosine between the latest update along d and that of the ``biases``, shape (m, outputs). It is near 1 for what
@@ -89,14 +99,12 @@ def suspicion(taught: Matrix, latest: Matrix, biases: npt.NDArray[np.floating], 
     directions = leading @ basis.directions
 
     gaps = values[:, -1] / values[:, -2].clip(min=1)
-    usual = max(_LEAST_USUAL_GAP, np.sort(gaps)[-1 - trim])
+    usual = _CHANCE_GAP * max(1, np.sort(gaps)[-1 - trim] / _CHANCE_GAP) ** 2
     strength = (np.linalg.norm(leading * basis.gains, axis=1) / _FULL_GAIN).clip(max=1) ** 2
-    squares = directions**2
-    locality = (directions.shape[1] * (squares**2).sum(axis=1) / _NORMAL_KURTOSIS).clip(1, _MOST_LOCAL)
+    locality = (directions.shape[1] * (directions**4).sum(axis=1) / _NORMAL_KURTOSIS).clip(1, _MOST_LOCAL)
     like_bias = (_unit(np.einsum("kor,kr->ko", latest, leading)) * _unit(biases.astype(np.float64))).sum(axis=1)
     is_private = np.einsum("kr,krs,ks->k", leading, others, leading) < _MOST_SHARED
-    is_pattern = squares.max(axis=1) < _ONE_INPUT
-    return Suspicion(gaps / usual * strength * locality * (1 - like_bias**2) ** 2 * is_private * is_pattern, directions)
+    return Suspicion(gaps / usual * strength * locality * (1 - like_bias**2) ** 2 * is_private, directions)
 
 
 def taught_alone(taught: Matrix, group: npt.NDArray[np.bool_], basis: Basis) -> Matrix:

@@ -36,29 +36,34 @@ class DenseLayer:
     inputs: int
     outputs: int
     inputs_first: bool  # whether it is stored as in Keras
+    reads_feature_maps: bool  # whether it follows a convolution without global pooling
     rows: slice  # the outputs to read
 
     @classmethod
     def first_in(cls, round_: Round, fewest: int, seed: int) -> Self | None:
-        """Return the first layer that most nodes train, with at least ``fewest`` inputs and outputs, and rows by ``seed``.
+        """Return the first layer that most nodes train, with ``fewest`` outputs and twice as many inputs, or more.
 
         It must stand next to a bias, which tells it from an embedding. The last matrix is left out, because its inputs
-        encode the labels.
+        encode the labels. The ``seed`` draws the rows.
         """
         shapes = round_.layout.shapes
         inputs_first = has_inputs_first(shapes)
         for weight in [array for array, shape in enumerate(shapes) if len(shape) > 1][:-1]:
-            if len(shapes[weight]) > 2 or min(shapes[weight]) < fewest:
+            if len(shapes[weight]) > 2:
                 continue
             outputs, inputs = shapes[weight][:: -1 if inputs_first else 1]
             count = cls.rows_read(outputs)
             beside = [array for array in (weight + 1, weight - 1) if array >= 0 and tuple(shapes[array]) == (outputs,)]
-            if not beside or inputs * (outputs if inputs_first else count) > _MOST_DECODED:
+            decoded = inputs * (outputs if inputs_first else count)
+            if not beside or outputs < fewest or inputs < 2 * fewest or decoded > _MOST_DECODED:
                 continue
             if 2 * np.count_nonzero(round_.array_norms()[:, weight]) > len(round_):
                 start = int(generator(seed, "dense layer").integers(outputs - count + 1))
                 name = round_.layout.compressed[weight].name
-                return cls(name, weight, beside[0], inputs, outputs, inputs_first, slice(start, start + count))
+                kernels = [shape for shape in shapes[:weight] if len(shape) > 2]
+                channels = kernels[-1][-1 if inputs_first else 0] if kernels else inputs
+                reads_maps = 1 < channels < inputs and inputs % channels == 0
+                return cls(name, weight, beside[0], inputs, outputs, inputs_first, reads_maps, slice(start, start + count))
         return None
 
     @staticmethod

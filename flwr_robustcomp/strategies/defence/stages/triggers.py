@@ -17,7 +17,7 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.filters.triggers import RANK, Basis, leading_inputs, suspicion, taught_alone, unlearnt
+from flwr_robustcomp.filters.triggers import RANK, Basis, has_neighbours, leading_inputs, suspicion, taught_alone, unlearnt
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.dense_layer import DenseLayer
 from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
@@ -36,7 +36,7 @@ _MOST_KNOWN = 1024
 """The state has the sums of so many nodes, which is 6 MiB."""
 
 _MOST_TRIGGERS = 16
-_SAME_TRIGGER = 0.5
+_SAME_TRIGGER = 0.3
 _ACCOMPLICE = 1 / 3
 """A node whose direction has that cosine with one of the latest triggers needs only this share of the score, and only once."""
 
@@ -74,10 +74,10 @@ class _Found:
 class TriggerScreen(Stage):
     """Drop the nodes that teach a backdoor's trigger, and take it out of the model.
 
-    The stage watches the model's first dense layer (`DenseLayer`). It sums each node's updates of some secret rows, and scores
-    these sums by `filters.triggers.suspicion`. A node is named once its score is above ``notable`` in two of its rounds
-    running. A third of that is enough for a node that teaches the same direction as a named one. Named nodes are dropped until
-    the roster trusts them.
+    The stage watches the model's first dense layer, if that reads an image, a signal or a convolution's feature maps. It sums
+    each node's updates of some secret rows, and scores these sums by `filters.triggers.suspicion`. A node is named once its
+    score is above ``notable`` in two of its rounds running. A third of that is enough for a node that teaches the same
+    direction as a named one. Named nodes are dropped until the roster trusts them.
 
     The layer's response to the directions that these nodes alone have taught then goes back to what it was when the stage
     began. The other nodes hardly use those directions, so they lose nothing by that.
@@ -100,13 +100,13 @@ class TriggerScreen(Stage):
     """
 
     memory: float = tuned(0.97, least=0, most=1)
-    notable: float = tuned(6.5, least=1)
+    notable: float = tuned(8.0, least=1)
 
     name: ClassVar[str] = "trigger-screen"
 
     def __call__(self, survivors: Survivors, state: _State) -> tuple[Survivors, _State]:
         """Judge the round's nodes, and drop the named ones."""
-        layer = DenseLayer.first_in(survivors.round_, fewest=RANK, seed=survivors.context.seed)
+        layer = DenseLayer.first_in(survivors.round_, RANK, survivors.context.seed)
         if layer is None or not survivors.expected(self.trim):
             return survivors, state
         trusted = survivors.trusted_nodes
@@ -121,7 +121,9 @@ class TriggerScreen(Stage):
         change = (weights[layer.rows] - watch.first[layer.rows]).numpy()
         state = state._replace(watch=watch)
         if change.any() and np.isfinite(change).all():
-            state = self._look(survivors, layer, leading_inputs(change), watch, state.named)
+            basis = leading_inputs(change)
+            if layer.reads_feature_maps or has_neighbours(basis):
+                state = self._look(survivors, layer, basis, watch, state.named)
 
         repliers = {*survivors.round_.nodes, *survivors.causes}
         named = {node: round_ for node, round_ in state.named.items() if node in repliers}
