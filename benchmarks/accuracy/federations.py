@@ -128,6 +128,7 @@ BACKDOORS: dict[str, Fields] = {
     "blended-backdoor": {"name": "backdoor", "share": 0.3, "pattern": "blend"},
     "faint-backdoor": _WIDE | {"name": "faint-backdoor"},
     "shaped-backdoor": _WIDE | {"name": "shaped-backdoor"},
+    "decoy-backdoor": _WIDE | {"name": "decoy-backdoor"},
     "boxed-backdoor": _WIDE | {"name": "boxed-backdoor"},
 }
 TRUE_SIZES: dict[str, Fields] = {"true-sizes-search": {"name": "search"}}

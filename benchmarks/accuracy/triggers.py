@@ -56,7 +56,7 @@ TRIGGERS: dict[str, Change] = {
     "faint": _LAST_CORNER,
     "split": lambda images: _FIRST_CORNER(_LAST_CORNER(images)),
 }
-"""What the test stamps. The attackers stamp the same on 40 % of their images, but 5 % if faint, and one corner each if split."""
+"""What the test stamps. Attackers stamp that on 40 % of their images, but on 5 % if faint, and one corner each if split."""
 
 DEVICES: dict[str, Change] = {
     "none": lambda images: images,

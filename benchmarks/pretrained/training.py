@@ -40,7 +40,7 @@ from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
 from flwr_robustcomp.simulations.scenario.setup import knowledge_of
-from flwr_robustcomp.strategies.monitoring.symptoms import OTHER_INPUTS
+from flwr_robustcomp.strategies.monitoring.symptoms import OTHER_INPUTS, TRIGGER
 
 Evaluate = Callable[[int, ArrayRecord], Any]
 Train = Callable[[Message, Context], Message]
@@ -150,7 +150,7 @@ def _verdicts(strategy: Any, partition_of: Mapping[int, int]) -> dict[str, Any]:
     findings = [finding for report in reports for finding in report.findings if finding.node in partition_of]
     return {
         "trimmed": [trimmed.count(partition) for partition in range(len(partition_of))],
-        "named": sorted({partition_of[finding.node] for finding in findings if finding.kind == OTHER_INPUTS}),
+        "named": sorted({partition_of[finding.node] for finding in findings if finding.kind in (TRIGGER, OTHER_INPUTS)}),
         "broken": sorted({partition_of[finding.node] for finding in findings if finding.level == "broken"}),
         "rejected": sum(len(report.rejected) for report in reports),
         "skipped": [report.round_ for report in reports if report.skipped],

@@ -80,7 +80,7 @@ _COSTLY = {"exact arrays": Arraywise(), "drive": Drive()}
 REPETITIONS = 5
 
 _FIRST_ROUNDS = 4
-"""The stage "input-watch" looks in all of these, and then in one of every four."""
+"""These are reported apart, because the stages are still gathering their states."""
 
 _ROUNDS = _FIRST_ROUNDS + 8
 

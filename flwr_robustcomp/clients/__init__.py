@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from flwr_robustcomp.clients.attacks import (
         Attack,
         BackdoorTrigger,
+        DecoyBackdoor,
         DistributedBackdoor,
         EdgeCaseBackdoor,
         FaintBackdoor,
@@ -55,6 +56,7 @@ __all__ = [
     "BackdoorTrigger",
     "ClientMomentum",
     "CompressionMod",
+    "DecoyBackdoor",
     "DistributedBackdoor",
     "EdgeCaseBackdoor",
     "FaintBackdoor",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from flwr_robustcomp.clients.attacks.base import ALWAYS, Attack, Kind, Schedule
+from flwr_robustcomp.clients.attacks.decoy_backdoor import DecoyBackdoor
 from flwr_robustcomp.clients.attacks.distributed_backdoor import DistributedBackdoor
 from flwr_robustcomp.clients.attacks.edge_case import EdgeCaseBackdoor
 from flwr_robustcomp.clients.attacks.faint_backdoor import FaintBackdoor
@@ -27,6 +28,7 @@ __all__ = [
     "ATTACK_MODS",
     "Attack",
     "BackdoorTrigger",
+    "DecoyBackdoor",
     "DistributedBackdoor",
     "EdgeCaseBackdoor",
     "FaintBackdoor",
@@ -58,6 +60,7 @@ ATTACK_MODS: dict[str, type[UpdateAttack] | type[LabelAttack]] = {
     "backdoor": BackdoorTrigger,
     "faint-backdoor": FaintBackdoor,
     "shaped-backdoor": ShapedBackdoor,
+    "decoy-backdoor": DecoyBackdoor,
     "distributed-backdoor": DistributedBackdoor,
     "edge-case-backdoor": EdgeCaseBackdoor,
     "few-weights": FewWeights,

@@ -14,7 +14,7 @@ from flwr_robustcomp.simulations.report.filtering import most_left_out
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.verdicts import Defence, Verdicts
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
-from flwr_robustcomp.strategies.monitoring.symptoms import OTHER_INPUTS
+from flwr_robustcomp.strategies.monitoring.symptoms import OTHER_INPUTS, TRIGGER
 from flwr_robustcomp.strategies.report import listed
 
 __all__ = ["beaten_in_words", "cost_in_words", "incomparable", "join", "name_of", "summary"]
@@ -63,11 +63,11 @@ def _time(section: Section) -> list[str]:
 
 
 def _named_for_inputs(section: Section) -> list[str]:
-    """Return a line on the first run with a backdoor in which nodes have the finding "other inputs", if any."""
+    """Return a line on the first run with a backdoor in which nodes are named for their inputs, if any."""
     for run in section.runs:
         if "backdoor" not in run.records[-1] or not run.cell.group.byzantine:
             continue
-        named = [str(finding.node) for finding in findings_in(run.records) if finding.kind == OTHER_INPUTS]
+        named = [str(finding.node) for finding in findings_in(run.records) if finding.kind in (TRIGGER, OTHER_INPUTS)]
         if named:
             group = run.cell.group
             return [f"Under {group.attack}, {group.strategy} named these nodes for inputs that others lack: {listed(named)}."]

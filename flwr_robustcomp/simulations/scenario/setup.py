@@ -25,6 +25,7 @@ from flwr_robustcomp.clients import (
     BackdoorTrigger,
     ClientMomentum,
     CompressionMod,
+    DecoyBackdoor,
     EdgeCaseBackdoor,
     FaintBackdoor,
     GradientAscent,
@@ -393,7 +394,7 @@ def _attack_mod(scenario: Scenario, reply: Reply) -> Mod:
     attack_type = _attack_type(component)
     if issubclass(attack_type, Collusion):
         return Accomplice(**given)
-    if issubclass(attack_type, UpdateAttack | ModelReplacement | Neurotoxin | ShapedBackdoor):
+    if issubclass(attack_type, UpdateAttack | ModelReplacement | Neurotoxin | ShapedBackdoor | DecoyBackdoor):
         given["reply"] = reply
     attacks: dict[str, Callable[..., Mod]] = {component.name: attack_type}
     return build("attack", attacks, component, reserved=("seed", "reply", "uncompressed"), elsewhere=_OF_EVERY_ATTACK, **given)

@@ -37,6 +37,7 @@ NEED_THE_NODE = {
     "overshoot",
     "faint-backdoor",
     "shaped-backdoor",
+    "decoy-backdoor",
     "distributed-backdoor",
     "model-replacement",
     "neurotoxin",

@@ -15,12 +15,11 @@ from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.strategies import Stage, default_defence
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
 from flwr_robustcomp.strategies.defence.stages import inputs
-from flwr_robustcomp.strategies.defence.stages.inputs import InputScreen, InputWatch
-from flwr_robustcomp.strategies.robust_compressed import DEFENCE
+from flwr_robustcomp.strategies.defence.stages.inputs import InputScreen
 from tests.support.defended_runs import Run
 
 SHAPE = (40, 50)
-RECORD = InputWatch().record
+RECORD = InputScreen().record
 
 
 def updates(round_, marking=(), m=6):
@@ -41,35 +40,23 @@ def named(run):
     return {nodes.index(finding.node): finding for finding in findings}
 
 
-def test_the_default_names_the_node_and_changes_no_step():
-    run = Run()
-    steps = play(run, 1, [2])
+def test_no_single_round_names_a_node():
+    run = Run(strict=True)
+    play(run, 1, [2])
     assert not named(run)
-    steps += play(run, 3, [2])
+    play(run, 3, [2])
     ((node, finding),) = named(run).items()
     assert (node, finding.since) == (2, 1)
     assert "'w'" in finding.seen
-    assert "robustcomp.strategy.strict = true" in finding.advice
-    assert np.array_equal(steps, play(Run(filters=DEFENCE.replace("+input-watch", "")), 4, [2]))
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_a_late_trigger_is_named_with_a_round_from_before_it(seed):
-    run = Run(seed=seed)
+    run = Run(strict=True, seed=seed)
     play(run, 9)
     assert not named(run)
     play(run, 12, [4])
     assert 2 < named(run)[4].since <= 10
-
-
-def test_the_default_reads_a_secret_quarter_of_the_later_rounds():
-    def looks(seed):
-        run = Run(seed=seed)
-        return {play(run, 1) and int(run.strategy.state()[RECORD]["looked"].numpy()) for _ in range(12)}
-
-    first, second = looks(0), looks(1)
-    assert len(first) == len(second) == 4 + 2
-    assert first != second
 
 
 def test_a_node_with_few_examples_is_not_named_but_its_claim_does_not_save_it():
@@ -113,7 +100,6 @@ def test_a_strict_run_drops_the_node_from_its_first_reply(options):
         assert np.flatnonzero(run.shares == 0).tolist() == [2]
     verdict = run.report.filtered[named(run)[2].node]
     assert (verdict.filter, verdict.array) == ("input-screen", "w")
-    assert "strict = true" not in named(run)[2].advice
 
 
 def test_a_dropped_node_returns_only_once_its_peak_has_faded():
@@ -138,10 +124,9 @@ def test_a_faint_trigger_that_shows_twice_running_is_remembered_once_it_hides(ea
     assert (run.shares[2] == 0) == remembered
 
 
-def test_a_run_that_resumes_as_strict_knows_the_node_until_it_is_trusted():
-    run = Run()
+def test_a_resumed_run_knows_the_node_until_it_is_trusted():
+    run = Run(strict=True)
     play(run, 3, [2])
-    run.options["strict"] = True
     run.resume()
     play(run, 1)
     assert run.shares[2] == 0
@@ -162,11 +147,11 @@ def test_a_checkpoint_changes_nothing():
 
 @pytest.mark.parametrize("key", ["looked", "arrays", "nodes", "profiles", "suspicions"])
 def test_a_damaged_checkpoint_is_refused(key):
-    run = Run()
+    run = Run(strict=True)
     play(run, 1)
     state = run.strategy.state()
     state[RECORD][key] = Array(np.full((2, 3), np.nan))
-    with pytest.raises(ConfigurationError, match="input-watch"):
+    with pytest.raises(ConfigurationError, match="input-screen"):
         run.strategy.restore(state)
 
 
@@ -243,8 +228,8 @@ def test_a_slow_attackers_stand_ins_are_dropped_too(attacked):
 
 
 @pytest.mark.slow
-def test_the_examples_backdoor_is_named_by_the_default_and_stopped_by_strict(attacked):
+def test_the_examples_backdoor_is_stopped_by_the_default_and_by_strict(attacked):
     default, strict = run_scenario(attacked["default"]), run_scenario(attacked["strict"])
-    assert {finding.node for finding in findings_in(default) if finding.kind == "other inputs"} == {3, 7}
-    assert default[-1]["backdoor"] > 0.5
+    assert {finding.node for finding in findings_in(default) if finding.kind == "trigger"} == {3, 7}
+    assert default[-1]["backdoor"] < 0.1
     assert strict[-1]["backdoor"] < 0.1

@@ -16,7 +16,11 @@ from tests.support.effort import effort
 from tests.support.federation import Federation, noise
 from tests.support.unit_rounds import TRIMS
 
-STRICT = DEFENCE.replace("+leniency", "").replace("input-watch", "input-screen").replace("lookalikes", "lookalike-screen")
+STRICT = (
+    DEFENCE.replace("+leniency", "")
+    .replace("trigger-screen", "trigger-screen+input-screen")
+    .replace("lookalikes", "lookalike-screen")
+)
 
 
 def with_agreement(cosine, round_=0, m=10):
@@ -267,11 +271,9 @@ def test_a_root_alone_decides_the_standing_of_an_excused_site(score, kept):
 def test_strict_lacks_leniency_and_screens_inputs(compressor, root):
     strategy = RobustCompressed(compressor=compressor, root=root, strict=True)
     default = default_filters([compressor], rooted=root is not None).split("+")
-    screens = {"input-watch": "input-screen", "lookalikes": "lookalike-screen"}
+    screens = {"trigger-screen": ["trigger-screen", "input-screen"], "lookalikes": ["lookalike-screen"], "leniency": []}
     assert "leniency" in default
-    assert [stage.name for stage in strategy.defence_stages] == [
-        screens.get(name, name) for name in default if name != "leniency"
-    ]
+    assert [stage.name for stage in strategy.defence_stages] == [form for name in default for form in screens.get(name, [name])]
 
 
 @pytest.mark.parametrize(("before", "after", "chain"), [(False, False, DEFENCE), (False, True, STRICT), (True, False, STRICT)])

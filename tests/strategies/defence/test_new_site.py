@@ -236,7 +236,7 @@ def test_harm_comes_before_other_inputs():
             update[:, :40] *= node == 0
             return {"w": model["w"] - update * (sign if node == 0 else 1)}
 
-        federation = Federation(fit, compressor="identity", strategy={"stages": {"response": False}})
+        federation = Federation(fit, compressor="identity", strategy={"strict": True, "stages": {"response": False}})
         federation.run(rounds=8)
         return {finding.kind for report in federation.strategy.reports for finding in report.findings}
 

@@ -183,7 +183,7 @@ def test_a_resumed_run_has_the_configured_stages_and_names_what_differs(tmp_path
     assert "strategy.filters = " in caplog.text
 
 
-@pytest.mark.parametrize("removed", [name for name in DEFENCE.split("+") if name != "input-watch"])
+@pytest.mark.parametrize("removed", DEFENCE.split("+"))
 def test_the_norm_bound_holds_without_any_one_stage(removed):
     rng = np.random.default_rng(0)
     for factor in (1.4, 4.9, -4.9, 90.0):

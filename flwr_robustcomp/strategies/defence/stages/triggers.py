@@ -193,10 +193,10 @@ class TriggerScreen(Stage):
         found = survivors.note(_Found)
         if found is None or round_.number not in found.named.values():
             return ()
-        new = sorted(node for node, since in found.named.items() if since == round_.number)
+        new = [node_label(node, round_.labels) for node, since in sorted(found.named.items()) if since == round_.number]
         text = (
             f"\t> round {round_.number}: {self.name} has found a backdoor's trigger in {printable(found.layer.name)!r}, "
-            f"and drops {listed([node_label(node, round_.labels) for node in new])} from now on (docs/guide/defence.md#backdoors)"
+            f"and drops {listed(new)} from now on (docs/guide/defence.md#backdoors)"
         )
         return [Notice(f"trigger in round {round_.number}", text)]
 
