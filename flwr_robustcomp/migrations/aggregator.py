@@ -174,7 +174,7 @@ def _inherited_state(stage: Any) -> str | None:
 
 
 def _record_name(stage: str) -> str:
-    if stage in ("input-screen", "input-watch"):
+    if stage == "input-screen":
         return "robustcomp.stage.inputs"
     return f"robustcomp.stage.{stage}"
 
@@ -265,7 +265,6 @@ _ARRAYS: dict[str, Callable[[Any], dict[str, Any]]] = {
     "catch-up": _catch_up,
     "comparison": _comparison,
     "input-screen": _inputs,
-    "input-watch": _inputs,
     "length-screen": _length_screen,
     "reputation": _reputation,
     "response": _response,

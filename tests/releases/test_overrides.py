@@ -32,7 +32,7 @@ def released_methods(release):
             bases[path] = words
         elif kind == "call" and "." in path.partition(":")[2]:
             own.setdefault(path.rpartition(".")[0], {})[path.rpartition(".")[2]] = words
-    for path in own.keys() | bases.keys():
+    for path in (own.keys() | bases.keys()) - {".stages:InputWatch"}:  # the changelog has its successor
         methods = {name: words for base in reversed([path, *bases.get(path, ())]) for name, words in own.get(base, {}).items()}
         yield from ((path, surface.resolve(path), name, words) for name, words in methods.items())
 

@@ -18,6 +18,9 @@ CHANGED = (
     # Settings and stages that only imitated a release
     r"\w+ \.:(Downlink least_error|RandomK legacy_draws) ",
     r"registry stages (length-clipping|coordinate-clipping|strict-coordinate-clipping|excess|extrapolation|learnt-weights) ",
+    # The stage that `trigger-screen` replaces
+    r".*(InputWatch|input-watch)",
+    r"attributes \.stages:InputScreen period ",
     # Only the server builds these.
     r"call \.stages:(Directions|Survivors) ",
     # Names that the manual links in their source file, which has moved

@@ -82,7 +82,6 @@ class SymptomTracker(BaseModel):
     trustable: set[int] = set()  # the nodes with a finding whose symptoms have all been "aligned"
     held: dict[int, int] = {}  # how many of a node's last replies in a row were held back
     told_held: set[int] = set()  # the nodes whose latest finding says that they are held back
-    harmed: dict[int, int] = {}  # the last round in which the others pushed back against a node
 
     def model_post_init(self, context: object, /) -> None:
         """Refuse a damaged checkpoint."""
@@ -125,8 +124,6 @@ class SymptomTracker(BaseModel):
         held_before = self.held.pop(node, 0)
         candidate = None
         if symptom is not None:
-            if symptom.harmful:
-                self.harmed[node] = round_
             if symptom.share is not None:
                 self.held[node] = held_before + 1
             self.streaks[node] = [*earlier, (round_, symptom.kind)][-_REPLIES:]
@@ -149,10 +146,6 @@ class SymptomTracker(BaseModel):
         is_newly_held = current.level == "unusual" and self.held.get(node, 0) >= _REPLIES and node not in self.told_held
         if symptom is not None and _confirms(symptom, current) and not is_newly_held:
             self.calm[node] = 0
-            return None
-        harmed_lately = node in self.harmed and round_ - self.harmed[node] < _CLEARING
-        blames_inputs = candidate is not None and candidate.kind == OTHER_INPUTS
-        if harmed_lately and blames_inputs and current.kind != OTHER_INPUTS:
             return None
         self.calm[node] += 1
         has_lapsed = self.calm[node] >= _CLEARING
@@ -180,8 +173,6 @@ def _confirms(symptom: Symptom, finding: Finding) -> bool:
     """Whether a symptom adds nothing to an open finding. A node that may be trusted gets a new one if it turns away."""
     kind = KINDS[symptom.kind]
     if (finding.kind, symptom.kind) == ("aligned", "opposed"):
-        return False
-    if finding.kind == OTHER_INPUTS and symptom.harmful:
         return False
     if finding.kind == "huge" and symptom.kind == "long":  # a node does not become a new site as the others converge
         return symptom.ratio > HUGE_NORM

@@ -77,7 +77,6 @@ _FEWEST_FOR_SPREAD = 5  # replies
 # The share of its update that the defence keeps, as a multiple of the usual share.
 _HELD_SHARE = 0.5
 _HELD_ORDINARY_SHARE = 0.25  # by chance, the reputation halves an ordinary update's weight for a few rounds
-_JUDGES = ("reputation", "root-witness")  # the stages that take weight for evidence of harm
 
 
 class Symptom(NamedTuple):
@@ -89,7 +88,6 @@ class Symptom(NamedTuple):
     detail: str = ""  # the error of a root that fails, or the stage that holds the update back
     since: int | None = None  # the first round, if a stage has followed the node since then
     share: float | None = None  # of the weight that FedAvg would give the update, if the defence holds it back
-    harmful: bool = False  # whether the other nodes push back against the update
 
 
 class Move(NamedTuple):
@@ -171,9 +169,7 @@ class Evidence:
         of_stages = {node: symptom for node, symptom in (self.from_stages or {}).items() if report.norms.get(node)}
         for node in of_stages.keys() & of_updates.keys():
             of_stages[node] = of_stages[node]._replace(share=of_updates[node].share, detail=of_updates[node].detail)
-        harmful = {node: symptom for node, symptom in of_updates.items() if symptom.harmful}
-        harmful |= {node: symptom for node, symptom in of_stages.items() if symptom.harmful}
-        gravest = of_updates | of_stages | harmful | lone | self.symptoms | huge
+        gravest = of_updates | of_stages | lone | self.symptoms | huge
         if len(nodes) == 2:  # neither has a majority
             gravest |= {node: symptom._replace(kind="pair") for node, symptom in gravest.items() if symptom.kind in FAR_OUT}
         self.symptoms = {node: gravest[node] for node in self.fresh if node in gravest}
@@ -251,8 +247,7 @@ class _Peers:
             return symptom
         verdict = self.report.filtered.get(node)
         stage = "the defence" if verdict is None else verdict.filter
-        points_back = self.usual_agreement > AGREEING and self.agreement.get(node, 0) < -self.usual_agreement
-        return symptom._replace(share=self._share_of_fedavg(node), detail=stage, harmful=stage in _JUDGES or points_back)
+        return symptom._replace(share=self._share_of_fedavg(node), detail=stage)
 
     def _share_of_fedavg(self, node: int) -> float:
         """Return the coefficient of a node's update in the mean, over the node's share of the reported examples."""

@@ -227,17 +227,3 @@ def test_a_stage_that_leaves_an_update_alone_is_not_named_for_its_clipping():
 def test_a_site_that_becomes_huge_later_is_broken():
     run = trained(converged(round_, 1 if round_ < 2 else 30) for round_ in range(5))
     assert [finding.level for finding in run.report.findings] == ["broken"]
-
-
-def test_harm_comes_before_other_inputs():
-    def kinds(sign):
-        def fit(model, node, round_):
-            update = noise(1) + 0.3 * noise(round_, node)
-            update[:, :40] *= node == 0
-            return {"w": model["w"] - update * (sign if node == 0 else 1)}
-
-        federation = Federation(fit, compressor="identity", strategy={"strict": True, "stages": {"response": False}})
-        federation.run(rounds=8)
-        return {finding.kind for report in federation.strategy.reports for finding in report.findings}
-
-    assert (kinds(1), kinds(-1)) == ({"other inputs"}, {"opposed"})

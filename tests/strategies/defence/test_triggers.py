@@ -10,7 +10,7 @@ from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, 
 
 from flwr_robustcomp import Aggregator, Arraywise, ConfigurationError, Identity, configured_strategy
 from flwr_robustcomp.strategies.defence.stages.triggers import TriggerScreen
-from tests.support.any_app import App, arrays_of, record
+from tests.support.any_app import App, record, values
 from tests.support.defended_runs import Run
 
 OUTPUTS, INPUTS, PATCH = 80, 128, 6
@@ -173,7 +173,7 @@ class Overriding(FedAvg):
 
 def app_of(sites, settings):
     def train(node, round_, content):
-        model, updates = arrays_of(content["arrays"]), sites.arrays(round_, [2])
+        model, updates = values(content["arrays"]), sites.arrays(round_, [2])
         trained = {name: (model[name] + updates[name][node]).astype("f4") for name in model}
         return {"arrays": record(trained), "metrics": MetricRecord({"num-examples": 9})}
 
@@ -202,6 +202,6 @@ def test_no_run_with_differential_privacy_has_the_stage():
     def private(config):
         return configured_strategy(DifferentialPrivacyServerSideFixedClipping(FedAvg(), 1.0, 1.0, 10), config)
 
-    assert "trigger-screen" not in [stage.name for stage in private({}).defence.stages]
+    assert "trigger-screen" not in [stage.name for stage in private({}).defence.defence_stages]
     with pytest.raises(ConfigurationError):
         private({"robustcomp.strategy.filters": "trigger-screen"})

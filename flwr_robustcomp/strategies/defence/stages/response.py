@@ -289,7 +289,7 @@ class Response(Stage):
     def add_to_report(self, round_: Round, survivors: Survivors, outcome: Outcome, evidence: Evidence) -> Outcome:
         """Give the findings the dropped nodes."""
         dropped = {node for node, verdict in outcome.filtered.items() if verdict.filter == self.name}
-        symptoms = dict.fromkeys(dropped.difference(evidence.excused), Symptom(CLIMBS, harmful=True))
+        symptoms = dict.fromkeys(dropped.difference(evidence.excused), Symptom(CLIMBS))
         evidence.from_stages = {**(evidence.from_stages or {}), **symptoms}
         return outcome
 
