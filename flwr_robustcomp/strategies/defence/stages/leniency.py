@@ -166,7 +166,7 @@ class Leniency(Stage):
         cost = "It may hold back a site whose inputs differ"
         if RelaxedLimits in survivors.notes:
             topic = "lenient"
-            cost = "It usually keeps a site whose inputs differ, but lets backdoors in"
+            cost = "It usually keeps a site whose inputs differ"
             if directions.agreement < needed:
                 reason = f"its nodes repeat their own updates, with a consistency of {directions.consistency:.2f}"
         elif directions.consistency >= _LEAST_CONSISTENCY and not survivors.round_.has_statistics:
