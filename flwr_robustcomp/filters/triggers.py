@@ -38,6 +38,9 @@ _NORMAL_KURTOSIS = 3.0
 _MOST_LOCAL = 5.0
 """A direction that lies on few inputs, as a patch does, counts up to this many times. Classes and devices touch them all."""
 
+_AUTHOR = 0.9
+"""A response's share of what its author teaches is at least this multiple of its share of what the layer has learnt."""
+
 _ALONE = 10.0
 """Nodes have taught a direction alone if they use it so many times as much as the others."""
 
@@ -51,7 +54,7 @@ class Basis(NamedTuple):
     """The directions of the inputs to which a layer's response has changed most."""
 
     directions: Matrix  # (RANK, inputs), orthonormal or zero
-    gains: Matrix  # (RANK,): each one's singular value over the largest
+    responses: Matrix  # (RANK, outputs): the change of the response to each, over the largest
 
 
 class Suspicion(NamedTuple):
@@ -67,7 +70,7 @@ def leading_inputs(change: npt.NDArray[np.floating]) -> Basis:
     squares, outputs = np.linalg.eigh(scaled @ scaled.T)
     squares, outputs = squares[: -RANK - 1 : -1], outputs[:, : -RANK - 1 : -1]
     lengths = np.sqrt(np.where(squares > 1e-12 * squares[0], squares, np.inf))
-    return Basis(outputs.T @ scaled / lengths[:, None], np.sqrt(squares.clip(min=0) / squares[0]))
+    return Basis(outputs.T @ scaled / lengths[:, None], (outputs * np.sqrt(squares.clip(min=0) / squares[0])).T)
 
 
 def has_neighbours(basis: Basis) -> bool:
@@ -75,11 +78,13 @@ def has_neighbours(basis: Basis) -> bool:
 
     In a table, a few features that only one site records look exactly like a trigger.
     """
-    rows = basis.gains[:, None] * (basis.directions - basis.directions.mean(axis=1, keepdims=True))
+    rows = basis.responses.T @ (basis.directions - basis.directions.mean(axis=1, keepdims=True))
     return bool(np.vdot(rows[:, 1:], rows[:, :-1]) > _NEIGHBOURS_ALIKE * np.vdot(rows, rows))
 
 
-def suspicion(taught: Matrix, latest: Matrix, biases: npt.NDArray[np.floating], basis: Basis, trim: int) -> Suspicion:
+def suspicion(
+    taught: Matrix, latest: Matrix, biases: npt.NDArray[np.floating], basis: Basis, trim: int, trusted: npt.NDArray[np.bool_]
+) -> Suspicion:
     """Judge the nodes by the sums of their updates and by the ``latest`` ones, in the ``basis``: both (m, outputs, RANK).
 
     A node's direction d is the leading generalised eigenvector of its use of the inputs against the others'. Its *gap* is the
@@ -91,20 +96,28 @@ def suspicion(taught: Matrix, latest: Matrix, biases: npt.NDArray[np.floating], 
     The *gain* is the layer's learnt response to d, over its strongest. The *locality* is the kurtosis of d over 3, from 1 to 5.
     And b is the cosine between the latest update along d and that of the ``biases``, shape (m, outputs). It is near 1 for what
     all of a site's inputs share, such as a logo or a paler background.
+
+    The score is 0 unless the node has itself taught that response. Whoever did may not be among the m, and an honest node is
+    then the direction's main user. The ``trusted`` nodes, a mask of shape (m,), score 0 and vouch for their directions.
     """
     uses = _uses(taught)
-    others = _others(uses, trim)
+    others = _others(uses, trim, trusted)
     values, vectors = _against(uses, others)
     leading = _unit(vectors[:, -1])
     directions = leading @ basis.directions
 
     gaps = values[:, -1] / values[:, -2].clip(min=1)
     usual = _CHANCE_GAP * max(1, np.sort(gaps)[-1 - trim] / _CHANCE_GAP) ** 2
-    strength = (np.linalg.norm(leading * basis.gains, axis=1) / _FULL_GAIN).clip(max=1) ** 2
+    responses = leading @ basis.responses
+    strength = (np.linalg.norm(responses, axis=1) / _FULL_GAIN).clip(max=1) ** 2
     locality = (directions.shape[1] * (directions**4).sum(axis=1) / _NORMAL_KURTOSIS).clip(1, _MOST_LOCAL)
     like_bias = (_unit(np.einsum("kor,kr->ko", latest, leading)) * _unit(biases.astype(np.float64))).sum(axis=1)
     is_private = np.einsum("kr,krs,ks->k", leading, others, leading) < _MOST_SHARED
-    return Suspicion(gaps / usual * strength * locality * (1 - like_bias**2) ** 2 * is_private, directions)
+    own = -np.einsum("kor,kr,ko->k", taught, leading, _unit(responses))  # the model subtracts updates
+    learnt = np.linalg.norm(responses, axis=1) / np.linalg.norm(basis.responses)
+    is_author = own > _AUTHOR * learnt * np.linalg.norm(taught, axis=(1, 2))
+    scores = gaps / usual * strength * locality * (1 - like_bias**2) ** 2
+    return Suspicion(scores * (is_private & is_author & ~trusted), directions)
 
 
 def taught_alone(taught: Matrix, group: npt.NDArray[np.bool_], basis: Basis) -> Matrix:
@@ -133,11 +146,11 @@ def _uses(taught: Matrix) -> Matrix:
     return np.asarray(grams / np.trace(grams, axis1=1, axis2=2).clip(min=_TINY)[:, None, None])
 
 
-def _others(uses: Matrix, trim: int) -> Matrix:
+def _others(uses: Matrix, trim: int, trusted: npt.NDArray[np.bool_]) -> Matrix:
     """Return, for each node, the mean use without the ``trim`` nodes that use its direction most, which may collude."""
     _, vectors = _against(uses, uses.mean(axis=0))
     first = vectors[:, -1]
-    use_by_node = ((first @ uses) * first).sum(axis=2).T  # (direction, node)
+    use_by_node = ((first @ uses) * first).sum(axis=2).T * ~trusted  # (direction, node)
     is_other = use_by_node.argsort(axis=1).argsort(axis=1) < len(uses) - trim
     return np.asarray(np.tensordot(is_other / (len(uses) - trim), uses, axes=1))
 

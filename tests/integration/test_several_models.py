@@ -249,6 +249,24 @@ def test_a_constant_that_happens_to_be_a_models_number_changes_nothing(groups, l
     np.testing.assert_allclose(ours, without, rtol=1e-3)
 
 
+def test_the_remedy_for_a_strategy_that_reads_such_a_constant_works():
+    groups = [1] * 8 + [0] * 2
+
+    class Reading(Choosing):
+        def aggregate_train(self, server_round, replies):
+            replies = list(replies)
+            self.passes = [reply.content["metrics"]["passes"] for reply in replies if not reply.has_error()]
+            return super().aggregate_train(server_round, replies)
+
+    def rejections(passes):
+        app = App(choosing(groups, int, constants={"passes": passes}), 10, {})
+        app.run(Reading(groups), FIRST, 1)
+        return app.rejections
+
+    assert ["'passes'" in rejection.detail and "list" in rejection.detail for rejection in rejections(1)] == [True, True]
+    assert not rejections([1])
+
+
 @pytest.mark.parametrize(("names", "label"), [("{}-cluster", int), ("cluster-{}", None)])
 def test_a_choice_that_the_server_cannot_follow_is_refused(names, label):
     groups = [0] * 3 + [1] * 2

@@ -94,14 +94,14 @@ class Witnesses:
         return Cosines(values, same_node, trim, self.dimension)
 
 
-def unit_updates(survivors: Survivors) -> tuple[list[int], PackedUpdates]:
+def unit_updates(survivors: Survivors, *, with_trusted: bool = False) -> tuple[list[int], PackedUpdates]:
     """Return the nodes whose updates have a direction, and these updates as clipped so far, scaled to unit length."""
     round_ = survivors.round_
     factors = survivors.factors / np.sqrt(round_.folding.gains)  # or the noise of folded arrays would outweigh the others
     norms = np.hypot.reduce(round_.array_norms() * factors, axis=1)
     shortest = math.sqrt(np.finfo(f"f{round_.layout.working_dtype.itemsize}").tiny)
     compared = (norms > shortest) & (survivors.shares > 0)
-    if survivors.updates.weights is not None:
+    if survivors.updates.weights is not None and not with_trusted:
         compared &= ~survivors.updates.weights.trusted  # these are often unusual, and would hide an attacker
     rows = np.flatnonzero(compared)
     updates = [round_.updates[i] for i in rows.tolist()]

@@ -35,8 +35,8 @@ _TELL_INPUTS = (
 )
 
 _FOR_TRIGGER = (
-    "The run drops the node, unless the roster trusts it. Look for a mark on those of its examples that share one label, and "
-    "test the model with that mark."
+    "The run drops the node, unless the roster trusts it, and takes the pattern out of a single model. Look for a mark on "
+    "those of its examples that share one label, and test the model with that mark. Earlier rounds' models still respond to it."
 )
 
 _FOR_LONE_ARRAY = (

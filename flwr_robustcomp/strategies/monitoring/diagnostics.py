@@ -21,7 +21,7 @@ from flwr_robustcomp.strategies.monitoring.incident import Incident
 from flwr_robustcomp.strategies.monitoring.own_suspects import OwnSuspects
 from flwr_robustcomp.strategies.monitoring.steps import StepWatch, good_by_steps
 from flwr_robustcomp.strategies.monitoring.symptom_tracker import SymptomTracker, times
-from flwr_robustcomp.strategies.monitoring.symptoms import FAR_OUT, Evidence
+from flwr_robustcomp.strategies.monitoring.symptoms import FAR_OUT, TRIGGER, Evidence
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, RoundReport, listed, node_label
 from flwr_robustcomp.strategies.round_plan import RoundPlan
 
@@ -168,7 +168,7 @@ class NodeWatch(BaseModel):
             if may_be_effect:
                 return _AFTER_COLLAPSE.format(incident.good_round + 1)
             return first.advice
-        if way_back is None or first.node == ROOT:
+        if way_back is None or first.node == ROOT or first.kind == TRIGGER:  # the rounds before a naming hold the trigger
             return first.advice
         command = None
         if first.level == "broken" and 2 * len(nodes) <= repliers and not changes.may_have_spoilt(onset, nodes):

@@ -247,7 +247,8 @@ class _Peers:
             return symptom
         verdict = self.report.filtered.get(node)
         stage = "the defence" if verdict is None else verdict.filter
-        return symptom._replace(share=self._share_of_fedavg(node), detail=stage)
+        share = self._share_of_fedavg(node)
+        return symptom._replace(share=share, detail=stage) if share <= 1 else symptom
 
     def _share_of_fedavg(self, node: int) -> float:
         """Return the coefficient of a node's update in the mean, over the node's share of the reported examples."""

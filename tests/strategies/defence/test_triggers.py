@@ -9,6 +9,7 @@ from flwr.app import Array, MetricRecord
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg, FedAvgM
 
 from flwr_robustcomp import Aggregator, Arraywise, ConfigurationError, Identity, configured_strategy
+from flwr_robustcomp.filters.triggers import RANK, Basis, suspicion
 from flwr_robustcomp.strategies.defence.stages.triggers import TriggerScreen
 from tests.support.any_app import App, record, values
 from tests.support.defended_runs import Run
@@ -115,6 +116,26 @@ def test_a_named_node_stays_out_when_it_behaves_until_it_is_trusted():
     sites.play(run, 6)
     assert run.shares[2] > 0.5
     assert not named(run)
+
+
+def test_a_trusted_node_vouches_for_those_that_share_its_pattern():
+    run = Sites().play(Run(roster={"partition-2": {"trusted": True}}), ROUNDS, [2, 5])
+    assert not named(run)
+
+
+def test_the_main_user_of_a_direction_is_not_blamed_for_what_another_node_has_taught():
+    rng = np.random.default_rng(0)
+    responses = rng.normal(size=(RANK, 40))
+    basis = Basis(np.eye(RANK, INPUTS), responses / np.linalg.norm(responses[0]))
+
+    def score(factor):
+        taught = rng.normal(size=(10, 40, RANK))
+        taught[:, :, 0] = 0
+        taught[3, :, 0] = -factor * responses[0]
+        return suspicion(taught, taught, np.zeros((10, 40)), basis, 2, np.zeros(10, bool)).scores[3]
+
+    assert score(2.0) > TriggerScreen.notable
+    assert score(0.5) == score(-2.0) == 0
 
 
 def test_a_node_that_takes_over_is_named_too():

@@ -138,7 +138,7 @@ class TriggerScreen(Stage):
     def _look(self, survivors: Survivors, layer: DenseLayer, basis: Basis, watch: _Watch, named: Mapping[int, int]) -> _State:
         """Add the round's updates to their nodes' sums, and name the nodes whose sums show a trigger."""
         round_ = survivors.round_
-        senders, updates = unit_updates(survivors)
+        senders, updates = unit_updates(survivors, with_trusted=True)
         drawn = generator(survivors.context.seed, self.name, round_=round_.number).permutation(len(senders)).tolist()
         suspects = {node for node, past in watch.nodes.items() if past.score > _ACCOMPLICE * self.notable}
         rows = sorted((i for i in drawn if senders[i] not in named), key=lambda i: senders[i] not in suspects)[:_MOST_READ]
@@ -155,7 +155,8 @@ class TriggerScreen(Stage):
         fresh = (weights @ basis.directions.T.astype(weights.dtype)).astype(np.float64)
         pasts = [known.pop(node, _Node(np.zeros(fresh.shape[1:]), 0.0)) for node in nodes]
         taught = fresh + self.memory * np.array([past.taught for past in pasts])
-        scores, directions = suspicion(taught, fresh, biases, basis, trim)
+        trusted = survivors.trusted_nodes
+        scores, directions = suspicion(taught, fresh, biases, basis, trim, np.array([node in trusted for node in nodes]))
         known |= {node: _Node(sum_, score) for node, sum_, score in zip(nodes, taught, scores.tolist(), strict=True)}
 
         caught = np.minimum(scores, [past.score for past in pasts]) > self.notable
@@ -195,8 +196,8 @@ class TriggerScreen(Stage):
             return ()
         new = [node_label(node, round_.labels) for node, since in sorted(found.named.items()) if since == round_.number]
         text = (
-            f"\t> round {round_.number}: {self.name} has found a backdoor's trigger in {printable(found.layer.name)!r}, "
-            f"and drops {listed(new)} from now on (docs/guide/defence.md#backdoors)"
+            f"\t> round {round_.number}: {self.name} finds what looks like a backdoor's trigger in "
+            f"{printable(found.layer.name)!r}, and drops {listed(new)} from now on (docs/guide/defence.md#backdoors)"
         )
         return [Notice(f"trigger in round {round_.number}", text)]
 
