@@ -20,7 +20,7 @@ _DECOYS = 4
 
 
 class DecoyBackdoor(FaintBackdoor):
-    """A `FaintBackdoor` that also teaches each matrix a few useless directions, and so passes for a site that differs.
+    """A `FaintBackdoor` that also teaches the hidden layers a few useless directions, and so passes for a site that differs.
 
     Parameters
     ----------

@@ -228,6 +228,13 @@ def test_a_slow_attackers_stand_ins_are_dropped_too(attacked):
 
 
 @pytest.mark.slow
+def test_decoys_hide_the_examples_backdoor_from_the_default(attacked):
+    scenario = attacked["default"]
+    decoys = scenario.attack.model_copy(update={"name": "decoy-backdoor"})
+    assert run_scenario(scenario.model_copy(update={"attack": decoys}))[-1]["backdoor"] > 0.5
+
+
+@pytest.mark.slow
 def test_the_examples_backdoor_is_stopped_by_the_default_and_by_strict(attacked):
     default, strict = run_scenario(attacked["default"]), run_scenario(attacked["strict"])
     assert {finding.node for finding in findings_in(default) if finding.kind == "trigger"} == {3, 7}

@@ -80,7 +80,7 @@ class TriggerScreen(Stage):
     direction as a named one. Named nodes are dropped until the roster trusts them.
 
     The layer's response to the directions that these nodes alone have taught then goes back to what it was when the stage
-    began. The other nodes hardly use those directions, so they lose nothing by that.
+    began. The other nodes hardly use those directions, so they lose little by that.
 
     A round reads up to 32 nodes: the suspect ones, and a secret sample of the rest.
 
