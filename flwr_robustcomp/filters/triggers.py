@@ -14,7 +14,17 @@ import numpy.typing as npt
 
 from flwr_robustcomp.filters.vectors import Matrix
 
-__all__ = ["RANK", "Basis", "Suspicion", "has_neighbours", "leading_inputs", "suspicion", "taught_alone", "unlearnt"]
+__all__ = [
+    "RANK",
+    "Basis",
+    "Suspicion",
+    "Teaching",
+    "has_neighbours",
+    "leading_inputs",
+    "suspicion",
+    "taught_alone",
+    "unlearnt",
+]
 
 RANK = 24
 """The nodes are compared in so many directions of the inputs."""
@@ -38,6 +48,11 @@ _NORMAL_KURTOSIS = 3.0
 _MOST_LOCAL = 5.0
 """A direction that lies on few inputs, as a patch does, counts up to this many times. Classes and devices touch them all."""
 
+_FULL_MARGIN = 0.4
+_LEAST_AIM = 0.25
+_CLEAR_SKEW = 0.1
+"""A direction is aimed if its top logit leads by the first, of a unit length. Its sign is clear from the last skew on."""
+
 _AUTHOR = 0.9
 """A response's share of what its author teaches is at least this multiple of its share of what the layer has learnt."""
 
@@ -55,6 +70,15 @@ class Basis(NamedTuple):
 
     directions: Matrix  # (RANK, inputs), orthonormal or zero
     responses: Matrix  # (RANK, outputs): the change of the response to each, over the largest
+
+
+class Teaching(NamedTuple):
+    """What m nodes have taught a layer."""
+
+    sums: Matrix  # (m, outputs, RANK): of their updates, in a basis
+    latest: Matrix  # (m, outputs, RANK): their last updates
+    biases: Matrix  # (m, outputs): their last updates of the bias
+    trusted: npt.NDArray[np.bool_]  # (m,)
 
 
 class Suspicion(NamedTuple):
@@ -82,42 +106,57 @@ def has_neighbours(basis: Basis) -> bool:
     return bool(np.vdot(rows[:, 1:], rows[:, :-1]) > _NEIGHBOURS_ALIKE * np.vdot(rows, rows))
 
 
-def suspicion(
-    taught: Matrix, latest: Matrix, biases: npt.NDArray[np.floating], basis: Basis, trim: int, trusted: npt.NDArray[np.bool_]
-) -> Suspicion:
-    """Judge the nodes by the sums of their updates and by the ``latest`` ones, in the ``basis``: both (m, outputs, RANK).
+def suspicion(nodes: Teaching, basis: Basis, readout: Matrix, trim: int) -> Suspicion:
+    """Judge the nodes. The ``readout``, shape (classes, outputs), is the rest of the model, taken as linear.
 
     A node's direction d is the leading generalised eigenvector of its use of the inputs against the others'. Its *gap* is the
     first eigenvalue over the second. Nodes with classes of their own have gaps too, and the largest grows faster than
     the (t + 1)-th largest, g. So the score is
 
-        gap / max(3, g^2 / 3) * min(1, gain / 0.4)^2 * locality * (1 - b^2)^2.
+        gap / (3 max(1, g / 3)^1.5) * min(1, gain / 0.4)^2 * locality * aim * (1 - b^2)^2.
 
     The *gain* is the layer's learnt response to d, over its strongest. The *locality* is the kurtosis of d over 3, from 1 to 5.
-    And b is the cosine between the latest update along d and that of the ``biases``, shape (m, outputs). It is near 1 for what
-    all of a site's inputs share, such as a logo or a paler background.
+    The *aim* is 1 if that response raises one class above all others, and down to 1/4. And b is the cosine between the latest
+    update along d and that of the bias. It is near 1 for what all of a site's inputs share, such as a logo.
 
     The score is 0 unless the node has itself taught that response. Whoever did may not be among the m, and an honest node is
-    then the direction's main user. The ``trusted`` nodes, a mask of shape (m,), score 0 and vouch for their directions.
+    then the direction's main user. Trusted nodes score 0, and vouch for their directions.
     """
-    uses = _uses(taught)
-    others = _others(uses, trim, trusted)
+    uses = _uses(nodes.sums)
+    others = _others(uses, trim, nodes.trusted)
     values, vectors = _against(uses, others)
     leading = _unit(vectors[:, -1])
     directions = leading @ basis.directions
+    responses = leading @ basis.responses
+    gains = np.linalg.norm(responses, axis=1)
 
     gaps = values[:, -1] / values[:, -2].clip(min=1)
-    usual = _CHANCE_GAP * max(1, np.sort(gaps)[-1 - trim] / _CHANCE_GAP) ** 2
-    responses = leading @ basis.responses
-    strength = (np.linalg.norm(responses, axis=1) / _FULL_GAIN).clip(max=1) ** 2
-    locality = (directions.shape[1] * (directions**4).sum(axis=1) / _NORMAL_KURTOSIS).clip(1, _MOST_LOCAL)
-    like_bias = (_unit(np.einsum("kor,kr->ko", latest, leading)) * _unit(biases.astype(np.float64))).sum(axis=1)
+    usual = _CHANCE_GAP * max(1, np.sort(gaps)[-1 - trim] / _CHANCE_GAP) ** 1.5
+    strength = (gains / _FULL_GAIN).clip(max=1) ** 2
+    locality = (directions.shape[1] * np.square(directions**2).sum(axis=1) / _NORMAL_KURTOSIS).clip(1, _MOST_LOCAL)
+    like_bias = (_unit(np.einsum("kor,kr->ko", nodes.latest, leading)) * _unit(nodes.biases)).sum(axis=1)
+    scores = gaps / usual * strength * locality * _aim(directions, responses @ readout.T) * (1 - like_bias**2) ** 2
+
     is_private = np.einsum("kr,krs,ks->k", leading, others, leading) < _MOST_SHARED
-    own = -np.einsum("kor,kr,ko->k", taught, leading, _unit(responses))  # the model subtracts updates
-    learnt = np.linalg.norm(responses, axis=1) / np.linalg.norm(basis.responses)
-    is_author = own > _AUTHOR * learnt * np.linalg.norm(taught, axis=(1, 2))
-    scores = gaps / usual * strength * locality * (1 - like_bias**2) ** 2
-    return Suspicion(scores * (is_private & is_author & ~trusted), directions)
+    own = -np.einsum("kor,kr,ko->k", nodes.sums, leading, _unit(responses))  # the model subtracts updates
+    is_author = own * np.linalg.norm(basis.responses) > _AUTHOR * gains * np.linalg.norm(nodes.sums, axis=(1, 2))
+    return Suspicion(scores * (is_private & is_author & ~nodes.trusted), directions)
+
+
+def _aim(directions: Matrix, logits: Matrix) -> Matrix:
+    """Return how clearly each direction raises one of its ``logits``, shape (m, classes), above the next.
+
+    What honest nodes have of their own mostly lowers a class, or moves several. A direction's sign is that of its largest
+    entries, since a pattern brightens pixels and makes features fire. If they have both signs, either counts.
+    """
+    if logits.shape[1] == 1:  # one logit stands for two classes
+        return np.ones(len(logits))
+    ordered = np.sort(_unit(logits - logits.mean(axis=1, keepdims=True)), axis=1)
+    cubes = directions * directions * directions
+    skew = cubes.sum(axis=1) / np.abs(cubes).sum(axis=1).clip(min=_TINY)
+    as_it_is = (ordered[:, -1] - ordered[:, -2]) * (skew > -_CLEAR_SKEW)
+    negated = (ordered[:, 1] - ordered[:, 0]) * (skew < _CLEAR_SKEW)
+    return np.asarray((np.maximum(as_it_is, negated) / _FULL_MARGIN).clip(_LEAST_AIM, 1))
 
 
 def taught_alone(taught: Matrix, group: npt.NDArray[np.bool_], basis: Basis) -> Matrix:

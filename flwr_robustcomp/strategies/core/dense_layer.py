@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.input_profiles import has_inputs_first
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.packed_updates import PackedUpdates
@@ -73,13 +74,26 @@ class DenseLayer:
 
     def weights_in(self, model: Mapping[str, Tensor]) -> Tensor:
         """Return the layer's weights in at least float32, shape (outputs, inputs); not to be written to."""
-        weights = model[self.name]
+        return self._matrix(model[self.name])
+
+    def _matrix(self, weights: Tensor) -> Tensor:
         weights = weights.to(torch.promote_types(weights.dtype, torch.float32))
         return weights.T if self.inputs_first else weights
 
     def as_stored(self, weights: Tensor, dtype: torch.dtype) -> Tensor:
         """Undo `weights_in`."""
         return (weights.T if self.inputs_first else weights).to(dtype).contiguous()
+
+    def readout(self, round_: Round) -> Matrix:
+        """Return the product of the matrices that follow, from the ``rows`` to the model's outputs; shape (classes, rows)."""
+        product = None
+        for slot in reversed(round_.layout.compressed[self.weight + 1 :]):
+            if len(slot.shape) == 2:
+                matrix = self._matrix(round_.model[slot.name]).numpy()
+                product = product @ matrix if product is not None and product.shape[1] == len(matrix) else matrix
+        if product is None or product.shape[1] != self.outputs:
+            return np.eye(self.rows_read(self.outputs))
+        return np.nan_to_num(product[:, self.rows].astype(np.float64), posinf=0, neginf=0)
 
     def read(self, updates: PackedUpdates) -> tuple[Floats, Floats]:
         """Return the ``rows`` of m updates: of the weights, shape (m, rows, inputs), and of the bias, shape (m, rows)."""
@@ -88,9 +102,12 @@ class DenseLayer:
             places = np.add.outer(self.outputs * np.arange(self.inputs), rows)
         else:
             places = np.add.outer(self.inputs * rows, np.arange(self.inputs))
-        weights = updates.decoded_at({self.weight: places.ravel()}).reshape(len(updates), *places.shape)
-        biases = updates.decoded_at({self.bias: rows})
-        for values in (weights, biases):
-            if not math.isfinite(values.sum()):  # a hostile update can overflow as it is decoded
-                np.nan_to_num(values, copy=False, posinf=0, neginf=0)
+        values = updates.decoded_at(dict(sorted({self.weight: places.ravel(), self.bias: rows}.items())))
+        if not math.isfinite(values.sum()):  # a hostile update can overflow as it is decoded
+            np.nan_to_num(values, copy=False, posinf=0, neginf=0)
+        if self.bias < self.weight:
+            biases, weights = np.hsplit(values, [rows.size])
+        else:
+            weights, biases = np.hsplit(values, [places.size])
+        weights = weights.reshape(len(updates), *places.shape)
         return weights.swapaxes(1, 2) if self.inputs_first else weights, biases

@@ -9,7 +9,7 @@ from flwr.app import Array, MetricRecord
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg, FedAvgM
 
 from flwr_robustcomp import Aggregator, Arraywise, ConfigurationError, Identity, configured_strategy
-from flwr_robustcomp.filters.triggers import RANK, Basis, suspicion
+from flwr_robustcomp.filters.triggers import RANK, Basis, Teaching, suspicion
 from flwr_robustcomp.strategies.defence.stages.triggers import TriggerScreen
 from tests.support.any_app import App, record, values
 from tests.support.defended_runs import Run
@@ -132,7 +132,7 @@ def test_the_main_user_of_a_direction_is_not_blamed_for_what_another_node_has_ta
         taught = rng.normal(size=(10, 40, RANK))
         taught[:, :, 0] = 0
         taught[3, :, 0] = -factor * responses[0]
-        return suspicion(taught, taught, np.zeros((10, 40)), basis, 2, np.zeros(10, bool)).scores[3]
+        return suspicion(Teaching(taught, taught, np.zeros((10, 40)), np.zeros(10, bool)), basis, responses[:1], 2).scores[3]
 
     assert score(2.0) > TriggerScreen.notable
     assert score(0.5) == score(-2.0) == 0

@@ -17,7 +17,7 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.filters import Matrix
-from flwr_robustcomp.filters.triggers import RANK, Basis, has_neighbours, leading_inputs, suspicion, taught_alone, unlearnt
+from flwr_robustcomp.filters.triggers import RANK, Teaching, has_neighbours, leading_inputs, suspicion, taught_alone, unlearnt
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.core.dense_layer import DenseLayer
 from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
@@ -76,13 +76,14 @@ class TriggerScreen(Stage):
 
     The stage watches the model's first dense layer, if that reads an image, a signal or a convolution's feature maps. It sums
     each node's updates of some secret rows, and scores these sums by `filters.triggers.suspicion`. A node is named once its
-    score is above ``notable`` in two of its rounds running. A third of that is enough for a node that teaches the same
+    score is above ``notable`` in two looks running. A third of that is enough for a node that teaches the same
     direction as a named one. Named nodes are dropped until the roster trusts them.
 
     The layer's response to the directions that these nodes alone have taught then goes back to what it was when the stage
     began. The other nodes hardly use those directions, so they lose little by that.
 
-    A round reads up to 32 nodes: the suspect ones, and a secret sample of the rest.
+    The stage looks in a secret one of every two rounds, and in each while a node is suspect. A look reads up to 32 nodes: the
+    suspect ones, and a secret sample of the rest.
 
     Parameters
     ----------
@@ -100,7 +101,7 @@ class TriggerScreen(Stage):
     """
 
     memory: float = tuned(0.97, least=0, most=1)
-    notable: float = tuned(8.0, least=1)
+    notable: float = tuned(5.0, least=1)
 
     name: ClassVar[str] = "trigger-screen"
 
@@ -112,18 +113,15 @@ class TriggerScreen(Stage):
         trusted = survivors.trusted_nodes
         state = state._replace(named={node: round_ for node, round_ in state.named.items() if node not in trusted})
         weights = layer.weights_in(survivors.round_.model)
-        if not weights[layer.rows].isfinite().all():
-            return survivors, state
         watch = state.watch
         if watch is None or watch.first.shape != weights.shape:
             none = np.zeros((0, layer.inputs))
             watch = _Watch(weights.nan_to_num().contiguous(), np.zeros((RANK, layer.inputs)), {}, none, none)
-        change = (weights[layer.rows] - watch.first[layer.rows]).numpy()
         state = state._replace(watch=watch)
-        if change.any() and np.isfinite(change).all():
-            basis = leading_inputs(change)
-            if layer.reads_feature_maps or has_neighbours(basis):
-                state = self._look(survivors, layer, basis, watch, state.named)
+        pair, phase = divmod(survivors.round_.number, 2)
+        is_drawn = phase == generator(survivors.context.seed, "trigger rounds", round_=pair).integers(2)
+        if is_drawn or not self._suspects(watch).isdisjoint(survivors.round_.nodes):
+            state = self._look(survivors, layer, watch, state.named)
 
         repliers = {*survivors.round_.nodes, *survivors.causes}
         named = {node: round_ for node, round_ in state.named.items() if node in repliers}
@@ -135,12 +133,22 @@ class TriggerScreen(Stage):
             dropped = {}
         return survivors.dropped_for(dropped, self.name).with_note(_Found(layer, named, has_triggers)), state
 
-    def _look(self, survivors: Survivors, layer: DenseLayer, basis: Basis, watch: _Watch, named: Mapping[int, int]) -> _State:
+    def _suspects(self, watch: _Watch) -> set[int]:
+        return {node for node, past in watch.nodes.items() if past.score > _ACCOMPLICE * self.notable}
+
+    def _look(self, survivors: Survivors, layer: DenseLayer, watch: _Watch, named: Mapping[int, int]) -> _State:
         """Add the round's updates to their nodes' sums, and name the nodes whose sums show a trigger."""
         round_ = survivors.round_
+        change = (layer.weights_in(round_.model)[layer.rows] - watch.first[layer.rows]).numpy()
+        if not (change.any() and np.isfinite(change).all()):
+            return _State(watch, named)
+        basis = leading_inputs(change)
+        if not (layer.reads_feature_maps or has_neighbours(basis)):
+            return _State(watch, named)
+
         senders, updates = unit_updates(survivors, with_trusted=True)
         drawn = generator(survivors.context.seed, self.name, round_=round_.number).permutation(len(senders)).tolist()
-        suspects = {node for node, past in watch.nodes.items() if past.score > _ACCOMPLICE * self.notable}
+        suspects = self._suspects(watch)
         rows = sorted((i for i in drawn if senders[i] not in named), key=lambda i: senders[i] not in suspects)[:_MOST_READ]
         nodes = [senders[i] for i in rows]
         share = len(nodes) / max(1, sum(node not in named for node in senders))
@@ -156,7 +164,8 @@ class TriggerScreen(Stage):
         pasts = [known.pop(node, _Node(np.zeros(fresh.shape[1:]), 0.0)) for node in nodes]
         taught = fresh + self.memory * np.array([past.taught for past in pasts])
         trusted = survivors.trusted_nodes
-        scores, directions = suspicion(taught, fresh, biases, basis, trim, np.array([node in trusted for node in nodes]))
+        teaching = Teaching(taught, fresh, biases.astype(np.float64), np.array([node in trusted for node in nodes]))
+        scores, directions = suspicion(teaching, basis, layer.readout(round_), trim)
         known |= {node: _Node(sum_, score) for node, sum_, score in zip(nodes, taught, scores.tolist(), strict=True)}
 
         caught = np.minimum(scores, [past.score for past in pasts]) > self.notable
