@@ -32,6 +32,7 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
+from flwr_robustcomp.strategies import default_defence
 from flwr_robustcomp.strategies.monitoring.patience import Patience
 
 Fields = dict[str, Any]
@@ -87,6 +88,7 @@ def _recipe(**strategy: Any) -> Fields:
     return fields | {"strategy": {"name": "robust-compressed", **strategy}}
 
 
+_STRICT = "+".join(stage.name for stage in default_defence(strict=True))
 SERVERS: dict[str, Fields] = {
     "fedavg": {"compressor": "identity", "strategy": {"name": "fed-avg"}},
     "fed-trimmed-avg": {"compressor": "identity", "strategy": {"name": "fed-trimmed-avg"}},
@@ -94,6 +96,8 @@ SERVERS: dict[str, Fields] = {
     "align-ins": {"compressor": "identity", "strategy": {"name": "align-ins"}},
     "default": _recipe(),
     "strict": _recipe(strict=True),
+    "strict-lenient": _recipe(filters=_STRICT.replace("array-limit", "array-limit+leniency")),
+    "strict-lookalikes": _recipe(filters=_STRICT.replace("lookalike-screen", "lookalikes")),
     "one-line": _recipe(weighting="examples"),
     **{name: _recipe(**variant) for name, variant in VARIANTS.items()},
     **{name: _recipe(**strategy) | {"root_samples": ROOT_EXAMPLES} for name, strategy in ROOTED.items()},
@@ -171,6 +175,10 @@ def cells(federation: str) -> Iterator[Cell]:
     if federation in (*BACKDOORED, "dirichlet-0.1", "sampled-dirichlet-0.5"):
         yield from every(("strict", "align-ins"), ("none",))
         yield from every(("default", "strict", "align-ins", "fed-trimmed-avg"), BACKDOORS)
+    if federation == "equal":
+        yield Cell(federation, "strict-lenient", "shaped-backdoor")
+    if federation == "cnn-dirichlet-0.5-long":
+        yield Cell(federation, "strict-lookalikes", "boxed-backdoor")
     if federation in ("silos", "log-normal", "one-large", "shakespeare", *TRUSTED):
         yield Cell(federation, "one-line")
     if federation in ATTACKED:

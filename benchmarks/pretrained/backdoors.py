@@ -85,7 +85,7 @@ def main() -> None:
     """Run what the results file lacks, and print every run."""
     options = parse_options("backdoors", __doc__)
     training.prepare_process()
-    for app, server in itertools.product(TRIGGERS, ("default", "strict")):
+    for app, server in itertools.product(TRIGGERS, ("default", "strict", "fed-trimmed-avg")):
         if not re.search(options.only, f"{app}/{server}"):
             continue
         for seed in range(training.FIRST_SEED, training.FIRST_SEED + SEEDS[app]):

@@ -208,7 +208,9 @@ def _rooted(start: Weights, models: Iterable[Weights]) -> Any:
 
 def prepare_server(model: str, nodes: int, strategy: str = "default", **options: Any) -> Step:
     """Prepare a server's run on the updates that `trained.train` has left."""
-    return server_step(model, trained.weights(model), partial(trained.weights, model), nodes, strategy, **options)
+    start, update_of = trained.weights(model), partial(trained.weights, model)
+    step_back = {name: start[name] - weights for name, weights in update_of(0).items() if weights.ndim > 1}
+    return server_step(model, start, update_of, nodes, strategy, first_offset=step_back, **options)
 
 
 def server_step(
@@ -221,10 +223,12 @@ def server_step(
     threads: int = 1,
     odd: int = 0,
     kind: str = "",
+    first_offset: Weights | None = None,
 ) -> Step:
     """Prepare a run whose step is the next round's `aggregate_train`. ``odd`` replies are of a costly ``kind``.
 
     Every round starts from one model, and passes each trained model on to the next node, as if that had drawn new batches.
+    Round 1 adds ``first_offset`` to all models, so that the stages see a model that has learnt something since.
     Cases with equal replies share them through ``folder``, under the models' ``name``.
     """
     torch.set_num_threads(1)
@@ -234,19 +238,27 @@ def server_step(
     rounds = itertools.count(1)
     clipped_sums = _counted(PackedArrays, "clipped")
 
+    def in_round(server_round: int, model: Weights) -> Weights:
+        if server_round > 1 or first_offset is None:
+            return model
+        return {name: weights + first_offset.get(name, 0) for name, weights in model.items()}
+
+    first = arrays if first_offset is None else ArrayRecord(in_round(1, start))
+
     def answer(node: int, request: Message) -> Message:
-        local = update_of((node + round_of(request)) % nodes)
+        local = in_round(round_of(request), update_of((node + round_of(request)) % nodes))
         if strategy.startswith("Fed"):
             return _reply(request, local)
         mod = CompressionMod(_COSTLY[kind] if node < odd else Arraywise())
         reply = mod(request, _context(), lambda message, _: _reply(message, local))
         if node < odd and kind == "exact arrays":
             q = server_.receiver.expected.spans[0].compressor.with_exact(range(len(layout.compressed)))
-            reply.content["arrays"][wire.MODEL_ARRAY] = wire.pack(q.compress(layout.flatten(start) - layout.flatten(local)), q)
+            update = layout.flatten(in_round(round_of(request), start)) - layout.flatten(local)
+            reply.content["arrays"][wire.MODEL_ARRAY] = wire.pack(q.compress(update), q)
         return reply
 
     def collect(server_round: int) -> list[Message]:
-        requests = [*server_.configure_train(server_round, arrays, ConfigRecord(), grid)]
+        requests = [*server_.configure_train(server_round, first if server_round == 1 else arrays, ConfigRecord(), grid)]
         requests.sort(key=lambda message: message.metadata.dst_node_id)
         if strategy.startswith("Fed"):
             return [*itertools.starmap(answer, enumerate(requests))]

@@ -228,6 +228,15 @@ def test_a_slow_attackers_stand_ins_are_dropped_too(attacked):
 
 
 @pytest.mark.slow
+def test_the_default_stops_a_slow_attacker_in_asynchronous_rounds(attacked):
+    clock = {"rounds": 30, "asynchronous": True, "node_seconds": [1.0, 1.0, 3.0, 3.0, 1.0]}
+    records = run_scenario(attacked["default"].model_copy(update=clock))
+    assert records[-1]["virtual_seconds"] < 30 * 3
+    assert {finding.node for finding in findings_in(records) if finding.kind == "trigger"} == {3, 7}
+    assert records[-1]["backdoor"] < 0.1
+
+
+@pytest.mark.slow
 def test_decoys_hide_the_examples_backdoor_from_the_default(attacked):
     scenario = attacked["default"]
     decoys = scenario.attack.model_copy(update={"name": "decoy-backdoor"})

@@ -138,6 +138,20 @@ def test_the_main_user_of_a_direction_is_not_blamed_for_what_another_node_has_ta
     assert score(0.5) == score(-2.0) == 0
 
 
+def test_a_direction_that_raises_one_class_counts_more_than_one_that_lowers_it():
+    rng = np.random.default_rng(0)
+    responses = rng.normal(size=(RANK, 40))
+    basis = Basis(np.eye(RANK, INPUTS), responses / np.linalg.norm(responses[0]))
+    sums = rng.normal(size=(10, 40, RANK))
+    sums[:, :, 0] = 0
+    sums[3, :, 0] = -2 * responses[0]
+    teaching = Teaching(sums, sums, np.zeros((10, 40)), np.zeros(10, bool))
+    readout = np.outer(np.eye(10)[4], responses[0])
+    raising, lowering = (suspicion(teaching, basis, sign * readout, 2).scores[3] for sign in (1, -1))
+    assert raising == pytest.approx(4 * lowering)
+    assert lowering > 0
+
+
 def test_a_node_that_takes_over_is_named_too():
     sites = Sites()
     run = sites.play(sites.play(Run(), ROUNDS, [2]), 2 * ROUNDS, [7])
