@@ -97,17 +97,18 @@ class DenseLayer:
 
     def read(self, updates: PackedUpdates) -> tuple[Floats, Floats]:
         """Return the ``rows`` of m updates: of the weights, shape (m, rows, inputs), and of the bias, shape (m, rows)."""
-        rows = np.arange(self.rows.start, self.rows.stop)
+        rows = range(self.rows.start, self.rows.stop)
         if self.inputs_first:
             places = np.add.outer(self.outputs * np.arange(self.inputs), rows)
+            weights = updates.decoded_at({self.weight: places.ravel()}).reshape(-1, *places.shape).swapaxes(1, 2)
+        elif self.weight in updates.folding.arrays:
+            places = np.arange(rows.start * self.inputs, rows.stop * self.inputs)
+            weights = updates.decoded_at({self.weight: places}).reshape(-1, len(rows), self.inputs)
         else:
-            places = np.add.outer(self.inputs * rows, np.arange(self.inputs))
-        values = updates.decoded_at(dict(sorted({self.weight: places.ravel(), self.bias: rows}.items())))
-        if not math.isfinite(values.sum()):  # a hostile update can overflow as it is decoded
-            np.nan_to_num(values, copy=False, posinf=0, neginf=0)
-        if self.bias < self.weight:
-            biases, weights = np.hsplit(values, [rows.size])
-        else:
-            weights, biases = np.hsplit(values, [places.size])
-        weights = weights.reshape(len(updates), *places.shape)
-        return weights.swapaxes(1, 2) if self.inputs_first else weights, biases
+            (weights,) = updates.decoded_rows({self.weight: rows})
+        return _finite(weights), _finite(updates.decoded_at({self.bias: np.array(rows)}))
+
+
+def _finite(values: Floats) -> Floats:
+    """Return the values with zeros for those of a hostile update that have overflowed as they were decoded."""
+    return values if math.isfinite(values.sum()) else np.nan_to_num(values, posinf=0, neginf=0)
