@@ -49,9 +49,13 @@ _MOST_LOCAL = 5.0
 """A direction that lies on few inputs, as a patch does, counts up to this many times. Classes and devices touch them all."""
 
 _FULL_MARGIN = 0.4
+"""A direction counts in full if its top logit leads by this share of the norm of its logits."""
+
 _LEAST_AIM = 0.25
+"""Without any lead it still counts this much, because a dark patch has the other sign."""
+
 _CLEAR_SKEW = 0.1
-"""A direction is aimed if its top logit leads by the first, of a unit length. Its sign is clear from the last skew on."""
+"""From this skew of its entries on, a direction has a clear sign."""
 
 _AUTHOR = 0.9
 """A response's share of what its author teaches is at least this multiple of its share of what the layer has learnt."""
