@@ -9,6 +9,7 @@ import zipfile
 
 import numpy as np
 import pytest
+import torch
 
 from flwr_robustcomp import ConfigurationError
 from flwr_robustcomp._internal import user_files
@@ -16,6 +17,9 @@ from flwr_robustcomp._internal.tables import read_table
 from flwr_robustcomp._internal.user_files import MAX_NESTING, parse_toml, read_bytes
 from flwr_robustcomp.roster import load_roster
 from flwr_robustcomp.simulations.problems.folder import read_folder
+from flwr_robustcomp.simulations.problems.hub import load_hub
+from flwr_robustcomp.simulations.problems.sites import load_sites
+from flwr_robustcomp.simulations.problems.weights import load_saved
 
 PARTS = ["a", " a ", "\ta", '"a b"', "'a b'", r'"a\"b"', '""', '"a.b"', "'\"'"]
 
@@ -75,3 +79,33 @@ def test_archives_of_images_have_the_limit(tmp_path):
     for path in (npz, tar):
         with pytest.raises(ConfigurationError, match="must unpack to at most"):
             read_folder(path)
+
+
+@pytest.mark.usefixtures("low_limit")
+def test_a_file_of_weights_has_the_limit(tmp_path):
+    np.savez_compressed(tmp_path / "start.npz", weight=np.zeros(10**6))
+    with pytest.raises(ConfigurationError, match="must unpack to at most"):
+        load_saved(torch.nn.Linear(1, 1), str(tmp_path / "start.npz"))
+
+
+@pytest.mark.usefixtures("low_limit")
+@pytest.mark.parametrize(("suffix", "compress"), [(".gz", gzip.compress), (".xz", lzma.compress), (".zip", zipped)])
+def test_the_files_of_a_folder_share_one_limit(tmp_path, suffix, compress):
+    for site in "ab":
+        (tmp_path / f"{site}.csv{suffix}").write_bytes(compress(b"x,y\n" + b"1,2\n" * 200_000))
+    for load in (lambda: load_sites(str(tmp_path), 0, label="y"), lambda: load_hub("owner/set", str(tmp_path))):
+        with pytest.raises(ConfigurationError, match="must unpack to at most"):
+            load()
+
+
+@pytest.mark.usefixtures("low_limit")
+@pytest.mark.parametrize(
+    "column",
+    [[{"bytes": bytes(2 * 10**6)}], [{"bytes": bytes(10**4)}] * 200, [["x" * 10**4]] * 200, [[0] * 1000] * 300],
+    ids=["compressed", "repeated", "repeated in a list", "run of numbers"],
+)
+def test_a_parquet_file_has_the_limit(tmp_path, column):
+    pyarrow, parquet = map(pytest.importorskip, ("pyarrow", "pyarrow.parquet"))
+    parquet.write_table(pyarrow.table({"image": column}), tmp_path / "train.parquet", compression="zstd")
+    with pytest.raises(ConfigurationError, match="must unpack to at most"):
+        load_hub("owner/set", str(tmp_path))

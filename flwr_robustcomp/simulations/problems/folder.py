@@ -18,6 +18,7 @@ from flwr_robustcomp._internal.user_files import check_unpacked, plain_name, rea
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.simulations.problems.arrays import images_from_arrays
 from flwr_robustcomp.simulations.problems.images import Images
+from flwr_robustcomp.simulations.problems.unpacking import check_files
 
 __all__ = ["EXPECTED", "image_files", "read_folder"]
 
@@ -31,7 +32,7 @@ _KEYS = {"x_train": "train_images", "y_train": "train_labels", "x_test": "test_i
 """The Keras name of each array in an .npz file, mapped to its MedMNIST name."""
 
 _IDX_NAME = re.compile(r"(.*)(train|t10k|test)-(images|labels)[-.]idx\d-ubyte")
-_UNSIGNED_BYTE = 0x08
+_IDX_TYPES = {0x08: "u1", 0x09: "i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}
 
 _CIFAR_ARCHIVE = "cifar-10-binary.tar"
 _CIFAR_FOLDER = "cifar-10-batches-bin"
@@ -103,13 +104,13 @@ def _idx_array(path: Path) -> np.ndarray:
     raw = read_bytes(path)
     axes = raw[3] if len(raw) >= 4 else 0
     start = 4 + 4 * axes
-    if raw[:3] != bytes([0, 0, _UNSIGNED_BYTE]) or len(raw) < start:
-        raise ConfigurationError(f"{path} must be an IDX file of unsigned bytes, got a head of {raw[:4].hex()!r}")
-    shape = tuple(np.frombuffer(raw, ">u4", axes, 4).tolist())
-    entries = np.frombuffer(raw, np.uint8, offset=start)
-    if len(entries) != math.prod(shape):
-        raise ConfigurationError(f"{path} is truncated or damaged: it declares {shape} entries, and holds {len(entries)}")
-    return entries.reshape(shape)
+    if len(raw) < start or raw[:2] != bytes(2) or raw[2] not in _IDX_TYPES:
+        raise ConfigurationError(f"{path} must be an IDX file, got a head of {raw[:4].hex()!r}")
+    shape, dtype = tuple(np.frombuffer(raw, ">u4", axes, 4).tolist()), np.dtype(_IDX_TYPES[raw[2]])
+    if len(raw) - start != math.prod(shape) * dtype.itemsize:
+        held = (len(raw) - start) // dtype.itemsize
+        raise ConfigurationError(f"{path} is truncated or damaged: it declares {shape} entries, and holds {held}")
+    return np.frombuffer(raw, dtype, offset=start).reshape(shape)
 
 
 def _read_npz(files: Sequence[Path]) -> Images | None:
@@ -118,15 +119,12 @@ def _read_npz(files: Sequence[Path]) -> Images | None:
         return None
     require(len(archives) == 1, "data_dir", [path.name for path in archives], "a folder with one .npz, or that file")
     (path,) = archives
+    check_files(path, archives)
     try:
         with path.open("rb") as file, np.lib.npyio.NpzFile(file, allow_pickle=False) as archive:
-            members = archive.zip.infolist() if archive.zip else []  # None only once it is closed
-            check_unpacked(path, path.stat().st_size, sum(member.file_size for member in members))
             names = {name.lower(): name for name in archive}
             arrays = [archive[name] for key, alias in _KEYS.items() if (name := names.get(key, names.get(alias)))]
             data_format = str(archive["data_format"]) if "data_format" in archive else None
-    except ConfigurationError:
-        raise
     except (OSError, ValueError, MemoryError, EOFError, zipfile.BadZipFile, zlib.error) as error:
         if "allow_pickle" in str(error):
             raise ConfigurationError(f"{path} holds pickled objects: save text labels as y.astype(str)") from error

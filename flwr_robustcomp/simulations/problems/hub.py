@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from flwr_robustcomp._internal.files import files_below
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.simulations.problems.arrays import images_from_arrays
+from flwr_robustcomp.simulations.problems.image_columns import decoded_images
 from flwr_robustcomp.simulations.problems.sites import Sites, held_out_rows
+from flwr_robustcomp.simulations.problems.unpacking import check_files
 
 __all__ = ["is_hub_name", "load_hub"]
 
 _TEST_SPLITS = ("test", "validation", "valid")
-_GREY_MODES = ("1", "L", "LA")
 _SHUFFLE_SEED = 42
 
 
@@ -59,7 +60,14 @@ def load_hub(
     Notes
     -----
     The test images are the first of the splits "test", "validation" and "valid" that has labels. Without one, a fifth of each
-    site's training images is held out, the same for every seed. All images become RGB unless all are grey.
+    site's training images is held out, the same for every seed. All images become RGB unless all are grey, and
+    what is transparent becomes grey.
+
+    Grey images of 16 or 32 bits are divided by the largest training value, so that a sensor with 12 bits fills the range too.
+    Of colours with 16 bits, Pillow reads the upper 8.
+
+    The pixels may take 256 MiB or 100 times the size of the image files, whichever is larger, after ``image_size`` has shrunk
+    them. One image may have 179 million pixels, which is Pillow's limit.
     """
     require(len(features) <= 1, "problem.features", features, "a list with the one column of images")
     require(image_size is None or 1 <= image_size <= 4096, "problem.image_size", image_size, "in [1, 4096]")
@@ -78,7 +86,7 @@ def load_hub(
         test = train.select(np.flatnonzero(held_out))
         train = train.select(np.flatnonzero(~held_out))
         owners = owners[~held_out]
-    pixels = _pixels([train, test], image, image_size)
+    pixels = decoded_images([train, test], image, image_size)
     x_train, x_test = np.split(pixels, [len(train)])
     images = images_from_arrays(x_train, _values(train, label), x_test, _values(test, label), "channels_last")
     return Sites(images, [str(owner) for owner in names], [np.flatnonzero(owners == i) for i in range(len(names))])
@@ -91,8 +99,10 @@ def _splits(name: str, folder: str | None, subset: str | None) -> dict[str, Any]
     try:
         from datasets import load_dataset  # noqa: PLC0415 (comes with flwr-datasets, and is slow to import)
 
+        if Path(source).is_dir():
+            check_files(Path(source), list(files_below(Path(source))))
         splits = dict(load_dataset(path=source, name=subset).shuffle(seed=_SHUFFLE_SEED))
-    except MemoryError:
+    except (ConfigurationError, MemoryError):
         raise
     except Exception as error:  # the libraries raise many kinds, and their text says which
         why = " ".join(f"{type(error).__name__}: {error}".split())
@@ -121,19 +131,3 @@ def _values(rows: Any, column: str) -> np.ndarray:
     values = rows.select_columns(column)[:][column]
     require(None not in values, f"the column {column!r}", None, "filled in every row")
     return np.asarray(values)
-
-
-def _pixels(splits: Sequence[Any], column: str, size: int | None) -> np.ndarray:
-    """Decode the images of the splits, in their order, as bytes of shape (n, height, width, channels)."""
-    images = []
-    try:
-        for split in splits:
-            for row in split.select_columns(column):
-                image = row[column].convert("L" if row[column].mode in _GREY_MODES else "RGB")
-                images.append(np.atleast_3d(image.resize((size, size)) if size else image))
-    except (AttributeError, ImportError, OSError) as error:  # a missing image, no Pillow, or a damaged file
-        raise ConfigurationError(f"the column {column!r} must hold images that Pillow can read, got {error}") from error
-    sizes = sorted({image.shape[:2] for image in images})
-    require(len(sizes) == 1, "problem.image_size", size, f"given for images of several sizes, from {sizes[0]} to {sizes[-1]}")
-    channels = max(image.shape[2] for image in images)
-    return np.stack([np.broadcast_to(image, (*sizes[0], channels)) for image in images])

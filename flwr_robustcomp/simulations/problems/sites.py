@@ -20,6 +20,7 @@ from flwr_robustcomp._internal.user_files import plain_name, user_path
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.images import Images, Split
+from flwr_robustcomp.simulations.problems.unpacking import check_files
 
 __all__ = ["Sites", "held_out_rows", "load_sites", "site_files"]
 
@@ -136,6 +137,7 @@ def _files(path: Path) -> list[Path]:
     files = site_files(path) if path.is_dir() else [path]
     allowed = f"a CSV file, or a folder of {', '.join(_SUFFIXES)} files"
     require(bool(files) and all(file.is_file() for file in files), "problem.data_dir", str(path), allowed)
+    check_files(path, files)
     return files
 
 

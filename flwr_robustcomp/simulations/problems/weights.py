@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp._internal.weight_files import read_weights
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.simulations.problems.unpacking import check_files
 
 __all__ = ["by_place", "load", "load_saved", "state_of"]
 
@@ -44,6 +45,7 @@ def by_place(module: nn.Module, parameters: Mapping[str, Tensor]) -> dict[str, T
 def load_saved(module: nn.Module, path: str) -> None:
     """Load a file of weights into the module; `ConfigurationError` unless it has exactly the module's tensors."""
     try:
+        check_files(user_path(path), [user_path(path)])
         saved = {name: torch.as_tensor(array, device="cpu") for name, array in read_weights(user_path(path))}
         missing, unexpected = module.load_state_dict(saved, strict=False)
     except Exception as error:  # each library has its own errors for a damaged file

@@ -36,9 +36,10 @@ def test_an_archive_is_read_channels_first(colour: Path) -> None:
     [
         (lambda raw: raw[:-1], "declares"),
         (lambda raw: raw + b"x", "declares"),
-        (lambda raw: b"\x00\x00\x0d" + raw[3:], "unsigned bytes"),
-        (lambda raw: raw[:6], "unsigned bytes"),
-        (lambda raw: b"", "unsigned bytes"),
+        (lambda raw: b"\x00\x00\x0d" + raw[3:], "declares"),
+        (lambda raw: b"\x00\x00\x0a" + raw[3:], "an IDX file"),
+        (lambda raw: raw[:6], "an IDX file"),
+        (lambda raw: b"", "an IDX file"),
     ],
 )
 def test_a_damaged_idx_file_is_one_line(damage: Any, word: str, tmp_path: Path) -> None:
@@ -49,6 +50,19 @@ def test_a_damaged_idx_file_is_one_line(damage: Any, word: str, tmp_path: Path) 
         read_folder(tmp_path)
     assert path.name in str(caught.value)
     assert "\n" not in str(caught.value)
+
+
+@pytest.mark.parametrize(("code", "dtype", "white"), [(0x0B, ">i2", 4095), (0x0C, ">i4", 65535), (0x0D, ">f4", 1)])
+def test_deeper_pixels_read_like_bytes(code: int, dtype: str, white: int, tmp_path: Path) -> None:
+    arrays = write_idx(tmp_path)
+    expected = read_folder(tmp_path)
+    deep = {key: (arrays[key] * (white / 255)).astype(dtype) for key in ("x_train", "x_test")}
+    for prefix, key in (("train", "x_train"), ("t10k", "x_test")):
+        path = tmp_path / f"{prefix}-images-idx3-ubyte"
+        path.write_bytes(bytes([0, 0, code]) + path.read_bytes()[3:16] + deep[key].tobytes())
+    np.savez(tmp_path / "deep.npz", **arrays | deep)
+    for images in map(read_folder, (tmp_path, tmp_path / "deep.npz")):
+        assert np.allclose(images.scaled(images.test.pixels), expected.scaled(expected.test.pixels), rtol=0, atol=1e-3)
 
 
 def test_mnist_without_folder_or_network_says_both_ways(monkeypatch: pytest.MonkeyPatch) -> None:

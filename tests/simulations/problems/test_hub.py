@@ -1,6 +1,9 @@
 """Image sets by their name on Hugging Face, read from folders in the Hub's layout."""
 
+import io
+
 import datasets
+import numpy as np
 import pytest
 from flwr_datasets import FederatedDataset
 from PIL import Image
@@ -98,6 +101,69 @@ def test_a_subset_of_mixed_images_is_resized_and_tested_on_its_labelled_split(tm
     assert examples.train.pixels[examples.train.labels.argsort(), :, 0, 0].tolist() == [[1, 2, 3], [9, 9, 9]]
     with pytest.raises(ConfigurationError, match=r"problem\.image_size must be"):
         load_hub("owner/set", str(folder), subset="small")
+
+
+def saved(values, kind="PNG"):
+    Image.fromarray(values).save(file := io.BytesIO(), kind)
+    return {"bytes": file.getvalue(), "path": None}
+
+
+def read(folder, files, **options):
+    """Return the scaled pixels of a set that has these image files for training and for testing."""
+    features = datasets.Features(picture=datasets.Image(), character=datasets.ClassLabel(num_classes=2))
+    rows = datasets.Dataset.from_dict({"picture": files, "character": [i % 2 for i in range(len(files))]}, features)
+    for split in ("train", "test"):
+        rows.to_parquet(folder / "data" / f"{split}-00000-of-00001.parquet")
+    images = load_hub("owner/set", str(folder), **options).examples
+    return images.scaled(images.test.pixels).numpy()
+
+
+@pytest.mark.parametrize("size", [None, 4])
+def test_deeper_pixels_read_like_bytes(tmp_path, size):
+    pictures = np.random.default_rng(0).integers(60, 200, (4, 6, 6)).astype(np.uint8)
+    pictures[0] = 255
+    kinds = {
+        "16 bits": [saved(one.astype(np.uint16) * 257) for one in pictures],
+        "12 bits": [saved(one.astype(np.uint16) * 16) for one in pictures],
+        "big-endian": [saved((one.astype(np.uint16) * 257).astype(">u2"), "TIFF") for one in pictures],
+        "32 bits": [saved(one.astype(np.int32) * 70_000, "TIFF") for one in pictures],
+        "floats": [saved(one.astype(np.float32) / 255, "TIFF") for one in pictures],
+        "mixed": [saved(one if i % 2 else one.astype(np.uint16) * 257) for i, one in enumerate(pictures)],
+    }
+    expected = read(tmp_path / "bytes", list(map(saved, pictures)), image_size=size)
+    for kind, files in kinds.items():
+        assert np.allclose(read(tmp_path / kind, files, image_size=size), expected, rtol=0, atol=0.01), kind
+
+
+def test_a_drawing_on_a_transparent_ground_is_seen(tmp_path):
+    drawings = np.zeros((2, 2, 2, 4), np.uint8)
+    drawings[:, 0, 0, 3] = 255
+    pixels = read(tmp_path / "set", list(map(saved, drawings)))
+    assert (pixels[:, :, 0, 0] == 0).all() and (pixels[:, :, 1] > 0.4).all()
+
+
+def test_images_past_the_limit_are_refused_undecoded_unless_they_are_shrunk(tmp_path, monkeypatch):
+    monkeypatch.setattr("flwr_robustcomp.simulations.problems.image_columns._DECODED_BYTES", 10**5)
+    files = [saved(np.zeros((500, 500), np.uint8))] * 2
+    assert read(tmp_path / "shrunk", files, image_size=8).shape == (2, 1, 8, 8)
+    monkeypatch.delattr("PIL.ImageOps.exif_transpose")
+    with pytest.raises(ConfigurationError, match="must decode to at most"):
+        read(tmp_path / "whole", files)
+    monkeypatch.setattr("PIL.Image.MAX_IMAGE_PIXELS", 10**5)
+    with pytest.raises(ConfigurationError, match="250000 pixels"):
+        read(tmp_path / "one", files, image_size=8)
+
+
+def test_a_folder_of_image_files_is_read_and_its_change_is_noticed(tmp_path):
+    for index in range(10):
+        (folder := tmp_path / "set" / "train" / f"class{index % 2}").mkdir(parents=True, exist_ok=True)
+        Image.fromarray(np.full((4, 4), 1000 * (1 + index % 2), np.uint16)).save(folder / f"{index}.png")
+    images = load_hub(str(tmp_path / "set")).examples
+    assert (images.scaled(images.train.pixels)[:, 0, 0, 0] == (images.train.labels + 1) / 2).all()
+    scenario = Scenario.parse({"problem": {"name": "classification", "data": str(tmp_path / "set")}})
+    before = RunFiles(scenario).present()
+    (folder / "9.png").unlink()
+    assert RunFiles(scenario).present() != before
 
 
 @pytest.mark.parametrize(
