@@ -74,6 +74,7 @@ def run(
     from flwr_robustcomp.simulations.runs.run import Engine, run_scenario
     from flwr_robustcomp.simulations.scenario import Scenario
     from flwr_robustcomp.simulations.scenario.location import located
+    from flwr_robustcomp.simulations.scenario.reach import check_reach
     from flwr_robustcomp.simulations.scenario.setup import check_components, make_problem
 
     speak(quiet=quiet, verbose=verbose)
@@ -90,6 +91,7 @@ def run(
     config = Scenario.from_toml(scenario, values)
     with checking(), located(scenario, values):
         check_components(config)
+        check_reach(values, lambda chosen: [("", Scenario.from_toml(scenario, chosen))])
     metric = make_problem(config).metric
     out = out or Path("out") / scenario.stem
     check_folder(out, config)

@@ -31,6 +31,7 @@ from flwr_robustcomp.simulations.scenario.app_table import with_app_table
 from flwr_robustcomp.simulations.scenario.changes import changed
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.location import located
+from flwr_robustcomp.simulations.scenario.reach import check_reach
 from flwr_robustcomp.simulations.scenario.scenario import check_keys
 from flwr_robustcomp.simulations.scenario.swept import checked_sweep, shown, with_value
 from flwr_robustcomp.simulations.scenario.unused import unused_settings
@@ -199,6 +200,7 @@ class Suite(BaseModel):
         changes : mapping of str to object
             Overrides by dotted key; a key that is no suite field applies to the base scenario. ``attack`` replaces the list
             ``attacks``, ``attack.factor`` changes all its entries, and ``attacks.0.factor`` the first.
+            ``robustcomp.bits`` changes every such table. An override that changes no run is refused.
 
         Raises
         ------
@@ -209,18 +211,30 @@ class Suite(BaseModel):
         with located(path, changes):
             if not data.keys() & {"strategies", "base"} and data.keys() & Scenario.model_fields:
                 raise ConfigurationError(f"this is a scenario, not a suite: {shell_command('robustcomp', 'run', path)}")
-            data = _with_axes(data)
-            for key, value in changes.items():
-                sweep = checked_sweep(data.get("sweep", {}))
-                if key in sweep:
-                    data["sweep"] = sweep | {key: value if isinstance(value, list) else [value]}
-                else:
-                    data = changed(data, cls._as_suite_change(key, value))
-            return cls.parse(data)
+            suite = cls._changed(data, changes)
+            check_reach(changes, lambda chosen: cls._changed(data, chosen)._runs())
+            return suite
 
     @classmethod
-    def _as_suite_change(cls, key: str, value: Any) -> dict[str, Any]:
+    def _changed(cls, data: Mapping[str, Any], changes: Mapping[str, Any]) -> Self:
+        fields = dict(_with_axes(data))
+        for key, value in changes.items():
+            sweep = checked_sweep(fields.get("sweep", {}))
+            if (swept := key.removeprefix("base.")) in sweep:
+                fields["sweep"] = sweep | {swept: value if isinstance(value, list) else [value]}
+            else:
+                fields = changed(fields, cls._as_suite_change(key, value, fields.get("strategies")))
+        return cls.parse(fields)
+
+    def _runs(self) -> list[tuple[str, Scenario]]:
+        return [(f"{self.title}/{cell.name}", cell.scenario) for cell in self.cells()]
+
+    @classmethod
+    def _as_suite_change(cls, key: str, value: Any, strategies: Any) -> dict[str, Any]:
         field, dot, rest = key.removeprefix("base.").partition(".")
+        entries = strategies if field == TABLE and isinstance(strategies, list) else []
+        if with_table := [index for index, entry in enumerate(entries) if isinstance(entry, Mapping) and TABLE in entry]:
+            return {f"strategies.{index}.{TABLE}{dot}{rest}": value for index in with_table}
         if field in _AXES:
             return {_AXES[field] + dot + rest: value if rest or isinstance(value, list) else [value]}
         return {key if key.split(".")[0] in cls.model_fields else f"base.{key}": value}

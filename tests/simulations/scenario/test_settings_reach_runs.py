@@ -1,5 +1,7 @@
 """Every accepted setting reaches the run, or the user is told."""
 
+import random
+
 import pytest
 
 from flwr_robustcomp.cli.assignments import assignments
@@ -8,6 +10,8 @@ from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.problems.models import MODELS, ModelSpec, make_model
 from flwr_robustcomp.simulations.scenario.suite import Suite, SuiteStrategy
 from flwr_robustcomp.simulations.scenario.unused import unused_settings
+from tests.support.command_line import caller
+from tests.support.effort import effort
 
 SETTINGS = {
     "problem": '{ name = "least-squares", samples = 48, dimension = 7 }',
@@ -113,6 +117,58 @@ def test_a_parameter_is_set_in_all_entries_or_in_the_numbered_one(load):
         load(LISTS, "strategies.2.trim=2")
 
 
+TABLE = "base = { robustcomp = {} }\n"
+FILES = [
+    LISTS,
+    TABLE,
+    TABLE + "byzantine = [0, 1]\nsweep.nodes = [10, 20]\n",
+    'strategies = [{ label = "mine", robustcomp = { bits = 4 } }, "krum"]\n',
+    'strategies = [{ name = "majority-vote", rounds = 9, step = "momentum", problem.samples = 400 }]\n',
+]
+CHANGES = [
+    *(f"{field}={value}" for field, value in SETTINGS.items()),
+    *("robustcomp.bits=1", "robustcomp.strategy.trim=1", "robustcomp={ bits = 3 }", "strategy.trim=1", "attack.start=2"),
+    *("problem.samples=600", "compressors=['qsgd']", "strategies.0.rounds=5", "strategies.0.problem.dimension=3"),
+    *("attacks=['mimic']", "seeds=[5]", "sweep.rounds=[4, 5]", "base.nodes=30", "policy.patience=7"),
+]
+
+
+@pytest.mark.slow
+def test_every_override_changes_a_run_or_is_refused(load):
+    """No value in `CHANGES` is a default or stands in a file."""
+
+    def runs(text, changes):
+        try:
+            scenarios = [cell.scenario for cell in load(text, *changes).cells()]
+        except ConfigurationError:
+            return None
+        return [one if one.byzantine else one.varied(attack="zero", adversary="restricted") for one in scenarios]
+
+    rng, accepted = random.Random(0), 0
+    cases = [(text, [change]) for text in FILES for change in CHANGES]
+    cases += [(rng.choice(FILES), rng.sample(CHANGES, 3)) for _ in range(effort(100, 5000))]
+    for text, changes in cases:
+        if (changed := runs(text, changes)) is not None:
+            accepted += 1
+            for left_out in changes:
+                assert runs(text, [change for change in changes if change != left_out]) != changed, (text, changes, left_out)
+    assert accepted > len(cases) / 4
+
+
+def test_an_override_of_an_apps_table_reaches_every_such_table_and_may_repeat_a_default(load):
+    tables = 'strategies = ["krum", { label = "a", robustcomp = {} }, { label = "b", robustcomp = { bits = 4 } }]'
+    for text, expected in ((TABLE, [1]), (tables, [None, 1, 1])):
+        assert [cell.scenario.compressor.params.get("bits") for cell in load(text, "robustcomp.bits=1").cells()] == expected
+    assert load(TABLE, "rounds=200", "seed=0", "robustcomp.granularity=model").cells() == load(TABLE).cells()
+
+
+@pytest.mark.parametrize("change", ["attack=zero", "adversary=arbitrary", "problem.alpha=0.1", "root_epochs=2"])
+def test_run_refuses_an_override_without_effect(change, tmp_path, monkeypatch, capsys):
+    (tmp_path / "s.toml").write_text('nodes = 3\nproblem = "classification"')
+    result = caller(tmp_path, monkeypatch, capsys)("run", "s.toml", "--dry-run", "--set", change)
+    assert result.returncode == 2 and "changes no run" in result.stderr
+
+
 def test_a_base_that_contradicts_a_list_is_refused_but_its_record_opens(load):
     assert load(LISTS + "base.seed = 1").seeds == [1, 2]
     with pytest.raises(ConfigurationError, match=r"base\.seed .* seeds.* 7"):
@@ -139,7 +195,9 @@ def test_a_setting_that_no_run_uses_is_named(fields, setting, remedy):
 def test_a_setting_that_every_strategy_overrides_is_named(load):
     text = 'strategies = [{ name = "krum", compressor = "sign", error_feedback = false, problem = { samples = 400 } }]'
     assert load(text).unused_settings() == []
-    suite = load(text, "compressor=drive", "error_feedback=true", "problem=least-squares", "problem.samples=200")
+    suite = load(
+        text + '\nbase = { compressor = "drive", error_feedback = true, problem = { name = "least-squares", samples = 200 } }'
+    )
     assert [line.split()[0] for line in suite.unused_settings()] == [
         "base.error_feedback",
         "base.problem.samples",
