@@ -145,6 +145,8 @@ def _write_notes(trial: Trial, out: Path) -> None:
     replace_file(out / NOTES_FILE, notes.model_dump_json(indent=1).encode())
     for recipe, diff in notes.diffs.items():
         replace_file(out / f"{recipe}.diff", diff.encode())
+    for recipe in notes.caveats.keys() - notes.diffs.keys():  # an earlier trial's diff is for other settings
+        (out / f"{recipe}.diff").unlink(missing_ok=True)
 
 
 def _with_fewer_bits(trial: Trial, out: Path) -> Trial | None:

@@ -8,6 +8,7 @@ from typing import Any
 
 from flwr_robustcomp.errors import NodeError, in_words, require
 from flwr_robustcomp.observers.records.record import RoundRecord
+from flwr_robustcomp.roster import PARTITION, Roster, Site
 from flwr_robustcomp.simulations.apps.nodes import Call, by_kind
 from flwr_robustcomp.simulations.apps.session import AppError, Session
 from flwr_robustcomp.simulations.apps.survey import survey
@@ -19,14 +20,15 @@ from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["run_app"]
+__all__ = ["roster_of", "run_app"]
 
 _Observe = Callable[[RoundRecord], None]
 
 
 def run_app(app: FlowerApp, scenario: Scenario, observe: _Observe, probe: Probe | None = None) -> list[RoundRecord]:
     """Run an app and return the records of rounds 0 to T. A crash under attack counts as divergence; other failures raise."""
-    run = _Recording(app, scenario, observe, **_roster(app, scenario))
+    roster = roster_of(app, scenario)
+    run = _Recording(app, scenario, observe, **({"roster": roster} if roster else {}))
     run.probe = probe
     records = run.records
     try:
@@ -43,16 +45,14 @@ def run_app(app: FlowerApp, scenario: Scenario, observe: _Observe, probe: Probe 
     return records
 
 
-def _roster(app: FlowerApp, scenario: Scenario) -> dict[str, Any]:
-    """Return the strategy's ``roster`` keyword argument: each node's true example count, and whether the node is trusted.
-
-    The result is {} unless the scenario's strategy sets ``roster = true``.
-    """
+def roster_of(app: FlowerApp, scenario: Scenario) -> str | None:
+    """Return the setting ``roster`` that a scenario's ``roster = true`` stands for: each node's true size, and its trust."""
     if scenario.strategy.params.get("roster") is not True:
-        return {}
-    trusted = [node_id_of(partition) for partition in scenario.strategy.params.get("trusted", [])]
+        return None
+    trusted = scenario.strategy.params.get("trusted", [])
     sizes = survey(app, scenario.nodes, scenario.seed).examples
-    return {"roster": {node: {"examples": size, "trusted": node in trusted} for node, size in sizes.items()}}
+    partitions = [partition for partition in range(scenario.nodes) if node_id_of(partition) in sizes]
+    return Roster({f"{PARTITION}{one}": Site(None, sizes[node_id_of(one)], one in trusted) for one in partitions}).inline()
 
 
 class _Recording(Session):

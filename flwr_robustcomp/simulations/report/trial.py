@@ -132,8 +132,6 @@ def _advice(results: Results, best: Recipe, trade: Saving, faster: bool) -> str:
         defence = "The runs show no attack that it withstands and yours does not." + _limited_damage(results, best)
     else:
         defence = f"It withstands {join(held)}" + (f", but not {join(lost)}." if lost else ".")
-    if held and best.runs[0].cell.scenario.strategy.params.get("roster"):
-        defence += " These runs had a roster, which the diff lacks."
     for peer in results.peers:
         if results.compared(peer, best, worst := results.worst_attack(best)) == "better":
             defence += f" {peer.name} does better under {worst}."

@@ -15,6 +15,7 @@ from flwr_robustcomp.component import Component
 from flwr_robustcomp.compressors.packing.exact import is_small_model
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.simulations.apps.folder import read_manifest
+from flwr_robustcomp.simulations.apps.run import roster_of
 from flwr_robustcomp.simulations.apps.survey import Survey, resolve, survey
 from flwr_robustcomp.simulations.report.trial import Notes
 from flwr_robustcomp.simulations.scenario.flower_app import DESCRIBING, PEER, UNCHANGED, FlowerApp
@@ -46,9 +47,8 @@ Otherwise, `robustcomp trial` also tries weighting the nodes by example counts t
 """
 
 _UNEQUAL = (
-    'The diff sets weighting = "examples", because a roster must name your deployed nodes. That keeps the quality, but '
-    "gives no defence against a node that lies about its size. Before you deploy, replace that line with a roster "
-    "(docs/guide/defence.md#roster), which is what the trial has measured."
+    "The diff's roster names the simulated nodes by their partitions, and a deployed server refuses these. Before you deploy, "
+    "name each node by its id or key, with a size that you have checked (docs/guide/defence.md#roster)."
 )
 _STEERS = " Your largest node has {:.0%} of the examples, so a roster does not protect you if that node attacks."
 
@@ -109,8 +109,8 @@ class Trial:
             if scenario.strategy.name == UNCHANGED or scenario.root_partition is not None:
                 continue
             settings = app_settings(scenario)
-            if scenario.strategy.params.get("roster"):
-                settings["robustcomp.strategy.weighting"], notes.caveats[recipe] = "examples", _UNEQUAL
+            if roster := roster_of(self.app, scenario):
+                settings["robustcomp.strategy.roster"], notes.caveats[recipe] = roster, _UNEQUAL
                 if (largest := max(sizes, default=0) / max(1, sum(sizes))) > _EVEN * max(0.2, 1 / scenario.nodes):
                     notes.caveats[recipe] += _STEERS.format(largest)
             settings |= {key: value for key, value in self.app.run_config.items() if key in DESCRIBING}

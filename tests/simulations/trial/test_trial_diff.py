@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from flwr_robustcomp import configured_strategy
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid, run_scenario, run_server_app
@@ -53,6 +54,26 @@ def test_the_patched_app_gives_the_trials_result(tmp_path, monkeypatch, recipe, 
         run_server_app(pkgutil.resolve_name(manifest.server), InProcessGrid(manifest.client, 5, run_config=manifest.run_config))
         by_node = [pkgutil.resolve_name("tiny.task:LOSSES")[node] for node in range(5)]
     assert np.average(by_node, weights=range(10, 15)) == pytest.approx(losses(measured)[-1], rel=1e-6)
+
+
+@pytest.mark.slow
+def test_every_diff_has_the_settings_that_its_recipe_ran_with(tmp_path, monkeypatch):
+    def spy(strategy, config, **options):
+        measured.append({**config, **{f"robustcomp.strategy.{name}": value for name, value in options.items()}})
+        return configured_strategy(strategy, config, **options)
+
+    measured = []
+    monkeypatch.setattr(plan, "_import_seconds", lambda: 0.0)
+    monkeypatch.setattr("flwr_robustcomp.simulations.apps.session.configured_strategy", spy)
+    folder = write_app(tmp_path / "app", {"rounds = 3": "rounds = 1"})
+    trial = plan.plan({"path": str(folder)}, nodes=5, seeds=1).with_bits("default", "auto").with_bits("roster", 1)
+    diffs = trial.notes(None).diffs
+    assert len(diffs) == 7
+    for recipe, diff in diffs.items():
+        run_scenario(next(cell.scenario for cell in trial.suite.cells() if cell.group.strategy == recipe))
+        patched = shutil.copytree(folder, tmp_path / recipe)
+        subprocess.run(["git", "apply"], input=diff.encode(), cwd=patched, check=True)
+        assert read_manifest(patched, {}).run_config == measured.pop(), recipe
 
 
 SOURCES = [Path("tiny/client.py"), Path("tiny/server.py")]
