@@ -1,11 +1,11 @@
-"""The default settings that earlier releases left out of their run records and checkpoints."""
+"""The default settings that earlier releases left out of their checkpoints."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any, Literal
 
-__all__ = ["Release", "as_they_acted", "scenario_settings", "with_former_defaults"]
+__all__ = ["Release", "scenario_settings", "with_former_defaults"]
 
 Release = Literal["0.1.0", "0.2.0"]
 
@@ -30,10 +30,10 @@ _ROOTED_FILTERS = "fl-trust"  # up to 0.4.0
 def scenario_settings(stored: Mapping[str, Any] | Release, scenario: Mapping[str, Any]) -> dict[str, Any]:
     """Return the resolved settings of a scenario's checkpoint, from its ``stored`` settings or the release that wrote it."""
     tables = with_former_defaults(scenario, stored) if isinstance(stored, str) else stored.get("app")
-    return as_they_acted(tables, scenario) if isinstance(tables, dict) else {}
+    return _as_they_acted(tables, scenario) if isinstance(tables, dict) else {}
 
 
-def as_they_acted(settings: Mapping[str, Any], scenario: Mapping[str, Any]) -> dict[str, Any]:
+def _as_they_acted(settings: Mapping[str, Any], scenario: Mapping[str, Any]) -> dict[str, Any]:
     """Return a run's stored settings with those that its release left out, or stored wrongly."""
     upgraded = _with_former_filters(settings, scenario)
     attack = upgraded.get("attack")

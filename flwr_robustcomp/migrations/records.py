@@ -17,15 +17,11 @@ What was never recorded stays absent, and the schema allows that. So rounds need
 from __future__ import annotations
 
 import hashlib
-import os
 import re
 from collections.abc import Collection, Mapping
-from pathlib import Path
 from typing import Any
 
-from flwr_robustcomp.migrations.defaults import as_they_acted, with_former_defaults
-
-__all__ = ["files_of_pattern", "inferred_problem", "upgraded_cell", "upgraded_notes", "upgraded_start"]
+__all__ = ["inferred_problem", "upgraded_cell", "upgraded_notes", "upgraded_start"]
 
 _NO_FILES = hashlib.sha256().hexdigest()[:16]
 """The digest that format 5 has for data that lie in a folder of records, whatever they are."""
@@ -49,15 +45,11 @@ _WITHOUT_VALUES = re.compile(
 
 
 def upgraded_cell(line: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a valid line of ``cells.jsonl`` with the settings that its release implied. No stored value is lost.
+    """Return a valid line of ``cells.jsonl`` with a warning for what its release could not see. No stored value is lost.
 
     This goes by the content, since a later release may have amended the line under its own format.
     """
     upgraded = dict(line)
-    scenario = line["scenario"]
-    stored = line.get("settings") or with_former_defaults(scenario, "0.2.0" if "downlink" in scenario else "0.1.0")
-    if stored:
-        upgraded["settings"] = as_they_acted(stored, scenario)
     unknown = sorted(name for name, digest in (line.get("inputs") or {}).items() if digest == _NO_FILES)
     if unknown:
         warning = f"its record does not say which version of {', '.join(unknown)} it ran; use another --out"
@@ -69,13 +61,6 @@ def inferred_problem(measured: Collection[str]) -> dict[str, str]:
     """Return the main metric and its direction for runs whose lines name none, from the fields of their first rounds."""
     metric = next((name for name in _METRICS if name in measured), "error")
     return {"metric": metric, "better": _METRICS[metric]}
-
-
-def files_of_pattern(recorded: Path) -> list[Path] | None:
-    """Return the present files behind an input ``folder/*.suffix`` of format 6; None for any other input."""
-    if not recorded.name.startswith("*") or not os.path.isdir(recorded.parent):
-        return None
-    return sorted(file for file in recorded.parent.glob("*") if file.suffix == recorded.suffix and file.is_file())
 
 
 def upgraded_start(line: Mapping[str, Any]) -> dict[str, Any]:

@@ -286,9 +286,9 @@ def test_run_prints_the_curve_and_records_it(main: Main, tmp_path: Path, monkeyp
     (index,) = (tmp_path / "out" / "mine" / CELLS_FILE).read_text().splitlines()
     cell = json.loads(index)
     assert cell.pop("settings")["attack"]["name"] == "gaussian-noise"
+    assert list(cell.pop("inputs")) == ["the package flwr_robustcomp", "the package flwr"]
     assert cell == {
         "format": 8,
-        "inputs": {},
         "warnings": [],
         "cell": scenario.key,
         "scenario": scenario.model_dump(),

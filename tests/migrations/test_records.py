@@ -1,4 +1,4 @@
-"""The records of every release open whole, and a folder goes on with today's stages without passing them off as its own."""
+"""The records of every release open whole, and never pass for results of today's rules."""
 
 import json
 
@@ -11,14 +11,14 @@ from flwr_robustcomp.migrations.defaults import scenario_settings
 from flwr_robustcomp.migrations.records import upgraded_notes
 from flwr_robustcomp.observers.records.curves import cell_line, read_cells, read_curves
 from flwr_robustcomp.observers.watch.watched import Watched
-from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.simulations.records.digests import of_file, of_files
-from flwr_robustcomp.simulations.records.inputs import RunFiles
-from flwr_robustcomp.simulations.records.resolved import lost_by_checkpoint, lost_by_run, resolved
+from flwr_robustcomp.simulations import Scenario
+from flwr_robustcomp.simulations.records.digests import PACKAGE, of_files
+from flwr_robustcomp.simulations.records.resolved import lost_by_checkpoint, resolved
+from flwr_robustcomp.simulations.records.run_index import EARLIER_FOLDER
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.runs.sweep import run_cells
 from tests.releases import stored
-from tests.releases.conftest import RELEASES, V1, V2, V5, unpack
+from tests.releases.conftest import RELEASES, V1, V5, unpack
 from tests.support.command_line import caller
 
 DEFENDED = Scenario.parse(stored.BASE | {"strategy": "robust-compressed", "rounds": 2})
@@ -46,7 +46,7 @@ def caveats_by_seed(folder):
 def record_with_old_chain(scenario, folder):
     """Record a run whose stages and first round are not today's."""
     run_cells([scenario], folder)
-    line = lines_of(folder / "cells.jsonl")[-1] | {"format": 6, "fingerprint": None}
+    line = lines_of(folder / "cells.jsonl")[-1] | {"format": 6, "fingerprint": None, "inputs": {}}
     line["settings"]["strategy"]["filters"] = CHAIN_OF_0_5
     write_lines(folder / "cells.jsonl", [line])
     write_lines(folder / "rounds.jsonl", [record | {"kept": 1} for record in lines_of(folder / "rounds.jsonl")])
@@ -80,7 +80,6 @@ def test_a_report_has_every_stored_run_cost_command_and_suite(release, tmp_path)
     document = json.loads((folder / "suite.json").read_text())
     cells = [{"cell": cell.scenario.key, **vars(cell.group), "seed": cell.scenario.seed} for cell in section.cells]
     assert cells == document["cells"] and section.title == document["suite"]["title"]
-    assert not any(map(lost_by_run, read_cells(folder)))
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -95,10 +94,9 @@ def test_a_scenarios_checkpoint_loses_no_default_but_its_stages_and_draws(releas
             assert lost["strategy.filters"] != TODAYS_CHAIN
 
 
-@pytest.mark.parametrize(("release", "bucket"), [(V1, 0), (V2, None)])
-def test_a_line_without_settings_gets_the_defaults_of_its_release(release, bucket, tmp_path):
-    unpack(release, "stored", tmp_path)
-    assert read_cells(tmp_path / "comparison")[0].settings["compressor"].get("bucket") == bucket
+@pytest.mark.parametrize(("release", "bucket"), [("0.1.0", 0), ("0.2.0", None)])
+def test_a_checkpoint_without_settings_gets_the_defaults_of_its_release(release, bucket):
+    assert scenario_settings(release, DEFENDED.varied(compressor="qsgd").model_dump())["compressor"].get("bucket") == bucket
 
 
 @pytest.mark.parametrize(
@@ -113,51 +111,25 @@ def test_default_filters_that_were_not_stored_are_filled_in(fields, first_stages
     scenario = DEFENDED.varied(granularity="array", **fields)
     settings = resolved(scenario)
     settings["strategy"]["filters"] = None
-    line = cell_line({"format": 1, "cell": scenario.key, "scenario": scenario.model_dump(), "settings": settings})
-    assert lost_by_run(line)["strategy.filters"].startswith(first_stages)
+    assert scenario_settings({"app": settings}, scenario.model_dump())["strategy"]["filters"].startswith(first_stages)
 
 
-def test_a_nested_compressor_that_was_stored_by_its_name_is_no_loss():
-    scenario = Scenario.parse(stored.BASE | {"compressor": {"name": "top-k", "k": 4, "values": "qsgd"}})
-    assert not lost_by_run(cell_line({"cell": scenario.key, "scenario": scenario.model_dump()}))
-
-
-def test_a_finished_folder_with_former_stages_stays_as_it_is_and_the_log_names_them(tmp_path, caplog):
+def test_a_run_of_an_earlier_release_starts_again_and_its_folder_is_kept(tmp_path):
     record_with_old_chain(DEFENDED, tmp_path)
-    before = {path: path.read_bytes() for path in tmp_path.iterdir()}
-    run_cells([DEFENDED], tmp_path)
-    assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before and "length-clipping" in caplog.text
+    old = read_curves(tmp_path)
+    assert run_cells([DEFENDED], tmp_path) == run_cells([DEFENDED], tmp_path / "fresh") != old
+    assert last_lines(tmp_path)[DEFENDED.key].settings["strategy"]["filters"] == TODAYS_CHAIN and not caveats_by_seed(tmp_path)
+    (run,) = read_study(tmp_path / EARLIER_FOLDER).sections[0].runs
+    assert run.records == old[DEFENDED.key]
 
 
-@pytest.mark.parametrize("asks_for_the_old_run", [True, False])
-def test_an_added_run_has_todays_stages_and_the_old_one_is_marked(asks_for_the_old_run, tmp_path, caplog):
+def test_a_run_of_an_earlier_release_shares_no_row_with_a_new_one(tmp_path):
     record_with_old_chain(DEFENDED, tmp_path)
-    old, added = read_curves(tmp_path)[DEFENDED.key], DEFENDED.varied(seed=1)
-    run_cells([DEFENDED, added] if asks_for_the_old_run else [added], tmp_path)
-    curves = read_curves(tmp_path)
-    assert curves[DEFENDED.key] == old and stored.curve(curves[added.key]) == stored.curve(run_scenario(added))
-    assert [line.settings["strategy"]["filters"] for line in last_lines(tmp_path).values()] == [CHAIN_OF_0_5, TODAYS_CHAIN]
-    assert caplog.text.count(CHAIN_OF_0_5) == 1
-    caveats = caveats_by_seed(tmp_path)
-    assert "strategy.filters" in caveats[0] and 1 not in caveats
-
-
-def test_a_stopped_run_starts_again_with_todays_stages(tmp_path, caplog):
-    record_with_old_chain(DEFENDED, tmp_path)
-    write_lines(tmp_path / "rounds.jsonl", lines_of(tmp_path / "rounds.jsonl")[:-1])
-    assert stored.curve(run_cells([DEFENDED], tmp_path)[DEFENDED.key]) == stored.curve(run_scenario(DEFENDED))
-    assert read_cells(tmp_path)[-1].settings["strategy"]["filters"] == TODAYS_CHAIN
-    assert caplog.text.count(CHAIN_OF_0_5) == 1 and not caveats_by_seed(tmp_path)
-
-
-def test_former_stages_are_not_taken_for_an_edit_of_the_users_files(tmp_path):
-    (roster := tmp_path / "roster.csv").write_text("node,name\npartition-0,north\n")
-    scenario, out = DEFENDED.varied(strategy={"name": "robust-compressed", "roster": str(roster)}), tmp_path / "out"
-    record_with_old_chain(scenario, out)
-    old = read_curves(out)
-    assert run_cells([scenario], out) == old and "strategy.filters" in caveats_by_seed(out)[0]
-    roster.write_text("node,name\npartition-0,south\n")
-    assert run_cells([scenario], out) != old and not caveats_by_seed(out)
+    run_cells([DEFENDED.varied(strategy="fed-avg", seed=2)], tmp_path)
+    assert [run.cell.scenario.seed for run in read_study(tmp_path).sections[0].runs] == [0, 2]
+    assert PACKAGE in caveats_by_seed(tmp_path)[0]
+    run_cells([DEFENDED.varied(seed=1)], tmp_path)
+    assert [run.cell.scenario.seed for run in read_study(tmp_path).sections[0].runs] == [2, 1]
 
 
 def test_a_run_that_names_a_stage_that_is_gone_is_shown_but_not_extended(tmp_path):
@@ -198,15 +170,6 @@ def test_data_that_format_5_could_not_see_get_a_warning():
     assert cell_line(line.model_dump()).warnings == [warning]
 
 
-def test_a_pattern_of_format_6_still_has_its_digest(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "parts").mkdir()
-    for name in ("b.txt", "a.txt", "c.csv"):
-        (tmp_path / "parts" / name).write_text(name)
-    digest = of_files({name: of_file(tmp_path / "parts" / name) for name in ("a.txt", "b.txt")})
-    assert RunFiles(DEFENDED).present(["parts/*.txt"]) == {"parts/*.txt": digest}
-
-
 def test_a_recorded_suite_that_sets_a_field_beside_its_list_shows_the_list(tmp_path):
     unpack(V1, "stored", tmp_path)
     (start,) = lines_of(path := tmp_path / "comparison/runs.jsonl")
@@ -225,12 +188,6 @@ def test_the_notes_of_a_trial_lose_only_the_values_in_their_diffs(stated):
     assert upgraded_notes(notes | {"format": 2}) == notes | {"format": 2}
 
 
-def test_a_sign_flip_of_0_5_goes_on_although_its_stored_factor_is_wrong(tmp_path):
-    scenario = Scenario.parse(stored.BASE | {"attack": "sign-flip", "rounds": 1})
-    run_cells([scenario], tmp_path)
-    index = tmp_path / "cells.jsonl"
-    text = index.read_text()
-    assert '"factor": -1.0' in text
-    index.write_text(text.replace('"factor": -1.0', '"factor": 10.0').replace('"format": 8', '"format": 4'))
-    (added,) = run_cells([scenario.varied(seed=1)], tmp_path).values()
-    assert stored.curve(added) == stored.curve(run_scenario(scenario.varied(seed=1)))
+def test_a_sign_flip_of_0_5_goes_on_although_its_stored_factor_is_wrong():
+    settings = {"app": {"attack": {"name": "sign-flip", "factor": 10.0}}}
+    assert scenario_settings(settings, DEFENDED.model_dump())["attack"]["factor"] == -1.0

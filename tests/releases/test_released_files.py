@@ -6,8 +6,10 @@ from flwr_robustcomp import Checkpointed, ConfigurationError
 from flwr_robustcomp.checkpoints.snapshot import read_snapshot
 from flwr_robustcomp.observers import Recorder
 from flwr_robustcomp.observers.records.curves import read_cells, read_curves
+from flwr_robustcomp.observers.records.schema import FORMAT
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.records.resolved import lost_by_checkpoint
+from flwr_robustcomp.simulations.records.run_index import EARLIER_FOLDER
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.runs.sweep import run_cells
 from flwr_robustcomp.simulations.scenario.suite import Suite
@@ -56,44 +58,25 @@ def test_an_app_is_told_which_settings_differ_from_its_checkpoint(release, tmp_p
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lost_rounds", [0, 2, 5], ids=["finished", "stopped", "not begun"])
-def test_a_comparison_ends_as_it_would_have(release, tmp_path, caplog, lost_rounds):
+def test_a_comparison_runs_again_and_its_results_are_kept(release, tmp_path, lost_rounds):
     out = tmp_path / "comparison"
-    whole, lines = read_curves(out), (out / "rounds.jsonl").read_text().splitlines(keepends=True)
+    lines = (out / "rounds.jsonl").read_text().splitlines(keepends=True)
     (out / "rounds.jsonl").write_text("".join(lines[: len(lines) - lost_rounds]))
+    before, scenarios = read_curves(out), [cell.scenario for cell in Suite.from_toml(tmp_path / "suite.toml").cells()]
+    finished = []
     for _ in range(2):
-        curves = run_cells([cell.scenario for cell in Suite.from_toml(tmp_path / "suite.toml").cells()], out)
-        assert [stored.curve(curves[key]) for key in whole] == [pytest.approx(stored.curve(run)) for run in whole.values()]
-    assert ("compressor.bucket = 0 (now 512)" in caplog.text) == (release.name == "caecbb0")
-    assert "mixes" not in caplog.text
+        curves = run_cells(scenarios, out, finished=lambda scenario, record: finished.append(scenario))
+    assert finished == scenarios and curves == run_cells(scenarios, tmp_path / "fresh")
+    assert read_curves(out / EARLIER_FOLDER) == before
     study = read_study(out)
     assert not study.skipped and [len(section.runs) for section in study.sections] == [2]
 
 
-def test_further_seeds_take_the_stored_defaults(tmp_path):
+def test_a_folder_of_a_later_format_is_left_alone(tmp_path):
     run_cells([SCENARIO], tmp_path)
-    edit(tmp_path / "cells.jsonl", '"levels": 32', '"levels": 2')
-    (resumed,) = run_cells([SCENARIO.varied(seed=1)], tmp_path).values()
-    explicit = run_scenario(SCENARIO.varied(seed=1, compressor={"name": "qsgd", "levels": 2}))
-    assert stored.curve(resumed) == stored.curve(explicit)
-
-
-def test_a_folder_that_already_mixes_defaults_says_so(tmp_path, caplog):
-    cells = [SCENARIO, SCENARIO.varied(seed=1)]
-    run_cells(cells, tmp_path)
-    edit(tmp_path / "cells.jsonl", '"levels": 32', '"levels": 2')
-    run_cells(cells, tmp_path)
-    assert "mixes" in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "message"),
-    [('"format": 8', '"format": 9', "at most 8, got 9"), ('"qsgd", "levels"', '"module:Name", "levels"', "import path")],
-)
-def test_a_folder_that_cannot_be_resumed_is_left_alone(tmp_path, old, new, message):
-    run_cells([SCENARIO], tmp_path)
-    edit(tmp_path / "cells.jsonl", old, new)
+    edit(tmp_path / "cells.jsonl", f'"format": {FORMAT}', f'"format": {FORMAT + 1}')
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
-    with pytest.raises(ConfigurationError, match=message):
+    with pytest.raises(ConfigurationError, match=f"at most {FORMAT}, got {FORMAT + 1}"):
         run_cells([SCENARIO.varied(seed=1)], tmp_path)
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
 

@@ -26,7 +26,7 @@ def cell_lines(scenarios: Iterable[Scenario], resumed: Mapping[str, Scenario] | 
     """Yield each scenario's line for ``cells.jsonl``, the index of a folder's runs.
 
     A line includes facts about the problem and the compressor, so that a report need not build them from an untrusted folder.
-    ``resumed`` maps a scenario's hash to the variant that will really run, which keeps the defaults of the folder's older runs.
+    ``resumed`` maps a scenario's hash to the variant that will really run, which keeps the defaults of its checkpoint.
     """
     facts: dict[str, dict[str, Any]] = {}
     models: dict[str, dict[str, Tensor]] = {}

@@ -17,10 +17,12 @@ from flwr_robustcomp.observers.records.schema import CellLine
 
 __all__ = [
     "OUTDATED",
+    "PACKAGE",
     "UNCHECKED",
     "UNKNOWN",
     "Stamp",
     "differing",
+    "inputs_of",
     "newest_digests",
     "of_file",
     "of_files",
@@ -34,6 +36,9 @@ OUTDATED = "it used an earlier version of "
 
 UNCHECKED = "it may be outdated, because another run with the same code no longer repeats"
 """The warning of a run that a sweep did not ask for, when it found others outdated."""
+
+PACKAGE = "the package flwr_robustcomp"
+"""The input that every run has. Its digest is ``VERSION:CONTENT``."""
 
 UNKNOWN = "unknown:unknown"
 """Stands for a version of a file that cannot be read, or no longer."""
@@ -60,12 +65,17 @@ def differing(recorded: Mapping[str, str], present: Mapping[str, str]) -> list[s
     return names
 
 
+def inputs_of(line: CellLine) -> dict[str, str]:
+    """Return the digests of a run's inputs. If a simulation's record does not say which package ran it, an earlier one did."""
+    return {} if line.deployment else {PACKAGE: UNKNOWN, **(line.inputs or {})}
+
+
 def newest_digests(index: Iterable[CellLine]) -> dict[str, str]:
     """Return each file's latest digest in a folder's index."""
     newest: dict[str, str] = {}
     for line in index:
         if not any(warning.startswith((OUTDATED, UNCHECKED)) for warning in line.warnings):
-            newest |= line.inputs or {}
+            newest |= inputs_of(line)
     return newest
 
 

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 from flwr.app import ArrayRecord
 
 from flwr_robustcomp import wire
@@ -23,10 +22,13 @@ from flwr_robustcomp.randomness import random_signs
 __all__ = ["Fingerprint", "FirstRound", "Probe", "difference"]
 
 Fingerprint = list[list[float]]
-"""The sketches of a run's initial model and of its model after round 1."""
+"""The sketches of a run's initial model and of its model after round 1, each followed by the scale of its rounding."""
 
 _BUCKETS = 8
 _BLOCK = 1 << 20
+
+_MASKED = 1e30
+"""An entry of this size or more is no weight, but stands for infinity, as in an attention mask."""
 
 _TOLERANCE = 1e-4
 """The relative difference allowed in a figure and in the first step. Another order of float32 sums gives about 1e-6."""
@@ -48,7 +50,7 @@ class Probe:
         """Note the model after a round; only rounds 0 and 1 count."""
         if server_round == len(self._sketches) < 2:
             with contextlib.suppress(ConfigurationError, WireError, TypeError):  # an app may have arrays of any kind
-                self._sketches.append(np.nan_to_num(_sketch(arrays)).tolist())
+                self._sketches.append(_sketch(arrays))
 
     @property
     def fingerprint(self) -> Fingerprint | None:
@@ -82,9 +84,13 @@ def difference(recorded: FirstRound, repeated: FirstRound, metric: str) -> str |
     return None
 
 
-def _sketch(arrays: ArrayRecord) -> npt.NDArray[np.float64]:
-    """Return a count sketch of a model's floats: signed sums, which are linear and roughly keep the norm."""
-    sums = np.zeros(_BUCKETS)
+def _sketch(arrays: ArrayRecord) -> list[float]:
+    """Return a count sketch of a model's floats, and the norm that their rounding errors are relative to.
+
+    The sketch has signed sums, which roughly keep distances. Entries beyond 1 count by their logarithm, so that neither a mask
+    nor a large statistic, nor the rounding of these, can drown the step of the weights.
+    """
+    sums, squares = np.zeros(_BUCKETS), 0.0
     tensors = wire.shared_tensors(arrays)
     for index, name in enumerate(sorted(tensors)):
         if not tensors[name].is_floating_point():
@@ -92,18 +98,20 @@ def _sketch(arrays: ArrayRecord) -> npt.NDArray[np.float64]:
         entries = tensors[name].reshape(-1)
         for first in range(0, len(entries), _BLOCK):
             block = entries[first : first + _BLOCK].double().cpu().numpy()
-            signed = block * random_signs(index, 0, len(block), first=first)
+            block = np.where(np.abs(block) < _MASKED, block, 0.0)
+            signed = np.arcsinh(block) * random_signs(index, 0, len(block), first=first)
             sums += np.bincount(np.arange(len(block)) % _BUCKETS, signed, _BUCKETS)
-    return sums
+            squares += float(np.minimum(block**2, 1.0).sum())
+    return [*sums.tolist(), math.sqrt(squares)]
 
 
 def _same_models(recorded: Fingerprint, repeated: Fingerprint) -> bool:
     """Whether the models differ by much less than the first step, which is all that the training data have changed."""
-    if list(map(len, recorded)) != [_BUCKETS] * 2 or not repeated:
+    if list(map(len, recorded)) != [_BUCKETS + 1] * 2 or not repeated:
         return False
-    initial, trained = recorded
-    allowed = _TOLERANCE * math.dist(initial, trained) + _ROUNDING * math.hypot(*trained)
-    return all(math.dist(before, now) <= allowed for before, now in zip(recorded, repeated, strict=True))
+    (*initial, _), (*trained, scale) = recorded
+    allowed = _TOLERANCE * math.dist(initial, trained) + _ROUNDING * scale
+    return all(math.dist(before[:-1], now[:-1]) <= allowed for before, now in zip(recorded, repeated, strict=True))
 
 
 def _is_close(recorded: Any, repeated: Any) -> bool:

@@ -1,8 +1,7 @@
-"""The user's files on which a scenario's result depends: its modules, the files that these name, and its data."""
+"""What a scenario's result depends on: the user's modules, the files that these name, its data, and the packages."""
 
 from __future__ import annotations
 
-import functools
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -12,11 +11,12 @@ from flwr_robustcomp._internal.files import files_below
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.component import Component, flatten
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.migrations.records import files_of_pattern
+from flwr_robustcomp.simulations.problems.hub import is_hub_name
 from flwr_robustcomp.simulations.problems.sources import data_files
 from flwr_robustcomp.simulations.records import digests
 from flwr_robustcomp.simulations.records.digests import Stamp, stamp_of
 from flwr_robustcomp.simulations.records.modules import Module, is_local, loaded_digest, modules_of
+from flwr_robustcomp.simulations.records.packages import package_digests
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import forget_problems
@@ -41,7 +41,9 @@ class RunFiles:
     has_code : bool
         Whether the scenario has an import path.
     is_users : bool
-        Whether the run depends on the user's code or data at all.
+        Whether the run depends on the user's code or data at all. A data set of their choice on the Hub counts too.
+    packages : dict
+        The versions of the installed packages whose rules it runs.
     """
 
     def __init__(self, scenario: Scenario) -> None:
@@ -54,10 +56,12 @@ class RunFiles:
             for name in _IMPORT_PATH.findall(text):
                 self.has_code = True
                 self._modules |= {module.label: module for module in modules_of(name)}
-            if (is_parameter or key in _PATH_SETTINGS) and os.path.exists(user_path(text)):
+            is_path = key in _PATH_SETTINGS or (key == "data" and is_hub_name(text))  # a Hub's loader also takes a folder
+            if (is_parameter or is_path) and os.path.exists(user_path(text)):
                 paths = parameters if is_parameter else self._settings
                 paths[printable(text)] = _absolute(text)
-        self.is_users = bool(self.has_code or self._settings or scenario.app)
+        self.is_users = bool(self.has_code or self._settings or scenario.app or is_hub_name(self._data_name))
+        self.packages = package_digests({text for _, text, _ in _texts(scenario)})
         self._given = parameters | self._settings
         self._named = _named_files(self._modules.values()) | self._given
         self._stamps = {name: self._stamps_below(path) for name, path in self._named.items()}
@@ -74,13 +78,11 @@ class RunFiles:
             )
 
     def present(self, recorded: Iterable[str] = ()) -> Inputs:
-        """Return the present digests of the modules, of the data, and of those ``recorded`` names that exist."""
-        inputs = {label: digests.of_file(module.file) for label, module in self._modules.items()}
+        """Return the present digests of the packages, the modules, the data, and of those ``recorded`` names that exist."""
+        inputs = self.packages | {label: digests.of_file(module.file) for label, module in self._modules.items()}
         for name in sorted({*self._settings, *recorded} - inputs.keys()):
             path = self._named.get(name, Path(os.path.abspath(name)))
-            if (files := files_of_pattern(path)) is not None:
-                inputs[name] = _of_folder(path.parent, files)
-            elif name in self._named or (is_local(str(path)) and os.path.isfile(path)):
+            if name in self._named or (is_local(str(path)) and os.path.isfile(path)):
                 inputs[name] = self._digest(path)
         return inputs
 
@@ -112,7 +114,7 @@ class RunFiles:
     def _digest(self, path: Path) -> str:
         if not os.path.isdir(path):
             return digests.of_file(path)
-        return _with_whole_folder(path, _of_folder(path, self._files(path)))
+        return _of_folder(path, self._files(path))
 
     def _forget_old_problems(self) -> None:
         files = {module.file for module in self._modules.values()}
@@ -173,10 +175,3 @@ def _all_data(folder: Path) -> list[Path]:
 def _of_folder(folder: Path, files: Iterable[Path]) -> str:
     prefix = f"{folder.as_posix()}/"
     return digests.of_files({file.as_posix().removeprefix(prefix): digests.of_file(file) for file in files})
-
-
-@functools.cache
-def _with_whole_folder(folder: Path, digest: str) -> str:
-    """Return a folder's digest, whose first part covers all its data, and not only the files that the run reads."""
-    whole = _of_folder(folder, _all_data(folder))
-    return f"{whole.partition(':')[0]}:{digest.partition(':')[2]}"

@@ -16,7 +16,7 @@ from flwr_robustcomp.simulations.records.redaction import redacted_arguments
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.wire.flower.versions import flower_version
 
-__all__ = ["RUNS_FILE", "VERSIONS_OF", "note_start", "versions"]
+__all__ = ["RUNS_FILE", "VERSIONS_OF", "note_start", "version_of", "versions"]
 
 RUNS_FILE = "runs.jsonl"
 """The log of a results folder, with one line per command that wrote to it, so that resuming loses no provenance."""
@@ -46,10 +46,11 @@ def note_start(out: Path, arguments: Sequence[str], suites: Mapping[str, Suite] 
 
 def versions() -> dict[str, str]:
     """Return the version of each installed package among `VERSIONS_OF`."""
-    return {name: version for name in VERSIONS_OF if (version := _version(name)) is not None}
+    return {name: version for name in VERSIONS_OF if (version := version_of(name)) is not None}
 
 
-def _version(package: str) -> str | None:
+def version_of(package: str) -> str | None:
+    """Return the version of a package; None if it is not installed."""
     if package == "flwr":  # a nightly build has another name
         return flower_version()
     try:

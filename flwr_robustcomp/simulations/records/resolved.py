@@ -1,8 +1,7 @@
-"""Scenario settings with all defaults filled in, so that a stored run resumes with the defaults that it began with.
+"""Scenario settings with all defaults filled in, so that a checkpoint resumes with the defaults that it began with.
 
-New runs in the same folder inherit those defaults. The default stages of the defence are always today's, and a setting that
-no longer exists cannot be kept: these are a run's lost defaults. Code fixes, and defaults inside filters or a user's own
-classes, are not pinned.
+The default stages of the defence are always today's, and a setting that no longer exists cannot be kept: these are a run's lost
+defaults. Code fixes, and defaults inside filters or a user's own classes, are not pinned.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ import functools
 import json
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,6 @@ from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Compressor, Identi
 from flwr_robustcomp.compressors.packing import Packing, build_compressor
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.migrations.defaults import scenario_settings
-from flwr_robustcomp.observers.records.schema import CellLine
 from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
@@ -33,7 +31,7 @@ from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
 from flwr_robustcomp.strategies.robust_compressed import default_filters
 from flwr_robustcomp.wire.downlink import DOWNLINKS
 
-__all__ = ["as_checkpointed", "as_recorded", "log_lost", "lost_by_checkpoint", "lost_by_run", "resolved"]
+__all__ = ["as_checkpointed", "lost_by_checkpoint", "resolved"]
 
 _LOG = logging.getLogger(__name__)  # not Flower's, which the command line silences
 
@@ -99,32 +97,6 @@ def _written(fields: Mapping[str, Any]) -> list[tuple[str, str]]:
     return [(field, json.dumps(fields[field], sort_keys=True)) for field in _REGISTRIES if fields.get(field)]
 
 
-def as_recorded(cells: Mapping[str, Scenario], lines: Iterable[CellLine], out: Path) -> dict[str, Scenario]:
-    """Return the scenarios, under the same keys, with the default settings that earlier runs in the folder ``out`` used.
-
-    ``lines`` is the folder's index of runs. Defaults that have since changed are logged. A scenario that has not run yet takes
-    the defaults of recorded runs with the same strategy, compressor or other component, so that results stay comparable.
-    """
-    by_cell: dict[str, Tables] = {}
-    by_component: dict[tuple[str, str, bool], dict[str, Any]] = {}
-    for line in {line.cell: line for line in lines}.values():
-        by_cell[line.cell] = line.settings
-        for field, text in _written(line.scenario):
-            by_component.setdefault((field, text, bool(line.scenario.get("root_samples"))), line.settings.get(field, {}))
-    if not by_cell:
-        return dict(cells)
-    resumed, mixed = {}, set[str]()
-    for key, cell in cells.items():
-        written = _written(cell.model_dump())
-        shared = {field: by_component.get((field, text, bool(cell.root_samples)), {}) for field, text in written}
-        resumed[key] = _pinned(cell, by_cell.get(key, shared))
-        mixed.update(differences(resolved(_pinned(cell, shared)), resolved(resumed[key])))
-    _log_changes(out, zip(resumed.values(), cells.values(), strict=True))
-    if mixed:
-        _LOG.warning("warning: %r mixes runs with and without %s; use another folder", str(out), ", ".join(sorted(mixed)))
-    return resumed
-
-
 def as_checkpointed(scenario: Scenario, folder: str | Path | None, *, log: bool = False) -> Scenario:
     """Return the scenario with the default settings that were in force when its checkpoint in ``folder`` was made.
 
@@ -133,8 +105,8 @@ def as_checkpointed(scenario: Scenario, folder: str | Path | None, *, log: bool 
     stored = _of_checkpoint(scenario, folder)
     resumed = _pinned(scenario, stored)
     if log and folder is not None:
-        _log_changes(folder, [(resumed, scenario)])
-        log_lost(folder, [_lost(scenario, stored)])
+        _log_changes(folder, resumed, scenario)
+        _log_lost(folder, _lost(scenario, stored))
     return resumed
 
 
@@ -143,20 +115,11 @@ def lost_by_checkpoint(scenario: Scenario, folder: str | Path | None) -> dict[st
     return _lost(scenario, _of_checkpoint(scenario, folder))
 
 
-def lost_by_run(line: CellLine) -> dict[str, Any]:
-    """Return the defaults of a recorded run that a repeat of it would not have, by dotted name."""
-    try:
-        return _lost(Scenario.parse(line.scenario), line.settings)
-    except ValueError:  # it cannot be repeated at all
-        return {}
-
-
-def log_lost(folder: str | Path, lost: Iterable[Mapping[str, Any]]) -> None:
-    """Say in one line that a folder goes on without these defaults of its runs, if there are any."""
-    settings = {f"{printable(name)} = {printable(repr(value), 300)}" for of_run in lost for name, value in of_run.items()}
-    if settings:
+def _log_lost(folder: str | Path, lost: Mapping[str, Any]) -> None:
+    """Say in one line that a checkpoint goes on without these defaults, if there are any."""
+    if settings := sorted(f"{printable(name)} = {printable(repr(value), 300)}" for name, value in lost.items()):
         message = "note: %r began with defaults that this release no longer has: %s. What runs now gets the current ones"
-        _LOG.warning(message, str(folder), ", ".join(sorted(settings)))
+        _LOG.warning(message, str(folder), ", ".join(settings))
 
 
 def _of_checkpoint(scenario: Scenario, folder: str | Path | None) -> Mapping[str, Any]:
@@ -203,8 +166,7 @@ def _pinned(scenario: Scenario, stored: Mapping[str, Any]) -> Scenario:
     return scenario.varied(**changes) if changes else scenario
 
 
-def _log_changes(folder: str | Path, pairs: Iterable[tuple[Scenario, Scenario]]) -> None:
-    changes = {line for resumed, asked in pairs if resumed != asked for line in differences(resolved(resumed), resolved(asked))}
-    if changes:
+def _log_changes(folder: str | Path, resumed: Scenario, asked: Scenario) -> None:
+    if resumed != asked and (changes := differences(resolved(resumed), resolved(asked))):
         message = "note: %r keeps the defaults that it began with: %s. Use another folder for the current ones"
         _LOG.warning(message, str(folder), ", ".join(sorted(changes)))

@@ -1,4 +1,4 @@
-"""Keeps a folder's results true to the user's files, and notes how each run went. A run's last line in the index counts.
+"""Keeps a folder's results true to their code and data, and notes how each run went. A run's last line in the index counts.
 
 A kill at any moment loses no finished run. It is copied to `PREVIOUS_FOLDER` before its rounds are deleted, and that copy is
 removed only after the last round of its successor. A last round is written after the run's final line in the index.
@@ -10,29 +10,36 @@ import contextlib
 import json
 import logging
 import os
+import shutil
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 from flwr_robustcomp._internal.files import open_regular, replacing, sync_folder
+from flwr_robustcomp._internal.version import __version__
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.observers.records.curves import CELLS_FILE, ROUNDS_FILE, cell_line, read_cells, read_curves
 from flwr_robustcomp.observers.records.record import Recorder, RoundRecord, decoded, read_records, writing
 from flwr_robustcomp.observers.records.schema import FORMAT, CellLine, RoundLine
 from flwr_robustcomp.simulations.records.cell_index import cell_lines
-from flwr_robustcomp.simulations.records.digests import OUTDATED, UNCHECKED, differing, newest_digests
+from flwr_robustcomp.simulations.records.digests import OUTDATED, PACKAGE, UNCHECKED, differing, inputs_of, newest_digests
 from flwr_robustcomp.simulations.records.first_round import Fingerprint, FirstRound
 from flwr_robustcomp.simulations.records.inputs import Inputs, checked_files
 from flwr_robustcomp.simulations.records.redaction import redacted_message
-from flwr_robustcomp.simulations.records.resolved import log_lost, lost_by_run
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import too_small_a_trim
 from flwr_robustcomp.strategies.report import listed
 
-__all__ = ["PREVIOUS_FOLDER", "Evidence", "RunIndex"]
+__all__ = ["EARLIER_FOLDER", "PREVIOUS_FOLDER", "Evidence", "RunIndex"]
 
 PREVIOUS_FOLDER = "previous-runs"
 """Holds ``KEY.jsonl`` for each finished run whose repeat has not finished: its line of the index, and then its rounds."""
+
+EARLIER_FOLDER = f"before-{__version__}"
+"""Holds a folder's records as they were before this release first repeated a run of another one."""
+
+_RESUMED = "its checkpoint is from before "
+"""Begins the warning of a run whose rounds come from two versions of its code or data."""
 
 _LOG = logging.getLogger(__name__)  # not Flower's, which the command line silences
 
@@ -55,28 +62,20 @@ class RunIndex:
         self.lines = {line.cell: line for line in lines}
         self.curves = read_curves(out)  # without the rounds of runs that begin later
         self._newest = newest_digests(lines)
-        previous = out / PREVIOUS_FOLDER
-        require(not previous.is_symlink(), str(previous), "a link", "a folder of its own")
-
-    def started(self) -> list[CellLine]:
-        """Return the lines of the runs that have rounds, or had them before a repeat."""
-        repeated = {path.stem for path in (self._out / PREVIOUS_FOLDER).glob("*.jsonl")}
-        return [line for key, line in self.lines.items() if key in self.curves or key in repeated]
+        for folder in (out / PREVIOUS_FOLDER, out / EARLIER_FOLDER):
+            require(not folder.is_symlink(), str(folder), "a link", "a folder of its own")
 
     def is_current(self, key: str) -> bool:
         """Whether a run has all its rounds, from the present code and data, and has not failed."""
-        return self._is_finished(key) and not self._changed(self.lines.get(key))
+        return key in self.lines and self._is_finished(key) and self._is_of_present(self.lines[key])
 
     def is_done(self, key: str) -> bool:
         """Whether a run is current, or will be after `restore`."""
         return self.is_current(key) or self._restorable(key) is not None
 
     def needs_check(self, key: str) -> bool:
-        """Whether a run is done as far as digests can tell, but has the user's code or data, and can be repeated."""
-        if not (self._files[key].is_users and self.is_done(key)):
-            return False
-        line, _ = self._done(key)
-        return line is None or not lost_by_run(line)
+        """Whether a run is done as far as digests can tell, but has the user's code or data."""
+        return self._files[key].is_users and self.is_done(key)
 
     def first_round(self, key: str) -> FirstRound:
         """Return the first round of a run that was found done, from where `restore` would leave it."""
@@ -103,6 +102,7 @@ class RunIndex:
         if changed:
             files = listed(sorted({name for names in changed.values() for name in names}))
             _LOG.warning("note: %s changed, so %d of %d runs start again", files, len(changed), len(self._scenarios))
+        self._keep_earlier_release(runs)
         self._set_aside([key for key in runs if key in changed or self._has_last_round(key)])
         for line in cell_lines([self._scenarios[key] for key in runs], runs):
             key = line["cell"]
@@ -119,22 +119,9 @@ class RunIndex:
             line = self.lines[key]
             inputs = self._present(key)
             warnings = [warning for warning in line.warnings if not warning.startswith((OUTDATED, UNCHECKED))]
-            if line.inputs is None:
-                inputs = self._files[key].used()
-                warnings += _known_ahead(runs[key])
-                if inputs:
-                    files = listed(sorted(inputs))
-                    warnings.append(f"its record does not say which version of {files} it ran; use another --out")
             if changed := self._changed(line):
-                warnings.append(f"its checkpoint is from before {listed(changed)} changed")
-            if inputs or warnings or line.warnings:
-                self._amend(key, warnings, inputs=inputs)
-
-    def add_fingerprints(self, fingerprints: Mapping[str, Fingerprint | None]) -> None:
-        """Give the runs that lack a fingerprint that of their repeat."""
-        for key, fingerprint in fingerprints.items():
-            if fingerprint and key in self.lines and self.lines[key].fingerprint is None:
-                self._amend(key, self.lines[key].warnings, fingerprint=fingerprint)
+                warnings.append(f"{_RESUMED}{listed(changed)} changed")
+            self._amend(key, warnings, inputs=inputs)
 
     def mark_related(self, outdated: Collection[str], known: Collection[str]) -> None:
         """Warn of the folder's other runs that share a module or an app with the ``outdated``, except the ``known`` ones."""
@@ -142,15 +129,6 @@ class RunIndex:
         for key, line in list(self.lines.items()):
             if key not in self._scenarios and key not in known and sources & _sources(line):
                 self._amend(key, [*line.warnings, UNCHECKED])
-
-    def mark_lost(self, starting: Collection[str]) -> None:
-        """Log any lost defaults. Mark their runs if others are ``starting`` beside them, or they go unchecked."""
-        unchecked = {key for key, files in self._files.items() if files.is_users}
-        lost = {line.cell: lost_by_run(line) for line in self.started()}
-        log_lost(self._out, lost.values())
-        for key, defaults in lost.items():
-            if key not in starting and (starting or key in unchecked):
-                self.note_lost(key, defaults)
 
     def note_lost(self, key: str, defaults: Collection[str]) -> None:
         """Warn that a run began with these defaults, which no run can have now."""
@@ -161,7 +139,7 @@ class RunIndex:
 
     def note_inputs(self, key: str, inputs: Inputs) -> None:
         """Note what an unfinished run has used so far."""
-        self._amend(key, self.lines[key].warnings, inputs=inputs)
+        self._amend(key, self.lines[key].warnings, inputs=self._files[key].packages | inputs)
 
     def fail(self, key: str, warnings: Sequence[str], failure: str) -> None:
         """Note a run's warnings, and the error that ended it."""
@@ -171,7 +149,7 @@ class RunIndex:
 
     def finish(self, key: str, warnings: Sequence[str], evidence: Evidence, records: Sequence[RoundRecord]) -> None:
         """Note a run's warnings and evidence, and write its remaining ``records``, among which must be the last round."""
-        used = self._files[key].without_outputs(evidence.inputs)
+        used = self._files[key].packages | self._files[key].without_outputs(evidence.inputs)
         present = self._files[key].present(used)
         inputs = {name: digest for name, digest in used.items() if name in present}  # only a worker may have the others
         warnings = [*self.lines[key].warnings, *warnings]
@@ -199,9 +177,30 @@ class RunIndex:
         return self._files[key].present(recorded or ())
 
     def _changed(self, line: CellLine | None) -> list[str]:
-        if line is None or not line.inputs:
+        if line is None:
             return []
-        return differing(line.inputs, self._files[line.cell].present(line.inputs))
+        names = differing(inputs_of(line), self._files[line.cell].present(line.inputs or ()))
+        return [PACKAGE] if PACKAGE in names else names  # another release may digest the same files differently
+
+    def _is_of_present(self, line: CellLine) -> bool:
+        return not self._changed(line) and not any(warning.startswith(_RESUMED) for warning in line.warnings)
+
+    def _keep_earlier_release(self, keys: Collection[str]) -> None:
+        """Copy the records, once, before runs of another release are replaced. No edit that could be undone has caused that."""
+        folder = self._out / EARLIER_FOLDER
+        lines = [self.lines[key] for key in keys if key in self.lines and key in self.curves]
+        releases = {inputs_of(line)[PACKAGE].partition(":")[0] for line in lines}
+        if releases <= {__version__} or (folder / ROUNDS_FILE).exists():
+            return
+        records = [path for path in self._out.iterdir() if path.suffix in (".json", ".jsonl") and path.is_file()]
+        with writing(folder):
+            folder.mkdir(exist_ok=True)
+            for path in sorted(records, key=lambda path: path.name == ROUNDS_FILE):  # the rounds show that the copy is whole
+                with replacing(folder / path.name) as new, open_regular(path) as old:
+                    shutil.copyfileobj(old, new)
+                    _sync(new)
+            sync_folder(folder)
+        _LOG.warning("note: the results of the earlier release stay in %r", str(folder))
 
     def _previous(self, key: str) -> Path:
         return self._out / PREVIOUS_FOLDER / f"{key}.jsonl"
@@ -216,7 +215,7 @@ class RunIndex:
         except ValueError:  # there is none, or it is damaged
             return None
         is_whole = line.cell == key and len(records) == self._scenarios[key].rounds + 1
-        return (line, records) if is_whole and not self._changed(line) else None
+        return (line, records) if is_whole and self._is_of_present(line) else None
 
     def _set_aside(self, keys: Collection[str]) -> None:
         """Delete the rounds of runs, after copying those that are finished."""

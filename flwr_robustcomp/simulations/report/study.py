@@ -24,7 +24,7 @@ from flwr_robustcomp.simulations.records.caveats import caveats_of
 from flwr_robustcomp.simulations.records.cell_index import described, read_cells
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED, as_scenarios, known_settings
-from flwr_robustcomp.simulations.records.digests import differing, newest_digests
+from flwr_robustcomp.simulations.records.digests import PACKAGE, differing, inputs_of, newest_digests
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE
 from flwr_robustcomp.simulations.report.clear_values import ClearValues, redacted_run
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting, Study
@@ -51,6 +51,7 @@ class _Found:
     curves: Curves
     costs: Mapping[str, Mapping[str, Any]]
     lines: Mapping[str, CellLine]
+    places: Mapping[str, int]  # of each run's last line in the index
     skipped: list[SkippedLine] = field(default_factory=list)
     clear_values: ClearValues = field(default_factory=ClearValues)
 
@@ -69,7 +70,7 @@ def read_study(folder: Path) -> Study:
     index = read_cells(folder, skipped.append)
     lines, curves = as_scenarios(_with_stale_marked(index), curves)
     costs = {entry["cell"]: entry for entry in read_records(folder / COSTS_FILE, CostLine.check, skipped.append)}
-    contents = _Found(curves, costs, lines, skipped)
+    contents = _Found(curves, costs, lines, {line.cell: place for place, line in enumerate(index)}, skipped)
     sections = []
     for name, suite in _suites(folder, starts, skipped.append).items():
         for point in suite.points():
@@ -103,24 +104,32 @@ def _clean_cells(suite: Suite, point: Suite) -> list[SuiteCell]:
 
 
 def _with_stale_marked(index: Sequence[CellLine]) -> dict[str, CellLine]:
-    """Return each run's last line, with a warning if a later run has used another version of one of its files."""
+    """Return each run's last line, with a warning if a later run has used another version of its inputs."""
     newest = newest_digests(index)
     lines = {line.cell: line for line in index}
     for key, line in lines.items():
-        stale = differing(line.inputs or {}, newest)
+        stale = differing(inputs_of(line), newest)
         if stale:
             lines[key] = line.model_copy(update={"warnings": [*line.warnings, f"it ran before {listed(stale)} changed"]})
     return lines
 
 
+def _superseded(cells: Sequence[SuiteCell], found: _Found) -> set[str]:
+    """Return the keys of the runs whose row has a later run by another version of this package, so that no mean mixes them."""
+    lines = [(cell.group, line) for cell in cells if (line := found.lines.get(cell.scenario.key))]
+    lines.sort(key=lambda entry: found.places.get(entry[1].cell, 0))
+    latest = {group: inputs_of(line).get(PACKAGE) for group, line in lines}
+    return {line.cell for group, line in lines if inputs_of(line).get(PACKAGE) != latest[group]}
+
+
 def _section(name: str, title: str, cells: Sequence[SuiteCell], configuration: Mapping[str, Any], found: _Found) -> Section:
     facts = _facts(cells, found)
     runs, unfinished, caveats, failed = [], {}, {}, set()
-    keys = [cell.scenario.key for cell in cells]
+    keys, superseded = [cell.scenario.key for cell in cells], _superseded(cells, found)
     cells = [found.clear_values.cell(cell) for cell in cells]
     for key, cell in zip(keys, cells, strict=True):
         rounds = cell.scenario.rounds
-        records = found.curves.get(key, [])
+        records = [] if key in superseded else found.curves.get(key, [])
         line = found.lines.get(key)
         if cell.scenario.app:
             line, records = redacted_run(line, records)

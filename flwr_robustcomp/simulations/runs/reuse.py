@@ -11,8 +11,7 @@ from pathlib import Path
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.observers.records.record import RoundRecord
-from flwr_robustcomp.simulations.records.first_round import Fingerprint, FirstRound, difference
-from flwr_robustcomp.simulations.records.resolved import as_recorded
+from flwr_robustcomp.simulations.records.first_round import FirstRound, difference
 from flwr_robustcomp.simulations.records.run_index import RunIndex
 from flwr_robustcomp.simulations.runs.attempt import Attempt
 from flwr_robustcomp.simulations.runs.dispatch import Workers
@@ -31,8 +30,8 @@ class Reuse:
     ----------
     reused, finished : set of str
         The keys of the runs that were taken from the folder, and of those that have run instead.
-    confirmed : dict
-        The fingerprint of each run whose first round has repeated, by its key.
+    confirmed : set of str
+        The keys of the runs whose first round has repeated.
     outdated : dict
         The new first round of each run that did not repeat and has not run since; None if that round has failed.
     """
@@ -40,7 +39,7 @@ class Reuse:
     def __init__(self) -> None:
         self.reused: set[str] = set()
         self.finished: set[str] = set()
-        self.confirmed: dict[str, Fingerprint | None] = {}
+        self.confirmed: set[str] = set()
         self.outdated: dict[str, FirstRound | None] = {}
         self._irreproducible: list[str] = []
 
@@ -67,7 +66,7 @@ class Reuse:
             repeated = FirstRound(list(records[key].values()), result.evidence.fingerprint)
             reason = difference(index.first_round(key), repeated, index.metric(key))
             if reason is None:
-                self.confirmed[key] = repeated.fingerprint
+                self.confirmed.add(key)
             else:
                 self.outdated[key] = repeated
                 reasons.append(printable(reason))
@@ -86,7 +85,7 @@ class Reuse:
         """Check the runs that the folder ``out`` has, and return the scenarios that a sweep would run."""
         cells = {scenario.key: scenario for scenario in scenarios}
         index = RunIndex(out, cells)
-        self.check(index, self.unchecked(index, as_recorded(cells, index.started(), out)), workers)
+        self.check(index, self.unchecked(index, cells), workers)
         return [cell for key, cell in cells.items() if key in self.outdated or not index.is_done(key)]
 
     def note_run(self, key: str, first_round: FirstRound, metric: str) -> None:
@@ -111,7 +110,7 @@ class Reuse:
         """Return a line on how many runs were reused, and how to run them again; none if there were none."""
         if not self.reused:
             return []
-        checked = len(self.reused & self.confirmed.keys())
+        checked = len(self.reused & self.confirmed)
         after = f", {checked} of them after repeating the first round" if checked else ""
         total = len(self.reused | self.finished)
         return [f"Reused {len(self.reused)} of {total} finished runs from {out}{after}. To run them again, give another --out."]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -12,7 +12,6 @@ from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, Curves, Observ
 from flwr_robustcomp.observers.records.record import Recorder, RoundRecord, SkippedLine
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
 from flwr_robustcomp.simulations.records.first_round import FirstRound
-from flwr_robustcomp.simulations.records.resolved import as_recorded
 from flwr_robustcomp.simulations.records.run_index import RunIndex
 from flwr_robustcomp.simulations.runs.attempt import Attempt
 from flwr_robustcomp.simulations.runs.dispatch import Workers
@@ -50,16 +49,16 @@ def run_cells(
 ) -> Curves:
     """Run many scenarios and return the round records of each, reusing complete runs that are recorded in ``out``.
 
-    A recorded run with the user's code or data runs again if a file of its own has changed, or if its first round now gives
-    another result. No callback sees that check. The old run stays in the folder until the new one has finished.
+    A recorded run starts again if this package, Flower or a file of its own has changed, or if it has the user's code or data
+    and its first round now gives another result. No callback sees that check. The old run stays in the folder until the new one
+    has finished.
 
     Parameters
     ----------
     scenarios : iterable of Scenario
         The runs' configurations; equal ones run once.
     out : Path
-        The folder of the records. If its runs were made with other default settings, new runs use those too, except
-        for the stages of the defence.
+        The folder of the records.
     jobs : int
         The most runs at a time; a cluster may have CPUs for fewer. 1 runs them in this process, without Ray.
     ray_address : str, optional
@@ -90,30 +89,27 @@ def run_cells(
     require(jobs >= 1, "jobs", jobs, "at least 1")
     cells = {scenario.key: scenario for scenario in scenarios}
     index = RunIndex(out, cells)
-    resumed = as_recorded(cells, index.started(), out)
     reuse = reuse or Reuse()
     workers = Workers(jobs, ray_address)
-    todo = {key: cell for key, cell in resumed.items() if key in reuse.outdated or not index.is_done(key)}
+    todo = {key: cell for key, cell in cells.items() if key in reuse.outdated or not index.is_done(key)}
     _check_all(todo.values())
     with ExitStack() as stack:
-        if unchecked := reuse.unchecked(index, resumed):
+        if unchecked := reuse.unchecked(index, cells):
             stack.enter_context(workers.session(len(todo) + len(unchecked)))
             reuse.check(index, unchecked, workers)
             stale = {key for key in unchecked if key in reuse.outdated or not index.is_done(key)}  # a repeat may write files
-            _check_all(resumed[key] for key in stale)
-            todo = {key: cell for key, cell in resumed.items() if key in todo or key in stale}
-        kept = {key: cell for key, cell in resumed.items() if key not in todo}
+            _check_all(cells[key] for key in stale)
+            todo = {key: cell for key, cell in cells.items() if key in todo or key in stale}
+        kept = {key: cell for key, cell in cells.items() if key not in todo}
         index.restore(kept)
-        index.mark_related(reuse.outdated.keys() & todo.keys(), reuse.finished | reuse.confirmed.keys())
-        index.mark_lost(todo)
+        index.mark_related(reuse.outdated.keys() & todo.keys(), reuse.finished | reuse.confirmed)
         index.reuse(kept)
-        index.add_fingerprints({key: reuse.confirmed.get(key) for key in kept})
         reuse.reused |= kept.keys() - reuse.finished
         known = index.curves
         if kept:
             advance(sum(cell.rounds for cell in kept.values()))
         if todo:
-            known = _run(todo, cells, out, index, reuse, workers, advance=advance, observe=observe, finished=finished)
+            known = _run(todo, out, index, reuse, workers, advance=advance, observe=observe, finished=finished)
     return {key: known[key][: cell.rounds + 1] for key, cell in cells.items()}
 
 
@@ -124,7 +120,6 @@ def _check_all(scenarios: Iterable[Scenario]) -> None:
 
 def _run(
     todo: dict[str, Scenario],
-    cells: Mapping[str, Scenario],
     out: Path,
     index: RunIndex,
     reuse: Reuse,
@@ -134,7 +129,7 @@ def _run(
     observe: Observe,
     finished: Finished,
 ) -> Curves:
-    """Run and record the scenarios in ``todo``, and return the folder's curves. ``cells`` has them as they were asked for."""
+    """Run and record the scenarios in ``todo``, and return the folder's curves."""
     index.begin(todo)  # in the order asked for: a report lists runs in the order of the index
     failures: dict[str, Attempt] = {}
     with Recorder(out / ROUNDS_FILE) as recorder, Recorder(out / COSTS_FILE) as costs:
@@ -148,7 +143,7 @@ def _run(
                 seen[key] = record["round"]
                 observe(key, record)
                 if record["round"] == todo[key].rounds:
-                    finished(cells[key], record)
+                    finished(todo[key], record)
             if new:
                 advance(sum(record["round"] > 0 for record in new))
 

@@ -2,9 +2,7 @@
 
 import contextlib
 import csv
-import hashlib
 import importlib
-import json
 import os
 import shutil
 import signal
@@ -302,33 +300,6 @@ def test_a_function_that_was_compiled_anew_is_no_edit(monkeypatch):
     function.__code__ = function.__code__.replace(co_firstlineno=99)  # as type checkers' decorators do
     monkeypatch.setattr("flwr_robustcomp.simulations.records.modules._STARTED", float("inf"))  # the file is older
     assert RUNS["rule"].key in run_cells([RUNS["rule"]], OUT)
-
-
-def test_the_digests_of_format_5_still_count():
-    def short(data):
-        return hashlib.sha256(data).hexdigest()[:16]
-
-    run_cells([RUNS["rule"]], OUT)
-    inputs = {name: short(Path(name).read_bytes()) for name in ("own_rule.py", "scale.txt")}
-    inputs["data"] = short(b"rows.csv" + short(Path("data/rows.csv").read_bytes()).encode())
-    (OUT / "cells.jsonl").write_text(json.dumps(read_cells(OUT)[-1].model_dump() | {"format": 5, "inputs": inputs}))
-    assert "rule" not in repeated()[0]
-    edit("own_rule.py", "\n", "  # a note\n")
-    assert repeated()[0] == []
-    edit("scale.txt", "5", "7")
-    assert repeated()[0] == ["rule"]
-
-
-def test_an_older_folder_keeps_its_runs_with_a_warning_until_the_next_edit():
-    repeated()
-    lines = [json.loads(line) | {"format": 4} for line in (OUT / "cells.jsonl").read_text().splitlines()]
-    older = [{key: value for key, value in line.items() if key not in ("inputs", "warnings")} for line in lines]
-    (OUT / "cells.jsonl").write_text("".join(json.dumps(line) + "\n" for line in older))
-    assert repeated()[0] == []
-    assert any("own_rule.py" in row[-1] for row in run_table(read_study(OUT)).rows)
-    edit("own_rule.py", "mean", "sum")
-    assert repeated()[0] == ["rule"]
-    assert not any("own_rule.py" in row[-1] for row in run_table(read_study(OUT)).rows)
 
 
 def test_a_report_marks_a_run_that_was_not_repeated_with_the_others():

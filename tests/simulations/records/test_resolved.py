@@ -1,10 +1,11 @@
-"""Further runs in a folder keep its defaults, and get the default filters of their own compressor."""
+"""A run records its own default filters, and a checkpoint keeps the defaults that it began with."""
 
-import json
+import pytest
 
+from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario
 from flwr_robustcomp.simulations.records.cell_index import read_cells
-from flwr_robustcomp.simulations.records.resolved import resolved
+from flwr_robustcomp.simulations.records.resolved import as_checkpointed, lost_by_checkpoint, resolved
 from flwr_robustcomp.simulations.runs.sweep import run_cells
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 
@@ -27,15 +28,21 @@ def test_further_runs_get_the_default_of_their_own_compressor(tmp_path, caplog):
     assert recorded_filters(tmp_path) == [DEFENCE, WITHOUT_RANGES, WITHOUT_RANGES] and not caplog.text
 
 
-def test_a_nested_default_is_kept_and_one_that_is_gone_is_left_out(tmp_path, caplog):
-    compressor = SPARSE | {"values": "qsgd"}
-    run_cells([scenario(compressor)], tmp_path)
-    line = read_cells(tmp_path)[-1].model_dump()
-    line["settings"]["compressor"]["values"] |= {"levels": 2, "switched_off": False, "switched_on": True}
-    (tmp_path / "cells.jsonl").write_text(json.dumps(line) + "\n")
-    run_cells([scenario(compressor, 1)], tmp_path)
-    old, new = ({line.cell: line for line in read_cells(tmp_path)}[scenario(compressor, seed).key] for seed in (0, 1))
-    assert new.settings["compressor"]["values"] == resolved(scenario(compressor))["compressor"]["values"] | {"levels": 2}
-    assert old.settings == line["settings"]
-    for text in (caplog.text, " ".join(old.warnings)):
-        assert "compressor.values.switched_on" in text and "switched_off" not in text
+def checkpointed(monkeypatch, settings):
+    monkeypatch.setattr("flwr_robustcomp.simulations.records.resolved.read_settings", lambda path, key: {"app": settings})
+
+
+def test_a_nested_default_is_kept_and_one_that_is_gone_is_left_out(monkeypatch):
+    asked = scenario(SPARSE | {"values": "qsgd"})
+    settings = resolved(asked)
+    settings["compressor"]["values"] |= {"levels": 2, "switched_off": False, "switched_on": True}
+    checkpointed(monkeypatch, settings)
+    values = resolved(as_checkpointed(asked, "folder"))["compressor"]["values"]
+    assert values == resolved(asked)["compressor"]["values"] | {"levels": 2}
+    assert list(lost_by_checkpoint(asked, "folder")) == ["compressor.values.switched_on"]
+
+
+def test_a_checkpoint_cannot_name_code(monkeypatch):
+    checkpointed(monkeypatch, {"compressor": {"name": "module:Name"}})
+    with pytest.raises(ConfigurationError, match="import path"):
+        as_checkpointed(scenario("drive"), "folder")

@@ -1,7 +1,6 @@
 """A recorded run with the user's code or data is reused only if its first round gives the same result again."""
 
 import importlib
-import json
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +13,7 @@ from flwr_robustcomp.observers.records.curves import read_cells, read_curves
 from flwr_robustcomp.simulations import Scenario
 from flwr_robustcomp.simulations.apps.survey import resolve
 from flwr_robustcomp.simulations.engines.ray_session import ray_session
+from flwr_robustcomp.simulations.records import packages
 from flwr_robustcomp.simulations.records.digests import UNCHECKED
 from flwr_robustcomp.simulations.records.first_round import FirstRound, Probe, difference
 from flwr_robustcomp.simulations.runs import attempt
@@ -204,24 +204,30 @@ def test_a_run_that_was_not_asked_for_is_marked_until_it_is_checked():
     assert ran(unaffected) == [] and not marked()
 
 
-def test_a_run_of_format_6_is_checked_by_its_figures():
-    def as_format_6():
-        line = read_cells(OUT)[-1].model_dump(exclude={"fingerprint"}) | {"format": 6}
-        (OUT / "cells.jsonl").write_text(json.dumps(line) + "\n")
+def test_a_run_starts_again_after_an_edit_of_a_rule_of_this_package(monkeypatch):
+    def install(folder, rule, report):
+        for name, text in {"filters/rule.py": rule, "simulations/report/page.py": report}.items():
+            Path(folder, name).parent.mkdir(parents=True)
+            Path(folder, name).write_bytes(text)
+        monkeypatch.setattr(packages, "_ROOT", Path(folder).resolve())
 
-    ran(OWN)
-    fingerprint = read_cells(OUT)[-1].fingerprint
-    as_format_6()
-    assert ran(OWN) == [] and read_cells(OUT)[-1].fingerprint == fingerprint is not None
-    as_format_6()
-    write("0.7")
-    assert ran(OWN) == [OWN]
+    install("first", b"a = 1\n", b"")
+    ran(PLAIN)
+    install("same-rules", b"a = 1\r\n", b"b = 1")
+    assert ran(PLAIN) == []
+    install("other-rules", b"a = 2\n", b"")
+    assert [ran(PLAIN), ran(PLAIN)] == [[PLAIN], []]
+    monkeypatch.setattr(packages, "version_of", lambda name: "99.0")
+    assert ran(PLAIN) == [PLAIN]
 
 
-def first_round(step, **figures):
+def first_round(step, beside=(), **figures):
+    """Return a first round whose model also has the constants ``beside``, in the same array and rounded anew."""
     probe, model = Probe(), np.random.default_rng(0).normal(size=5000).astype(np.float32)
-    probe.add(0, ArrayRecord([model]))
-    probe.add(1, ArrayRecord([model + step.astype(np.float32)]))
+    constants = np.array(beside, np.float32)
+    probe.add(0, ArrayRecord([np.concatenate([model, constants])]))
+    with np.errstate(over="ignore"):
+        probe.add(1, ArrayRecord([np.concatenate([model + step.astype(np.float32), np.nextafter(constants, 2 * constants)])]))
     return FirstRound([{"round": 0}, {"round": 1, "cost": 2.0, "loss": 0.5, "fit_time": 1.0} | figures], probe.fingerprint)
 
 
@@ -233,6 +239,13 @@ def test_rounding_and_times_are_no_difference_but_a_small_change_of_the_step_is(
     assert difference(recorded, first_round(step, loss=0.501), "cost") == "loss"
     assert difference(recorded, first_round(step, cost=None), "cost") == "cost"
     assert difference(first_round(step, loss=None), first_round(step, loss=float("inf")), "cost") is None
+
+
+@pytest.mark.parametrize("constant", [-np.inf, np.nan, np.finfo("f4").min, -1e20, -1e9, -1e4, 1e12])
+def test_no_mask_or_large_statistic_hides_a_change_of_the_step(constant):
+    step, other = 0.01 * np.random.default_rng(1).normal(size=(2, 5000))
+    recorded, rounded, changed = (first_round(step + share * other, [constant] * 10_000) for share in (0, 1e-6, 1e-2))
+    assert [difference(recorded, repeated, "cost") for repeated in (rounded, changed)] == [None, "model"]
 
 
 def app_with_outside_data(tmp_path, *, old=False):

@@ -1,0 +1,36 @@
+"""The installed code on which a result depends: this package's source, and the libraries whose rules a scenario can name."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+from collections.abc import Collection
+from pathlib import Path
+
+from flwr_robustcomp._internal.version import __version__
+from flwr_robustcomp.simulations.records.digests import PACKAGE
+from flwr_robustcomp.simulations.records.provenance import version_of
+
+__all__ = ["package_digests"]
+
+_ROOT = Path(__file__).parents[2]
+
+_ONLY_SHOWING = ("cli/", "simulations/comparison/", "simulations/report/")
+"""The parts of this package that present results, and cannot change one."""
+
+
+def package_digests(names: Collection[str]) -> dict[str, str]:
+    """Return the versions of the packages behind a scenario that has these ``names``, as inputs of its run."""
+    libraries = ["flwr", "byzfl"] if "byzfl" in names else ["flwr"]
+    versions = {f"the package {name}": str(version_of(name)) for name in libraries}
+    return {PACKAGE: f"{__version__}:{_source_digest(_ROOT)}", **versions}
+
+
+@functools.cache
+def _source_digest(root: Path) -> str:
+    """Return a digest of the source, since a checkout changes its rules without changing its version."""
+    digest = hashlib.sha256()
+    for name in sorted(file.relative_to(root).as_posix() for file in root.rglob("*.py")):
+        if not name.startswith(_ONLY_SHOWING):
+            digest.update(name.encode() + (root / name).read_bytes().replace(b"\r\n", b"\n"))
+    return digest.hexdigest()[:16]
