@@ -21,6 +21,7 @@ __all__ = [
     "SkippedLine",
     "decoded",
     "format_metric",
+    "measured",
     "node_names",
     "read_records",
     "writing",
@@ -251,6 +252,11 @@ def _plain(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [_plain(inner) for inner in value]
     return value
+
+
+def measured(records: Iterable[RoundRecord], metric: str) -> list[RoundRecord]:
+    """Return the records of the rounds that have measured a metric. Its value is None where it was not finite."""
+    return [record for record in records if metric in record and not isinstance(record[metric], list)]
 
 
 def node_names(records: Iterable[RoundRecord]) -> dict[int, str]:

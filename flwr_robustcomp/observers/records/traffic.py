@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from flwr_robustcomp.observers.records.record import RoundRecord
 
-__all__ = ["Volume", "senders", "volume"]
+__all__ = ["Volume", "is_saving", "senders", "volume"]
 
 
 @dataclass(frozen=True)
@@ -53,6 +53,11 @@ def _sum(records: Sequence[RoundRecord], name: str) -> int | None:
     """Sum a field over the training rounds; None if there are none, or one lacks the field."""
     values = [record.get(name) for record in records if record["round"] > 0]
     return None if None in values or not values else sum(value for value in values if value is not None)
+
+
+def is_saving(ratio: float) -> bool:
+    """Whether so many times fewer bytes are a saving worth the word, which they are not if the ratio would print as 1.0."""
+    return ratio >= 1.05
 
 
 def senders(record: RoundRecord, asked: int) -> int:

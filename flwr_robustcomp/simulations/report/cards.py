@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import statistics
+from collections.abc import Collection
 from dataclasses import dataclass
 
-from flwr_robustcomp.observers.records.traffic import volume
+from flwr_robustcomp.observers.records.traffic import is_saving, volume
 from flwr_robustcomp.simulations.report.estimate import quantity
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
+from flwr_robustcomp.simulations.report.seeds import seeds_behind
 from flwr_robustcomp.simulations.report.verdicts import Defence, Verdicts
 from flwr_robustcomp.simulations.report.words import join, name_of
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
@@ -57,19 +59,21 @@ def _most_robust(section: Section, verdicts: Verdicts, attacks: list[Setting]) -
 
 def _use(section: Section, verdicts: Verdicts, attacks: list[Setting], best: Defence) -> Card:
     setting = verdicts.worst(attacks or section.settings)[best]
-    worst = f"Its worst result is {verdicts.finals[best, setting].short}, under {section.name_of(setting)}."
+    worst = f"Its worst result is {verdicts.figures[best, setting]}, under {section.name_of(setting)}."
+    basis = _basis(section, [best], section.settings)
     if not attacks or not verdicts.comparable:
-        return Card("Best here", name_of(section, best), worst)
+        return Card("Best here", name_of(section, best), worst + basis)
     held = sum(bool(verdicts.withstands(best, setting)) for setting in attacks)
     if len(attacks) == 1:
-        worst = f"It ends at {verdicts.finals[best, setting].short}."
+        worst = f"It ends at {verdicts.figures[best, setting]}."
     if not held or verdicts.finals[best, setting].diverged:
-        return Card("Use", "none of these", f"No defence withstands more than {held} of {len(attacks)} attacks.", "beaten")
+        words = f"No defence withstands more than {held} of {len(attacks)} attacks."
+        return Card("Use", "none of these", words + _basis(section, verdicts.worst(attacks), section.settings), "beaten")
     several = (
         f"{held} of {len(attacks)} attacks" if held < len(attacks) else "both attacks" if held == 2 else f"all {held} attacks"
     )
     count = several if len(attacks) > 1 else section.name_of(attacks[0])
-    return Card("Use", name_of(section, best), f"It withstands {count}. {worst}", "holds")
+    return Card("Use", name_of(section, best), f"It withstands {count}. {worst}{basis}", "holds")
 
 
 def _beats(section: Section, verdicts: Verdicts, setting: Setting) -> Card | None:
@@ -80,27 +84,32 @@ def _beats(section: Section, verdicts: Verdicts, setting: Setting) -> Card | Non
     worst = beaten[-1]
     names = list(dict.fromkeys(defence.strategy for defence in reversed(beaten)))
     more = [f"{len(names) - _NAMED} more"] if len(names) > _NAMED else []
-    words = (
-        f"{name_of(section, worst)} ends at {verdicts.finals[worst, setting].short}{verdicts.backdoor_note(worst, setting)}."
-    )
+    words = f"{name_of(section, worst)} ends at {verdicts.figures[worst, setting]}{verdicts.backdoor_note(worst, setting)}."
     if len(beaten) > len(names):
         words += f" {len(beaten)} of {len(verdicts.ranked(setting))} combinations are beaten."
+    words += _basis(section, beaten, [(0, NO_ATTACK), setting])
     return Card(f"{section.name_of(setting)} beats", join([*names[:_NAMED], *more]), _sentence(words), "beaten")
 
 
 def _bytes(section: Section, verdicts: Verdicts, best: Defence) -> Card:
     best_runs = section.of(strategy=best.strategy, compressor=best.compressor)
     saved, ways = _saving(best_runs, section.dimension)
-    headline = "no saving known" if math.isnan(saved) else f"{quantity(saved, None)} times fewer bytes"
+    unsaved = "no saving known" if math.isnan(saved) else "no saving"
+    headline = f"{quantity(saved, None)} times fewer bytes" if is_saving(saved) else unsaved
     words = f"{name_of(section, best)}, {ways}, against the dense model."
     average = next((run for run in section.runs if run.is_dense_average and run.cell.group.attack == NO_ATTACK), None)
-    clean = verdicts.clean(best)
-    group = None if average is None else average.cell.group
-    dense = None if group is None else verdicts.clean(Defence(group.compressor, group.strategy))
-    if clean is not None and dense is not None and not best_runs[0].is_dense_average:
+    defences = [best]
+    if average is not None and verdicts.clean(best) is not None and not best_runs[0].is_dense_average:
+        defences.append(Defence(average.cell.group.compressor, average.cell.group.strategy))
+        clean, dense = (verdicts.figures[defence, (0, NO_ATTACK)] for defence in defences)
         baseline = "the unchanged app" if best_runs[0].cell.scenario.app else "dense FedAvg"
-        words += f" Without attack it ends at {clean.short}, and {baseline} at {dense.short}."
-    return Card("Traffic", headline, _sentence(words))
+        words += f" Without attack it ends at {clean}, and {baseline} at {dense}."
+    return Card("Traffic", headline, _sentence(words) + _basis(section, defences, section.settings))
+
+
+def _basis(section: Section, defences: Collection[Defence], settings: Collection[Setting]) -> str:
+    """Return a sentence to append, with the seeds behind a card. A deployment has none."""
+    return "" if section.deployed else f" This rests on {seeds_behind(section, defences, settings)}."
 
 
 def _sentence(words: str) -> str:

@@ -9,8 +9,10 @@ from dataclasses import replace
 from flwr_robustcomp._internal.metric_names import main_metrics
 from flwr_robustcomp.observers.charts.series import Axis, Chart, Point, Points, Series, axis_of
 from flwr_robustcomp.observers.records.course import milestones
+from flwr_robustcomp.observers.records.record import measured
 from flwr_robustcomp.observers.records.traffic import volume
 from flwr_robustcomp.simulations.report.block import Block, thinned
+from flwr_robustcomp.simulations.report.estimate import aligned
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 
@@ -81,7 +83,7 @@ def _schedule(runs: Sequence[Run], setting: Setting) -> list[tuple[float, str]]:
 
 def loss_by_round(section: Section) -> list[Block[Chart]]:
     """Chart the main loss by round, if the runs have one beside their metric."""
-    recorded = {name for run in section.runs for name, value in run.records[-1].items() if isinstance(value, float)}
+    recorded = {name for run in section.runs for name, value in run.latest.items() if isinstance(value, float)}
     losses = [name for name, sign in main_metrics(recorded - {section.metric}).items() if sign < 0]
     return against_rounds(section.by(losses[0]), "loss") if losses else []
 
@@ -96,7 +98,8 @@ def against_time(section: Section) -> list[Block[Chart]]:
         label = strategy if len(section.compressors) == 1 else f"{strategy} ({compressor})"
         series = _series(section, label, looks.setdefault(label, len(looks)), seeds, "virtual_seconds")
         lines.setdefault(setting, []).append(series)
-        rows.append([section.name_of(setting), strategy, compressor, f"{series.x[-1]:,.0f}", str(section.final(seeds))])
+        seconds = statistics.fmean(run.records[-1]["virtual_seconds"] for run in seeds)
+        rows.append([section.name_of(setting), strategy, compressor, f"{seconds:,.0f}", str(section.final(seeds))])
     header = ["attack", "defence", "compressor", "seconds", f"final {section.metric}"]
     table = Table("time", f"{section.title}: the time on the virtual clock", header, rows, labels=3)
     return [Block("all defences and compressors", _panels(section, lines, name="time", x="seconds"), table)] if runs else []
@@ -109,12 +112,17 @@ def against_bytes(section: Section) -> list[Block[Points]]:
     both = all(volume(run.records).down is not None for run in section.runs)
     looks = {name: look for look, name in enumerate(section.strategies)}
     marks: dict[Setting, list[Point]] = {}
-    for setting, strategy, compressor, seeds in _lines(section, section.runs):
+    lines = list(_lines(section, section.runs))
+    finals = [section.final(seeds) for *_, seeds in lines]
+    for (setting, strategy, compressor, seeds), final, text in zip(lines, finals, aligned(finals, with_unit=True), strict=True):
+        if not final.values:
+            continue
         volumes = [volume(run.records) for run in seeds]
         spent = statistics.fmean(sent.total if both else sent.up for sent in volumes) / 1e6
-        final = section.final(seeds)
-        marks.setdefault(setting, []).append(Point(strategy, compressor, looks[strategy], spent, final.mean, final.short))
+        marks.setdefault(setting, []).append(Point(strategy, compressor, looks[strategy], spent, final.mean, text))
     every = [point for points in marks.values() for point in points]
+    if not every:
+        return []
     percent = section.metric == "accuracy"
     x = _traffic_axis(_AXIS[both], [point.x for point in every])
     y = axis_of(section.metric, (point.y for point in every), log=_is_logarithmic(section), percent=percent)
@@ -129,7 +137,7 @@ def _is_logarithmic(section: Section) -> bool:
     if any(section.value(record) < 0 for run in section.runs for record in run.records):
         return False
     if section.app_metric:
-        return section.better == "lower" and not any(section.value(run.records[-1]) <= 0 for run in section.runs)
+        return section.better == "lower" and not any(value <= 0 for value in section.final(section.runs).values)
     return section.metric != "accuracy"
 
 
@@ -155,9 +163,10 @@ def _series(section: Section, label: str, look: int, runs: Sequence[Run], field:
 
     The x values come from the record field ``field``. ``look`` is the index of the line's colour and dashes.
     """
-    columns = list(zip(*([section.value(record) for record in run.records] for run in runs), strict=False))
+    rounds = [records for of in zip(*(run.records for run in runs), strict=False) if (records := measured(of, section.metric))]
+    columns = [[section.value(record) for record in records] for records in rounds]
     at = thinned(len(columns))
-    x = [statistics.fmean(run.records[i][field] for run in runs) for i in at]
+    x = [statistics.fmean(record[field] for record in rounds[i]) for i in at]
     mid = [statistics.fmean(columns[i]) for i in at]
     if len(runs) == 1:
         return Series(label, look, x, mid)

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 
 __all__ = ["Estimate", "aligned", "decimals_of", "quantity"]
 
+_PERCENT = "\u202f%"
+
 
 @dataclass(frozen=True)
 class Estimate:
@@ -33,29 +35,17 @@ class Estimate:
         """Half the range over the seeds; 0 for a single seed, and NaN without values or after divergence."""
         return (max(self.values) - min(self.values)) / 2 if self.values and not self.diverged else math.nan
 
-    @property
-    def short(self) -> str:
-        """The mean as text, rounded to the precision that the spread over seeds justifies. The spread is not shown."""
-        return self._text(with_spread=False) + self.mark
-
     def __str__(self) -> str:
         """Format the values as "mean ± spread"."""
-        return self._text(with_spread=True) + self.mark
-
-    def _text(self, *, with_spread: bool) -> str:
-        if not self.values:
-            return "missing"
-        if self.diverged:
-            return "diverged"
+        if not self.values or self.diverged:
+            return ("diverged" if self.values else "missing") + self.mark
         if self.metric == "accuracy":
-            return quantity(
-                100 * self.mean, 100 * self.spread if self.spread else None, unit="\u202f%", with_spread=with_spread
-            )
-        return quantity(self.mean, self.spread or None, with_spread=with_spread)
+            return quantity(100 * self.mean, 100 * self.spread or None, unit=_PERCENT) + self.mark
+        return quantity(self.mean, self.spread or None) + self.mark
 
 
-def aligned(finals: Sequence[Estimate]) -> list[str]:
-    """Format the means with a common number of decimals, for a table.
+def aligned(finals: Sequence[Estimate], *, with_unit: bool = False) -> list[str]:
+    """Format the means with a common number of decimals, for a table, or ``with_unit`` for a text that quotes the table.
 
     Accuracies are in percent, and have a decimal only if there are several seeds. Other metrics use scientific notation if any
     mean lies outside 0.001 to 100,000.
@@ -63,7 +53,8 @@ def aligned(finals: Sequence[Estimate]) -> list[str]:
     means = [abs(final.mean) for final in finals if math.isfinite(final.mean) and final.mean]
     if any(final.metric == "accuracy" for final in finals):
         decimals = int(any(len(final.values) > 1 for final in finals))
-        return [f"{100 * final.mean:.{decimals}f}{final.mark}" if math.isfinite(final.mean) else str(final) for final in finals]
+        texts = (f"{100 * final.mean:.{decimals}f}{_PERCENT * with_unit}{final.mark}" for final in finals)
+        return [text if math.isfinite(final.mean) else str(final) for text, final in zip(texts, finals, strict=True)]
     form = ".1e"
     if means and min(means) >= 1e-3 and max(means) < 1e5:
         form = f",.{max(0, 1 - math.floor(math.log10(min(means))))}f"
@@ -81,18 +72,18 @@ def decimals_of(value: float, spread: float | None) -> int:
     return 1 - math.floor(math.log10(abs(value))) if value else 0
 
 
-def quantity(value: float, spread: float | None, *, unit: str = "", with_spread: bool = True) -> str:
+def quantity(value: float, spread: float | None, *, unit: str = "") -> str:
     """Format a value as "value ± spread", rounded to the spread's leading digit.
 
-    Without a unit, values outside 0.001 to 100,000 get an exponent that value and spread share.
+    Without a unit, values outside 0.001 to 100,000 get an exponent that value and spread share. With one, they keep their ones.
     """
     exponent = math.floor(math.log10(abs(value))) if value else 0
     if not unit and not -3 <= exponent < 5:
         scale = 10.0**exponent
-        inner = quantity(value / scale, spread / scale if spread else None, with_spread=with_spread)
+        inner = quantity(value / scale, spread / scale if spread else None)
         return f"({inner})e{exponent:+03d}" if "±" in inner else f"{inner}e{exponent:+03d}"
-    decimals = decimals_of(value, spread)
+    decimals = max(0, decimals_of(value, spread)) if unit else decimals_of(value, spread)
     text = f"{round(value, decimals):,.{max(0, decimals)}f}"
-    if spread and with_spread:
+    if spread:
         text += f" ± {round(spread, decimals):,.{max(0, decimals)}f}"
     return text + unit

@@ -9,8 +9,10 @@ from typing import get_args
 from flwr_robustcomp.observers.charts.canvas import Spec, escaped, frame
 from flwr_robustcomp.simulations.report.estimate import aligned
 from flwr_robustcomp.simulations.report.section import Section, Setting
+from flwr_robustcomp.simulations.report.seeds import partial_note
 from flwr_robustcomp.simulations.report.tables import Table
 from flwr_robustcomp.simulations.report.verdicts import Defence, Grade, Verdicts
+from flwr_robustcomp.simulations.scenario.suite import Group
 
 __all__ = ["Heat", "HeatMap", "heat_chart", "heat_map"]
 
@@ -56,12 +58,15 @@ def heat_map(section: Section, verdicts: Verdicts) -> HeatMap:
     """Return the heat map of a comparison."""
     texts = dict(zip(verdicts.finals, aligned([*verdicts.finals.values()]), strict=True))
     best = _best(section, verdicts)
+    partial = {cell.group for cell in section.unfinished}
 
     def cell(defence: Defence, setting: Setting) -> Heat | None:
         place = (defence, setting)
         if place not in verdicts.finals:
             return None
         note = verdicts.backdoor_note(*place)
+        if verdicts.finals[place].values and Group(*setting, defence.compressor, defence.strategy) in partial:
+            note += partial_note(section, [defence], [setting])
         return Heat(*place, texts[place] + note, str(verdicts.finals[place]) + note, verdicts.grade(*place), place in best)
 
     groups = [

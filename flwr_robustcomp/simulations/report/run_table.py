@@ -39,7 +39,7 @@ def _row(section: Section, cell: SuiteCell, run: Run | None) -> dict[str, Any]:
     if run is None:
         return row | {"status": "failed" if cell in section.failed else "unfinished"}
     row["status"] = "diverged" if section.final([run]).diverged else "finished"
-    last = run.records[-1]
+    last = run.latest
     for name in (section.metric, *last):
         if is_number(last.get(name)) and (name not in BY_ROUND or name == "virtual_seconds"):
             row.setdefault(name, last[name])

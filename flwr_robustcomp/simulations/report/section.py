@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp.observers.charts.series import number
-from flwr_robustcomp.observers.records.record import RoundRecord, SkippedLine
+from flwr_robustcomp.observers.records.record import RoundRecord, SkippedLine, measured
 from flwr_robustcomp.observers.records.traffic import senders
 from flwr_robustcomp.simulations.records.caveats import MARK, footnotes
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED
@@ -57,9 +57,14 @@ class Run:
         """The number of updates that the nodes sent in all rounds, and at least 1."""
         return max(1, sum(senders(record, self.asked) for record in self.records[1:]))
 
+    @property
+    def latest(self) -> RoundRecord:
+        """Each field as the last round that has it recorded it."""
+        return {name: value for record in self.records for name, value in record.items()}
+
     def ends_collapsed(self, metric: str, sign: int) -> bool:
         """Whether a metric ends so far behind its best that the server would raise the alarm. A loss has the ``sign`` -1."""
-        return ends_collapsed([number(record[metric]) for record in self.records if metric in record], sign, metric)
+        return ends_collapsed([number(record[metric]) for record in measured(self.records, metric)], sign, metric)
 
     @property
     def is_unchanged_app(self) -> bool:
@@ -130,13 +135,14 @@ class Section:
         return {cell.group: MARK for cell in self.caveats}
 
     def final(self, seeds: Sequence[Run], round_: int = -1) -> Estimate:
-        """Return the metric of one group's runs at their end, or in an earlier round."""
-        values = tuple(self.value(run.records[min(round_, len(run.records) - 1)]) for run in seeds)
+        """Return the metric of one group's runs as last measured by their end, or by an earlier round."""
+        so_far = (run.records if round_ < 0 else run.records[: round_ + 1] for run in seeds)
+        values = tuple(self.value(last) for records in so_far for last in measured(records, self.metric)[-1:])
         return Estimate(self.metric, values, self.marks.get(seeds[0].cell.group, ""))
 
     def by(self, metric: str) -> Section:
         """Return the comparison by another metric, of which less is better. It has only the runs that recorded it."""
-        return replace(self, metric=metric, better="lower", runs=[run for run in self.runs if metric in run.records[-1]])
+        return replace(self, metric=metric, better="lower", runs=[run for run in self.runs if measured(run.records, metric)])
 
     @cached_property
     def settings(self) -> list[Setting]:
@@ -228,7 +234,7 @@ class Section:
         return f"{attack}, {byzantine} Byzantine" if self._several_counts else attack
 
     def value(self, record: RoundRecord) -> float:
-        """Return the metric of a round; not finite where the run diverged."""
+        """Return the metric of a round that has `measured` it; not finite where the run diverged."""
         value = record.get(self.metric)
         return float(value) if isinstance(value, int | float) else math.nan
 

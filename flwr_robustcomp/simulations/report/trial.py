@@ -11,10 +11,12 @@ from pydantic import BaseModel, Field
 from rich import filesize
 
 from flwr_robustcomp.migrations.records import upgraded_notes
+from flwr_robustcomp.observers.records.traffic import is_saving
 from flwr_robustcomp.simulations.report.cards import Card
 from flwr_robustcomp.simulations.report.gap import Gap, difference, rounded, shown
 from flwr_robustcomp.simulations.report.link_time import LATENCY, Saving, total
 from flwr_robustcomp.simulations.report.section import Study
+from flwr_robustcomp.simulations.report.seeds import seeds_in_words
 from flwr_robustcomp.simulations.report.sites import COLUMNS, WorstSite
 from flwr_robustcomp.simulations.report.study import read_document
 from flwr_robustcomp.simulations.report.tables import Table
@@ -155,7 +157,7 @@ def _quality(results: Results, best: Recipe) -> Card:
         words += f" It skipped {best.skipped_rounds} of {results.scenario.rounds} rounds."
     if unknown := results.unjudged(best):
         words += f" These differ, and their names do not say which way is better: {join(unknown)}."
-    words += " This is one seed." if len(best.seeds) == 1 else f" These are {len(best.seeds)} seeds."
+    words += f" This rests on {seeds_in_words(best.seeds)}."
     colour = "beaten" if "worse" in findings else "none" if "unclear" in findings else "holds"
     return Card(f'Quality of "{best.name}"', difference(main), words, colour)
 
@@ -208,6 +210,7 @@ def _defence(results: Results, best: Recipe) -> Card:
         words += (
             f" {join(harmless)} did not harm {stock.name} by much, and so {'shows' if len(harmless) == 1 else 'show'} no gain."
         )
+    words += f" This rests on {seeds_in_words(best.seeds_of(results.worst_attack(best)))}."
     worst = best.final(results.metrics[0], results.worst_attack(best))
     colour = "beaten" if "worse" in by_result else "holds" if results.withstood(best) and not lost else "none"
     return Card("Under attack", f"{shown(worst)} under {results.worst_attack(best)}", words, colour)
@@ -246,7 +249,7 @@ def _traffic(results: Results, best: Recipe) -> Card:
     words = f"Up {_size(best.up)} instead of {_size(stock.up)}, down {_size(best.down)} {down}."
     for fewer in results.with_fewer_bits(best):
         words += f' "{fewer.name}" {_drawback(results, fewer, best)}.'
-    if factor <= 1:
+    if not is_saving(factor):
         return Card("Bytes", "no saving", words, "beaten")
     return Card("Bytes", f"{factor:.1f} times fewer", words, "holds")
 

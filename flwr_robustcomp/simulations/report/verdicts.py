@@ -11,7 +11,7 @@ from typing import Literal
 
 from flwr_robustcomp._internal.metric_names import SIGNS
 from flwr_robustcomp.simulations.records.ranking import worst_of
-from flwr_robustcomp.simulations.report.estimate import Estimate
+from flwr_robustcomp.simulations.report.estimate import Estimate, aligned
 from flwr_robustcomp.simulations.report.section import Section, Setting
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, SuiteCell
 
@@ -81,6 +81,11 @@ class Verdicts:
         """Whether the attack's backdoor has a mean success rate above `BACKDOOR_LIMIT`."""
         success = self.backdoors.get((defence, setting))
         return success is not None and success.mean > BACKDOOR_LIMIT
+
+    @cached_property
+    def figures(self) -> dict[tuple[Defence, Setting], str]:
+        """Each final mean as the heat map rounds it, with its unit."""
+        return dict(zip(self.finals, aligned([*self.finals.values()], with_unit=True), strict=True))
 
     def backdoor_note(self, defence: Defence, setting: Setting) -> str:
         """Return text such as ", backdoor success 40 %" to append to a result; empty if the attack plants no backdoor."""
@@ -195,7 +200,7 @@ def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> 
     for run in section.runs:
         group = run.cell.group
         key = Defence(group.compressor, group.strategy), (group.byzantine, group.attack)
-        values[key].append(section.value(run.records[-1]))
+        values[key] += section.final([run]).values
         if run.ends_collapsed(section.metric, SIGNS[section.better]):
             collapsed.add(key)
         if grades and run.cell in grades:

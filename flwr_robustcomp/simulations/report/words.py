@@ -8,10 +8,11 @@ from collections.abc import Iterable, Sequence
 from flwr_robustcomp._internal.metric_names import SIGNS
 from flwr_robustcomp.observers.records.course import milestones
 from flwr_robustcomp.observers.records.findings import findings_in
-from flwr_robustcomp.observers.records.traffic import senders
+from flwr_robustcomp.observers.records.traffic import is_saving, senders
 from flwr_robustcomp.simulations.report.estimate import quantity
 from flwr_robustcomp.simulations.report.filtering import most_left_out
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
+from flwr_robustcomp.simulations.report.seeds import partial_note
 from flwr_robustcomp.simulations.report.verdicts import Defence, Verdicts
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
 from flwr_robustcomp.strategies.monitoring.symptoms import OTHER_INPUTS, TRIGGER
@@ -30,10 +31,12 @@ def summary(section: Section, verdicts: Verdicts) -> list[str]:
     if section.deployed and section.runs:
         return [_deployment_in_words(section, run) for run in section.runs] + _roster_warning(section)
     attacks = [setting for setting in section.settings if setting[1] != NO_ATTACK]
-    seeds = len({cell.scenario.seed for cell in section.cells})
+    planned = len({cell.scenario.seed for cell in section.cells})
+    seeds = len({run.cell.scenario.seed for run in section.runs})
+    some = f"{seeds} of " if seeds < planned else ""
     lines = [
         f"{_count(len(section.strategies), 'defence')} against {_count(len(attacks), 'attack')} with "
-        f"{_count(len(section.compressors), 'compressor')} and {_count(seeds, 'seed')}: {len(section.runs)} of "
+        f"{_count(len(section.compressors), 'compressor')} and {some}{_count(planned, 'seed')}: {len(section.runs)} of "
         f"{_count(len(section.cells), 'run')} finished."
     ]
     if not section.runs:
@@ -45,7 +48,9 @@ def summary(section: Section, verdicts: Verdicts) -> list[str]:
     else:
         for subject in _subjects(section):
             lines += beaten_in_words(section, verdicts, subject)
-    lines += [text for setting in section.settings if (text := _extremes(section, verdicts, setting))]
+    for setting in section.settings:
+        if text := _extremes(section, verdicts, setting):
+            lines.append(f"{text}{partial_note(section, dict(verdicts.ranked(setting)), [setting])}.")
     lines += _named_for_inputs(section)
     return [
         line[0].upper() + line[1:] for line in [*lines, *cost_in_words(section), *_time(section), *_roster_warning(section)]
@@ -89,8 +94,8 @@ def _roster_warning(section: Section) -> list[str]:
 def _deployment_in_words(section: Section, run: Run) -> str:
     """Describe a deployment's final metric, and the node whose updates were excluded most often."""
     last = run.records[-1]
-    value = section.value(last)
-    reached = f"{section.metric} {quantity(value, None)}" if math.isfinite(value) else f"no {section.metric}"
+    final = section.final([run])
+    reached = f"{section.metric} {final}" if final.values else f"no {section.metric}"
     left_out = "No update was left out."
     if most := most_left_out(run):
         node, rounds = most[0]
@@ -133,6 +138,7 @@ def beaten_in_words(section: Section, verdicts: Verdicts, subject: str) -> list[
     attacks = [setting for setting in section.settings if setting[1] != NO_ATTACK]
     variants = [defence for defence in dict.fromkeys(d for d, _ in verdicts.finals) if defence.strategy == subject]
     lines, withstood = [], []
+    basis = partial_note(section, variants, section.settings)
     for setting in attacks:
         stand = [defence for defence in variants if verdicts.withstands(defence, setting)]
         if stand:
@@ -141,9 +147,8 @@ def beaten_in_words(section: Section, verdicts: Verdicts, subject: str) -> list[
             continue
         values = join(str(verdicts.finals[defence, setting]) + verdicts.backdoor_note(defence, setting) for defence in beaten)
         answer = _others_in_words(section, verdicts, subject, setting)
-        lines.append(
-            f"{subject} is beaten by {section.name_of(setting)}{_with(beaten, variants)} ({section.metric} {values}). {answer}"
-        )
+        figures = f"{section.metric} {values}{partial_note(section, beaten, [(0, NO_ATTACK), setting])}"
+        lines.append(f"{subject} is beaten by {section.name_of(setting)}{_with(beaten, variants)} ({figures}). {answer}")
     unknown = [defence for defence in variants if verdicts.clean(defence) is None]
     known = all(verdicts.withstands(defence, setting) is not None for defence in variants for setting in attacks)
     if attacks and unknown:
@@ -153,21 +158,23 @@ def beaten_in_words(section: Section, verdicts: Verdicts, subject: str) -> list[
         )
     elif attacks and known and not lines:
         weak = "" if withstood else ", but it ends far from the best without attack"
-        lines = [f"No attack of this table beats {subject}{weak}."]
-    return ([f"{subject} withstands {join(withstood)}."] if withstood else []) + lines
+        lines = [f"No attack of this table beats {subject}{weak}{basis}."]
+    return ([f"{subject} withstands {join(withstood)}{basis}."] if withstood else []) + lines
 
 
 def _others_in_words(section: Section, verdicts: Verdicts, subject: str, setting: Setting) -> str:
     """Name the other defences that withstand an attack, or else those that it does not beat."""
     others = [defence for defence, _ in verdicts.ranked(setting) if defence.strategy != subject]
     holding = dict.fromkeys(name_of(section, defence) for defence in others if verdicts.withstands(defence, setting))
+    basis = partial_note(section, others, [setting])
     if holding:
-        return f"{join(holding)} {'withstands' if len(holding) == 1 else 'withstand'} it."
+        return f"{join(holding)} {'withstands' if len(holding) == 1 else 'withstand'} it{basis}."
     comparable = [defence for defence in others if verdicts.clean(defence) is not None]
     weak = dict.fromkeys(name_of(section, defence) for defence in comparable if verdicts.grade(defence, setting) == "weak")
     if weak:
-        return f"It does not beat {join(weak)}, which {'ends' if len(weak) == 1 else 'end'} far from the best without attack."
-    return "No other one withstands it."
+        end = "ends" if len(weak) == 1 else "end"
+        return f"It does not beat {join(weak)}, which {end} far from the best without attack{basis}."
+    return f"No other one withstands it{basis if others else ''}."
 
 
 def _with(some: Sequence[Defence], of: Sequence[Defence]) -> str:
@@ -176,7 +183,7 @@ def _with(some: Sequence[Defence], of: Sequence[Defence]) -> str:
 
 
 def _extremes(section: Section, verdicts: Verdicts, setting: Setting) -> str:
-    """Name the best and worst defence under an attack, or say that all lie within the spread over seeds."""
+    """Name the best and worst defence under an attack, or say that all lie within the seeds' spread; without a full stop."""
     ranked = verdicts.ranked(setting)
     if len(ranked) < 2:
         return ""
@@ -185,11 +192,11 @@ def _extremes(section: Section, verdicts: Verdicts, setting: Setting) -> str:
     where = section.name_of(setting)
     if verdicts.backdoored(worst, setting):
         first, last = (f"{name_of(section, d)}, {e}{verdicts.backdoor_note(d, setting)}" for d, e in (ranked[0], ranked[-1]))
-        return f"{where}: best is {first}; worst is {last}."
+        return f"{where}: best is {first}; worst is {last}"
     if len(tied) == len(ranked):
-        return f"{where}: all defences end within each other's spread, {top} to {bottom}."
+        return f"{where}: all defences end within each other's spread, {top} to {bottom}"
     also = f", within the spread of {_count(len(tied) - 1, 'other')}" if len(tied) > 1 else ""
-    return f"{where}: best is {name_of(section, best)}, {top}{also}; worst is {name_of(section, worst)}, {bottom}."
+    return f"{where}: best is {name_of(section, best)}, {top}{also}; worst is {name_of(section, worst)}, {bottom}"
 
 
 def cost_in_words(section: Section) -> list[str]:
@@ -207,7 +214,7 @@ def cost_in_words(section: Section) -> list[str]:
         ]
         if sizes:
             size = math.fsum(sizes) / len(sizes)
-            times = f"{quantity(dense / size, None)} times less" if dense >= size else "no saving"
+            times = f"{quantity(dense / size, None)} times less" if is_saving(dense / size) else "no saving"
             texts.append(f"{size:,.0f} with {compressor} ({times})")
     return (
         [f"One update of {section.dimension:,} coordinates takes {dense:,} bytes as float32: {join(texts)}."] if texts else []

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from flwr_robustcomp.simulations.report.page import chapters, render_page
+from flwr_robustcomp.simulations.report.section import Section, Study
+from tests.simulations.report.sections import section_of
 from tests.support.browser import barriers, chromium, needs_axe, needs_browser, show
 
 pytestmark = [
@@ -130,6 +134,57 @@ def test_a_cell_tells_its_curve_and_its_configuration(tab, page: Path) -> None:
     tab.keyboard.press("Escape")
     tab.wait_for_function("!document.querySelector('dialog').open")
     assert log.complaints == []
+
+
+def test_a_dialog_shows_its_tooltip_on_top_and_back_closes_it(tab, page: Path) -> None:
+    show(tab, page, width=1280)
+    tab.locator(".heat button").first.click()
+    tab.locator("dialog[open] figure svg").first.hover()
+    tooltip = tab.locator("#vg-tooltip-element.visible")
+    on_top = """e => {
+        e.style.pointerEvents = 'auto';
+        const box = e.getBoundingClientRect();
+        return e.contains(document.elementFromPoint(box.x + box.width / 2, box.y + box.height / 2));
+    }"""
+    assert tooltip.evaluate(on_top)
+    tab.go_back()
+    assert tab.url == page.as_uri()
+    tab.wait_for_function("!document.querySelector('dialog').open && !document.querySelector('.vg-tooltip.visible')")
+
+    tab.locator(".heat button").first.click()
+    tab.keyboard.press("Escape")
+    tab.wait_for_function("history.state === null")  # else the next Back would do nothing
+
+
+_FINALS = {("ours", "none"): 0.6, ("ours", "gaussian-noise"): 0.59, ("ours", "sign-flip"): 0.548}
+
+
+def _show_section(tab, section: Section, folder: Path) -> None:
+    study = Study(folder, [section], [])
+    parts = [replace(part, blocks=dict.fromkeys(part.blocks, ())) for part in chapters(study, None)]  # charts are slow
+    (folder / "report.html").write_text(render_page(study, parts, None), encoding="utf-8")
+    show(tab, folder / "report.html", width=1280)
+
+
+def test_a_card_has_the_figure_of_the_table_however_far_the_seeds_spread(tab, tmp_path: Path) -> None:
+    _show_section(tab, section_of(_FINALS, wobble=0.4), tmp_path)
+    assert "54.8" in tab.inner_text(".heat td[data-attack=sign-flip]")
+    assert "54.8" in tab.locator(".cards li").first.inner_text()
+
+
+def test_a_partial_report_names_its_seeds_and_claims_no_saving_that_there_is_not(tab, tmp_path: Path) -> None:
+    whole = section_of(_FINALS | {("ours", "sign-flip"): 0.2})
+    finished = [run for run in whole.runs if run.cell.scenario.seed == 1]
+    for run in finished:
+        run.records[1].update(bytes=480, bytes_sent=470, bytes_dense=480)
+    missing = {cell: 0 for cell in whole.cells if cell.scenario.seed == 0}
+    _show_section(tab, replace(whole, runs=finished, unfinished=missing), tmp_path)
+    sentences = [text for text in tab.locator(".sentences p").all_text_contents() if "withstands" in text]
+    verdicts = [*sentences, *tab.locator(".cards li, .heat td").all_inner_texts()]
+    assert len(verdicts) == 8
+    assert all("seed 1" in verdict for verdict in verdicts)
+    assert "1 of 2 seeds" in tab.inner_text("main")
+    assert "1.0 times" not in tab.text_content("main")
 
 
 def test_the_pointer_tells_all_values_of_a_round(tab, page: Path) -> None:

@@ -27,7 +27,7 @@ def _cards(finals: Mapping[tuple[str, str], float | None]) -> dict[str, Card]:
 def test_what_withstands_most_is_recommended_and_losses_are_named() -> None:
     found = _cards(FINALS)
     assert found["Use"].headline == "ours"
-    assert found["Use"].words == "It withstands both attacks. Its worst result is 88.00\u202f%, under sign-flip."
+    assert all(part in found["Use"].words for part in ("both attacks", "88.0\u202f%, under sign-flip", "seeds 0, 1"))
     assert found["gaussian-noise beats"].headline == "theirs"
     assert "sign-flip beats" not in found
 

@@ -10,25 +10,24 @@ from flwr_robustcomp.simulations.report.estimate import Estimate, decimals_of, q
 
 
 @pytest.mark.parametrize(
-    ("metric", "values", "full", "short"),
+    ("metric", "values", "full"),
     [
-        ("accuracy", (0.90, 0.94), "92 ± 2\u202f%", "92\u202f%"),
-        ("accuracy", (0.9232, 0.9260), "92.46 ± 0.14\u202f%", "92.46\u202f%"),
-        ("accuracy", (0.5, 0.9), "70 ± 20\u202f%", "70\u202f%"),
-        ("accuracy", (0.9347,), "93\u202f%", "93\u202f%"),  # one seed: nothing is known of the spread
-        ("error", (8.0e-6, 8.4e-6), "(8.2 ± 0.2)e-06", "8.2e-06"),
-        ("error", (1.0, 1.5), "1.2 ± 0.2", "1.2"),
-        ("error", (1234.0, 1834.0), "1,500 ± 300", "1,500"),
-        ("error", (0.0021,), "0.0021", "0.0021"),
-        ("error", (3.0, math.inf), "diverged", "diverged"),
-        ("accuracy", (0.9, math.nan), "diverged", "diverged"),
-        ("error", (), "missing", "missing"),
+        ("accuracy", (0.90, 0.94), "92 ± 2\u202f%"),
+        ("accuracy", (0.9232, 0.9260), "92.46 ± 0.14\u202f%"),
+        ("accuracy", (0.328, 0.768), "55 ± 22\u202f%"),
+        ("accuracy", (0.9347,), "93\u202f%"),  # one seed: nothing is known of the spread
+        ("error", (8.0e-6, 8.4e-6), "(8.2 ± 0.2)e-06"),
+        ("error", (1.0, 1.5), "1.2 ± 0.2"),
+        ("error", (1234.0, 1834.0), "1,500 ± 300"),
+        ("error", (0.0021,), "0.0021"),
+        ("error", (3.0, math.inf), "diverged"),
+        ("accuracy", (0.9, math.nan), "diverged"),
+        ("error", (), "missing"),
     ],
 )
-def test_as_many_digits_as_the_spread_allows(metric: str, values: tuple[float, ...], full: str, short: str) -> None:
+def test_as_many_digits_as_the_spread_allows(metric: str, values: tuple[float, ...], full: str) -> None:
     estimate = Estimate(metric, values)
     assert str(estimate) == full
-    assert estimate.short == short
 
 
 def test_the_spread_is_half_of_the_range() -> None:

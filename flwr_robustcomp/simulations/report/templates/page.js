@@ -57,12 +57,18 @@
   const dialog = document.querySelector("dialog");
   const make = (tag, text) => Object.assign(document.createElement(tag), { textContent: text });
 
+  // A modal dialog covers all else, so the charts' one tooltip moves into it while it is open.
+  const tooltip = Object.assign(document.createElement("div"), { id: "vg-tooltip-element", className: "vg-tooltip" });
+  document.body.append(tooltip);
+
   function show(cell, own) {
     dialog.querySelector("h2").textContent = `${cell.title}, ${cell.final}`;
     const panels = dialog.querySelector(".panels");
     dialog.querySelector("dl").replaceChildren(...cell.configuration.flatMap(([name, value]) => [make("dt", name), make("dd", value)]));
     panels.replaceChildren();
+    dialog.append(tooltip);
     dialog.showModal();
+    history.pushState("cell", ""); // for Back to close it
     for (const [name, heading, only] of cell.panels) {
       const source = all(".chart").find((box) => box.dataset.name === `${own}-${name}`);
       const figure = document.createElement("figure");
@@ -78,6 +84,12 @@
     const cells = json(document.getElementById(table.dataset.cells));
     all("button", table).forEach((button, at) => button.addEventListener("click", () => show(cells[at], table.dataset.cells.split("-")[0])));
   }
+  dialog?.addEventListener("close", () => {
+    tooltip.classList.remove("visible");
+    document.body.append(tooltip);
+    if (history.state === "cell") history.back();
+  });
+  window.addEventListener("popstate", () => dialog?.close());
   dialog?.addEventListener("click", ({ target }) => target === dialog && dialog.close());
   all(".scripted").forEach((element) => (element.hidden = false));
 })();
