@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.table import Table
 
-from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.assignments import assignments
 from flwr_robustcomp.cli.console import (
@@ -35,6 +34,7 @@ from flwr_robustcomp.errors import require
 
 if TYPE_CHECKING:
     from flwr_robustcomp.simulations.comparison.compare import Finding
+    from flwr_robustcomp.simulations.runs.reuse import Reuse
     from flwr_robustcomp.simulations.scenario.suite import Group, SuiteCell
 
 __all__ = ["compare_command"]
@@ -42,7 +42,7 @@ __all__ = ["compare_command"]
 
 def compare_command(
     suites: Annotated[list[Path], typer.Argument(help="Suites as TOML, run together.")],
-    out: Annotated[Path, typer.Option(help="Folder for tables, pictures and the record.")] = Path("out/compare"),
+    out: Annotated[Path, typer.Option(help="Folder for the report, tables, figures and the record.")] = Path("out/compare"),
     jobs: Annotated[
         int | None, typer.Option(help="Runs at a time; by default one for each core, or 1 without Ray.", callback=at_least(1))
     ] = None,
@@ -54,7 +54,6 @@ def compare_command(
     verbose: Annotated[bool, VERBOSE] = False,
 ) -> None:
     """Compare all combinations of strategies, compressors, attacks, Byzantine counts and seeds."""
-    from flwr_robustcomp.observers.records.curves import ROUNDS_FILE
     from flwr_robustcomp.observers.records.tensorboard import tensorboard
     from flwr_robustcomp.simulations.apps.versions import with_recorded_app
     from flwr_robustcomp.simulations.comparison.compare import compare, load_suite
@@ -97,11 +96,17 @@ def compare_command(
             )
     except SweepError as error:
         _print_findings(error.findings)
-        say(*reuse.summary(out))
+        _write_report(out, reuse)
         raise
     _print_findings(findings)
-    report_command = shell_command("robustcomp", "report", out)
-    say("", *reuse.summary(out), f"For an HTML report: {report_command}", f"Every round of every run: {out / ROUNDS_FILE}")
+    _write_report(out, reuse)
+
+
+def _write_report(out: Path, reuse: Reuse) -> None:
+    from flwr_robustcomp.simulations.report import PAPER_FOLDER, report_for_paper
+
+    say("", *reuse.summary(out))
+    say(f"report: {report_for_paper(out)}", f"tables and figures: {out / PAPER_FOLDER}")
 
 
 def _print_findings(findings: Sequence[Finding]) -> None:
@@ -115,7 +120,7 @@ def _print_findings(findings: Sequence[Finding]) -> None:
             say(*footnotes({cell: texts for cell, texts in finding.caveats.items() if _setting(cell.group) == setting}))
     for finding in findings:
         if finding.rows:
-            say("", finding.sentence, *(f"  {line}" for line in finding.worst), f"  picture: {finding.picture}")
+            say("", finding.sentence, *(f"  {line}" for line in finding.worst))
 
 
 def _setting(group: Group) -> tuple[int, str]:
@@ -153,7 +158,7 @@ def _table(finding: Finding, byzantine: int, attack: str) -> Table:
             total = "" if row.megabytes is None else f"{row.megabytes:,.3g}"
             value = format_metric(metric, row.final)
             if len(finding.suite.seeds) > 1:
-                value += f" ±{format_metric(metric, row.spread / 2)}"
+                value += f" ±{format_metric(metric, row.spread)}"
             if row.backdoor is not None:
                 value += f", backdoor success {row.backdoor:.0%}"
             caught = "-" if row.found is None else f"{row.found:.0%}"

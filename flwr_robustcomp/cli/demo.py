@@ -16,7 +16,7 @@ from flwr_robustcomp.errors import ConfigurationError
 
 __all__ = ["demo_command"]
 
-_NEEDS = ("flwr_datasets", "jinja2", "matplotlib", "sklearn", "vl_convert")
+_NEEDS = ("flwr_datasets", "jinja2", "sklearn", "vl_convert")
 
 
 def demo_command(
@@ -32,8 +32,3 @@ def demo_command(
     suite = shipped("examples/demo.toml")
     say(f"Running {suite}")
     compare_command([suite], out=out, jobs=1, changes=changes, quiet=quiet)
-
-    from flwr_robustcomp.simulations.report import report
-
-    page, _, _ = report(out)
-    say(f"report: {page}")

@@ -30,6 +30,7 @@ from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batc
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.engines.incidents import is_refusal, traceback_of
 from flwr_robustcomp.simulations.problems.base import draws_minibatches, true_labels
+from flwr_robustcomp.simulations.records.attacked import absence_of_attack
 from flwr_robustcomp.simulations.records.first_round import Probe
 from flwr_robustcomp.simulations.records.resolved import resolved
 from flwr_robustcomp.simulations.scenario import Scenario
@@ -41,6 +42,7 @@ from flwr_robustcomp.simulations.scenario.setup import (
     make_strategy,
     setup_of,
 )
+from flwr_robustcomp.strategies.report import Reason, RoundReport
 from flwr_robustcomp.wire.downlink.records import UNPACKED
 
 __all__ = ["CLIENT_APP", "client_app", "serve", "server_app"]
@@ -142,6 +144,12 @@ def _wait_for_nodes(grid: Grid, wanted: int) -> None:
         time.sleep(_POLL)
 
 
+def _senders(report: RoundReport) -> list[int]:
+    """Return the nodes whose updates the server has judged in a round."""
+    rejected = [rejection.node_id for rejection in report.rejected if rejection.reason != Reason.ERROR_REPLY]
+    return [*report.kept, *report.trimmed, *rejected]
+
+
 def serve(
     grid: Grid,
     context: Context,
@@ -223,6 +231,8 @@ def serve(
         reports = strategy.reports
         if reports and reports[-1].round_ == server_round:
             record |= simulated_record(reports[-1], partition_of, byzantine, rooted=setup.scenario.root_samples > 0)
+            senders = [partition_of[node] for node in _senders(reports[-1]) if node in partition_of]
+            record |= absence_of_attack(setup.mods, senders, server_round, setup.scenario.seed)
         (records.append if kept is None else kept.note)(record)
         if observe is not None:
             observe(record)

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from PIL import Image
 from rich.console import Console
 
 from flwr_robustcomp import cli
@@ -309,8 +308,10 @@ def test_compare_prints_tables_and_draws(main: Main, tmp_path: Path, monkeypatch
     assert done.returncode == 0, done.stderr
     suite = Suite.from_toml(path)
     assert read_curves(tmp_path / "here") == {cell.scenario.key: run_scenario(cell.scenario) for cell in suite.cells()}
-    with Image.open(tmp_path / "here" / "tiny.png") as picture:
-        picture.load()
+    assert {path.name for path in (tmp_path / "here").iterdir() if ".json" not in path.name} == {
+        "report.html",
+        "tables-and-figures",
+    }
     sentence = json.loads((tmp_path / "here" / "tiny.json").read_text())["sentence"]
     assert sentence in done.stdout
     assert "Tiny, 10 honest nodes" in done.stdout

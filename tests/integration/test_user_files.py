@@ -9,7 +9,7 @@ import pytest
 from flwr_robustcomp.cli.assignments import toml_value
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.roster import load_roster
-from flwr_robustcomp.simulations.comparison.plots import draw
+from flwr_robustcomp.simulations.paper.plots import draw
 from flwr_robustcomp.simulations.scenario import Scenario, load_toml
 
 SMALL = 'nodes = 4\nrounds = 1\nproblem = { name = "least-squares", samples = 8, dimension = 4 }\n'
@@ -75,7 +75,7 @@ def test_compare_takes_a_tilde_any_label_and_a_legacy_code_page(main, home, monk
     stream.flush()
     assert output.getvalue().count(rb"[/x] :smile: \u03bb \x1b[31m") == 2  # table and sentence
     assert b"warning: a: attack 'zero'" in output.getvalue()
-    assert (home / "res[v2]" / "a.png").exists()
+    assert (home / "res[v2]" / "tables-and-figures" / "a-heat-map.pdf").exists()
 
 
 def test_a_plot_shows_labels_literally(tmp_path):

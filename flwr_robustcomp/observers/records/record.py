@@ -40,6 +40,7 @@ RoundRecord = dict[str, Any]
 - If they apply: the warnings ``minority_warning``, ``roster_warning`` and ``alarm``, ``abstained_nodes`` (those without
   examples), the configured ``node_names``, the reported ``node_examples`` (in simulations only if unequal), the ``staleness``
   of reused updates, ``node_weights`` (in simulations only with a root), and ``virtual_seconds`` (simulated time).
+- ``unattacked`` if a simulation has attackers, but none of the round's updates came from their attack.
 - ``node_findings``: each `Finding` that arose or cleared in the round, by node; -1 is the root.
 - ``best_so_far`` if the server keeps the round's model as the best, and ``rolled_back`` in the first round after a rollback.
 - If an app's nodes evaluate: ``sites``, ``site_examples`` and ``site.NAME``, lists with an entry for each of these nodes.

@@ -100,6 +100,7 @@ class RoundLine(_Line):
     forms: dict[Annotated[str, Field(max_length=20)], _Count] = {}
     resent: list[_NodeId] = []
     skipped: str | None = None
+    unattacked: bool = False
     delta: _Number | None = None
     alarm: str | None = None
     best_so_far: _BestFacts | None = None

@@ -14,6 +14,7 @@ from flwr_robustcomp.simulations.apps.session import AppError, Session
 from flwr_robustcomp.simulations.apps.survey import survey
 from flwr_robustcomp.simulations.engines.incidents import is_refusal, traceback_of
 from flwr_robustcomp.simulations.engines.shard import node_id_of
+from flwr_robustcomp.simulations.records.attacked import absence_of_attack
 from flwr_robustcomp.simulations.records.first_round import Probe
 from flwr_robustcomp.simulations.records.redaction import redacted_message, redacted_round
 from flwr_robustcomp.simulations.scenario import Scenario
@@ -84,6 +85,9 @@ class _Recording(Session):
         # An app may evaluate every few rounds. If its nodes evaluated and returned no value, the metric is None.
         if self.app.metric in record or (self.app.metric.startswith("nodes.") and "evaluate" in phases):
             self._latest = record.get(self.app.metric)
+        senders = [call.partition for call in phases.get("train", ()) if call.error is None]
+        seed = self.grid.run_config.get("seed", 0)  # as the mods read it
+        record = record | absence_of_attack(self._mods, senders, record["round"], seed if isinstance(seed, int) else 0)
         self.records.append(redacted_round(record) | {self.app.label: self._latest})
         if record["round"] < self.scenario.rounds:  # the last record marks the run as finished, so it waits for the app's end
             self.confinement.outside(functools.partial(self._observe, self.records[-1]))

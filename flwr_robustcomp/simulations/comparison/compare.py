@@ -1,4 +1,4 @@
-"""`robustcomp compare`: run suites (grids of scenarios), record them, and summarise each in a table, a plot and a sentence."""
+"""`robustcomp compare`: run suites (grids of scenarios), record them, and summarise each in a table and a sentence."""
 
 from __future__ import annotations
 
@@ -15,21 +15,20 @@ from flwr_robustcomp.observers.records.record import writing
 from flwr_robustcomp.observers.records.schema import CellLine
 from flwr_robustcomp.simulations.apps.survey import resolve
 from flwr_robustcomp.simulations.apps.versions import with_recorded_app
-from flwr_robustcomp.simulations.comparison.plots import Line, Panel, draw
-from flwr_robustcomp.simulations.comparison.summary import Row, curves_of, headline, summarize, worst_cases
+from flwr_robustcomp.simulations.comparison.summary import Row, headline, summarize, worst_cases
 from flwr_robustcomp.simulations.records.caveats import MARK, caveats_of
 from flwr_robustcomp.simulations.runs.reuse import Reuse
 from flwr_robustcomp.simulations.runs.sweep import Finished, SweepError, run_cells
 from flwr_robustcomp.simulations.scenario.location import located
-from flwr_robustcomp.simulations.scenario.setup import check_all, make_problem, metric_of
-from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, Suite, SuiteCell
+from flwr_robustcomp.simulations.scenario.setup import check_all, make_problem
+from flwr_robustcomp.simulations.scenario.suite import Group, Suite, SuiteCell
 
 __all__ = ["Finding", "compare", "load_suite"]
 
 
 @dataclass(frozen=True)
 class Finding:
-    """The results of one comparison: its table's rows, a one-sentence summary, its plot's path, and its number of nodes.
+    """The results of one comparison: its table's rows, a one-sentence summary, and its number of nodes.
 
     ``worst`` has a line with the worst attack on each strategy, if there are several attacks. ``caveats`` has the warnings and
     the failure of each run. A group with a failed run has no row, and is among the ``failed``.
@@ -38,7 +37,6 @@ class Finding:
     suite: Suite
     rows: Sequence[Row]
     sentence: str
-    picture: Path
     nodes: int
     worst: Sequence[str] = ()
     caveats: Mapping[SuiteCell, Sequence[str]] = field(default_factory=dict)
@@ -72,14 +70,14 @@ def compare(
     finished: Finished = lambda scenario, record: None,
     reuse: Reuse | None = None,
 ) -> list[Finding]:
-    """Run every scenario of the suites, and return a table, a plot and a summary for each, or for each point of its sweep.
+    """Run every scenario of the suites, and return a table and a summary for each, or for each point of its sweep.
 
     Parameters
     ----------
     suites : dict of str to Suite
         The suites, by the name of their output files.
     out : Path
-        The folder for ``NAME.png``, ``NAME.json`` and the round records.
+        The folder for ``NAME.json`` and the round records.
     jobs : int
         The number of parallel runs.
     ray_address : str, optional
@@ -114,10 +112,7 @@ def _findings(suites: Mapping[str, Suite], curves: Curves, out: Path) -> list[Fi
     lines = {line.cell: line for line in read_cells(out)}
     findings = []
     for name, suite in suites.items():
-        points = []
-        for number, point in enumerate(suite.points(), start=1):
-            stem = f"{name}.{number}" if suite.sweep else name
-            points.append(_finding(point, curves, lines, out / f"{stem}.png"))
+        points = [_finding(point, curves, lines) for point in suite.points()]
         record = {
             "suite": suite.model_dump(),
             "sentence": " ".join(finding.sentence for finding in points),
@@ -129,7 +124,7 @@ def _findings(suites: Mapping[str, Suite], curves: Curves, out: Path) -> list[Fi
     return findings
 
 
-def _finding(suite: Suite, curves: Curves, lines: Mapping[str, CellLine], picture: Path) -> Finding:
+def _finding(suite: Suite, curves: Curves, lines: Mapping[str, CellLine]) -> Finding:
     planned = suite.cells()
     first = planned[0].scenario
     caveats: dict[SuiteCell, list[str]] = {}
@@ -141,27 +136,8 @@ def _finding(suite: Suite, curves: Curves, lines: Mapping[str, CellLine], pictur
             failed[cell.group] = None
     cells = [cell for cell in planned if cell.group not in failed]
     if not cells:
-        picture.unlink(missing_ok=True)
-        return Finding(suite, [], f"{suite.heading}: no result.", picture, first.nodes, (), caveats, list(failed))
+        return Finding(suite, [], f"{suite.heading}: no result.", first.nodes, (), caveats, list(failed))
     marked = {cell.group for cell in cells if caveats[cell]}
     rows = [replace(row, mark=MARK) if row.group in marked else row for row in summarize(cells, curves)]
-    draw(picture, suite.heading, _panels(cells, curves, {group.strategy for group in marked}), metric=metric_of(first))
     worst = [] if failed else worst_cases(rows, (first.app or make_problem(first)).better)
-    return Finding(suite, rows, headline(suite.heading, first.nodes, rows), picture, first.nodes, worst, caveats, list(failed))
-
-
-def _panels(cells: Sequence[SuiteCell], curves: Curves, marked: set[str]) -> list[Panel]:
-    """Return a subplot per pair of Byzantine count and attack. The ``marked`` strategies have runs with warnings."""
-    panels: dict[tuple[int, str], list[Line]] = {}
-    compressors = {cell.group.compressor for cell in cells if cell.group.strategy == cells[0].group.strategy}
-    for group, runs in curves_of(cells, curves).items():
-        label = f"{group.strategy}, {group.compressor}" if len(compressors) > 1 else group.strategy
-        if group.strategy in marked:
-            label += MARK
-        panels.setdefault((group.byzantine, group.attack), []).append((label, runs))
-    return [(_setting(byzantine, attack, cells), lines) for (byzantine, attack), lines in sorted(panels.items())]
-
-
-def _setting(byzantine: int, attack: str, cells: Sequence[SuiteCell]) -> str:
-    nodes = cells[0].scenario.nodes
-    return f"{nodes} honest nodes" if attack == NO_ATTACK else f"{byzantine} of {nodes} Byzantine: {attack}"
+    return Finding(suite, rows, headline(suite.heading, first.nodes, rows), first.nodes, worst, caveats, list(failed))

@@ -24,7 +24,7 @@ class Row:
     Attributes
     ----------
     final, spread : float
-        The final metric's mean over seeds, and its maximum minus minimum; infinite if a run diverged.
+        The final metric's mean over seeds, and its sample standard deviation; infinite if a run diverged.
     found : float or None
         Recall: the fraction of the Byzantine updates that were filtered out in the runs' second halves. None if the strategy
         never filtered out any update, if there are no attackers, or if clients are sampled.
@@ -84,7 +84,7 @@ def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
                 group,
                 metric_of(members[0].scenario),
                 statistics.fmean(finals),
-                max(finals) - min(finals) if all(map(math.isfinite, finals)) else math.inf,
+                _deviation(finals),
                 statistics.fmean(recalls) if recalls else None,
                 sum(record.get("bytes", 0) for _, record in replies) / max(1, updates),
                 None if any(sent.down is None for sent in volumes) else statistics.fmean(sent.total for sent in volumes) / 1e6,
@@ -132,6 +132,12 @@ def worst_cases(rows: Sequence[Row], better: str) -> list[str]:
         return f"{text}; highest backdoor success {highest.backdoor:.0%} ({highest.group.attack})"
 
     return [*map(line, worst)]
+
+
+def _deviation(finals: Sequence[float]) -> float:
+    if not all(map(math.isfinite, finals)):
+        return math.inf
+    return statistics.stdev(finals) if len(finals) > 1 else 0.0
 
 
 def _setting(row: Row) -> tuple[int, str]:

@@ -11,8 +11,8 @@ from typing import Any
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.observers.records.record import RoundRecord
-from flwr_robustcomp.simulations.comparison.plots import Panel, draw
 from flwr_robustcomp.simulations.comparison.summary import or_infinite
+from flwr_robustcomp.simulations.paper.plots import Panel, draw
 from flwr_robustcomp.simulations.paper.step_size import best_step, inverse_smoothness
 from flwr_robustcomp.simulations.records.provenance import versions
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells

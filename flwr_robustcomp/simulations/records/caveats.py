@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.observers.records.schema import CellLine
+from flwr_robustcomp.simulations.records.attacked import was_never_attacked
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.suite import SuiteCell
-from flwr_robustcomp.simulations.scenario.unused import begins_too_late
 from flwr_robustcomp.strategies.report import Reason, listed
 
 __all__ = ["MARK", "caveats_of", "footnotes"]
@@ -23,8 +23,8 @@ def caveats_of(scenario: Scenario, line: CellLine | None, records: Sequence[Roun
     if line is not None and line.failure:
         return [f"failed: {printable(line.failure, 4000)}"]
     caveats = [] if line is None else [printable(warning, 500) for warning in line.warnings]
-    if scenario.byzantine and begins_too_late(scenario):
-        caveats.append("nobody attacked, because attack.start lies after the last round")
+    if was_never_attacked(scenario, records):
+        caveats.append("nobody attacked, because no attacker sent an update in a round of the attack's schedule")
     rejected = {(int(node), reason) for record in records for node, reason in record.get("rejected", {}).items()}
     attackers = scenario.byzantine_partitions if rejected else frozenset()
     for is_attacker, reason in sorted({(node in attackers, reason) for node, reason in rejected}):

@@ -5,25 +5,31 @@ Builds on `records` and `scenario`, and on the names in `problems`. It starts no
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 from flwr_robustcomp._internal.files import foreign_link, replace_file
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.simulations.report.differences import pairs
-from flwr_robustcomp.simulations.report.export import Format, check_format, export_figures, export_tables
+from flwr_robustcomp.simulations.report.export import Format, check_format, export_figures, export_tables, remove_outdated
 from flwr_robustcomp.simulations.report.page import chapters, left_out, render_page, render_pairs
 from flwr_robustcomp.simulations.report.run_table import run_table
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.report.sweeps import sweeps
 from flwr_robustcomp.simulations.report.trial import verdict_of
 
-__all__ = ["PAGE_FILE", "PAIRS_FILE", "report", "side_by_side"]
+__all__ = ["PAGE_FILE", "PAIRS_FILE", "PAPER_FOLDER", "report", "report_for_paper", "side_by_side"]
 
 PAGE_FILE = "report.html"
 """The report's file name, in the folder of the records."""
 
 PAIRS_FILE = "side-by-side.html"
 """The file name of the page that compares two result folders. The page is written into the second folder."""
+
+PAPER_FOLDER = "tables-and-figures"
+"""The folder beside the records for a comparison's main tables and figures."""
+
+_PAPER_TOPICS = ("rounds", "backdoor")
 
 _LONGEST = 2000
 """The most characters in a printed summary line, since names in a record may have any length."""
@@ -66,10 +72,9 @@ def report(
     trial = verdict_of(study)
     parts = chapters(study, trial)
     pictures = None if figures is None else folder / "figures"
-    # A symbolic link in an untrusted folder could redirect the exports anywhere.
     for name, target in (("csv", csv), ("latex", latex), ("figures", pictures)):
-        if target is not None and (link := foreign_link(target, folder)):
-            raise ConfigurationError(f"{name} must go to a folder of its own, got a link at {str(link)!r}")
+        if target is not None:
+            _check_own(name, target, folder)
     page = _write(folder, PAGE_FILE, render_page(study, parts, trial))
     files: list[Path] = []
     swept = sweeps(study)
@@ -87,6 +92,31 @@ def report(
         words += [*part.words, *part.section.footnotes]
     words += left_out(study)
     return page, [printable(line, _LONGEST) for line in words], files
+
+
+def report_for_paper(folder: Path) -> Path:
+    """Write a folder's report, and its main tables and figures to `PAPER_FOLDER`; return the page.
+
+    The tables are CSV and LaTeX, and the figures PDF.
+    """
+    study = read_study(folder)
+    trial = verdict_of(study)
+    parts, swept, target = chapters(study, trial), sweeps(study), folder / PAPER_FOLDER
+    _check_own("tables and figures", target, folder)
+    page = _write(folder, PAGE_FILE, render_page(study, parts, trial))
+    main = [replace(part, blocks={topic: part.blocks[topic] for topic in _PAPER_TOPICS}) for part in parts if part.section.runs]
+    swept_tables = [(sweep.name, block.table) for sweep in swept for block in sweep.blocks]
+    files = export_tables(main, target, "csv", [*swept_tables, ("", run_table(study))], only_results=True)
+    files += export_tables(main, target, "tex", swept_tables, only_results=True)
+    files += export_figures(main, target, "pdf", swept)
+    remove_outdated(target, files)
+    return page
+
+
+def _check_own(name: str, target: Path, folder: Path) -> None:
+    """Refuse a symbolic link, with which an untrusted folder could redirect the exports anywhere."""
+    if link := foreign_link(target, folder):
+        raise ConfigurationError(f"{name} must go to a folder of its own, got a link at {str(link)!r}")
 
 
 def side_by_side(first: Path, second: Path) -> tuple[Path, list[str]]:

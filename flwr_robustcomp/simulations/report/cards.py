@@ -36,7 +36,7 @@ class Card:
 
 def cards(section: Section, verdicts: Verdicts) -> list[Card]:
     """Return a comparison's summary cards: the best defence, the attacks that succeed, and the traffic saved."""
-    attacks = [setting for setting in section.settings if setting[1] != NO_ATTACK]
+    attacks = verdicts.attacks
     best = _most_robust(section, verdicts, attacks)
     findings = [] if best is None else [_use(section, verdicts, attacks, best)]
     if verdicts.comparable:
@@ -49,16 +49,17 @@ def _most_robust(section: Section, verdicts: Verdicts, attacks: list[Setting]) -
 
     Ties go to the defence whose worst result is best.
     """
-    complete = [
-        defence
-        for defence in verdicts.worst(attacks or section.settings)
-        if all((final := verdicts.finals.get((defence, s))) and final.values for s in attacks or section.settings)
-    ]
+    settings = attacks or _unattacked(section)
+    complete = [defence for defence in verdicts.worst(settings) if verdicts.faced(defence, settings)]
     return max(complete, key=lambda defence: sum(bool(verdicts.withstands(defence, s)) for s in attacks), default=None)
 
 
+def _unattacked(section: Section) -> list[Setting]:
+    return [setting for setting in section.settings if setting[1] == NO_ATTACK]
+
+
 def _use(section: Section, verdicts: Verdicts, attacks: list[Setting], best: Defence) -> Card:
-    setting = verdicts.worst(attacks or section.settings)[best]
+    setting = verdicts.worst(attacks or _unattacked(section))[best]
     worst = f"Its worst result is {verdicts.figures[best, setting]}, under {section.name_of(setting)}."
     basis = _basis(section, [best], section.settings)
     if not attacks or not verdicts.comparable:

@@ -12,7 +12,7 @@ from flwr_robustcomp.observers.records.course import milestones
 from flwr_robustcomp.observers.records.record import measured
 from flwr_robustcomp.observers.records.traffic import volume
 from flwr_robustcomp.simulations.report.block import Block, thinned
-from flwr_robustcomp.simulations.report.estimate import aligned
+from flwr_robustcomp.simulations.report.estimate import Estimate, aligned, legend, tabulated
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 
@@ -93,15 +93,16 @@ def against_time(section: Section) -> list[Block[Chart]]:
     runs = [run for run in section.runs if all(record.get("virtual_seconds") is not None for record in run.records)]
     lines: dict[Setting, list[Series]] = {}
     looks: dict[str, int] = {}
-    rows = []
+    rows: list[list[str | Estimate]] = []
     for setting, strategy, compressor, seeds in _lines(section, runs):
         label = strategy if len(section.compressors) == 1 else f"{strategy} ({compressor})"
         series = _series(section, label, looks.setdefault(label, len(looks)), seeds, "virtual_seconds")
         lines.setdefault(setting, []).append(series)
         seconds = statistics.fmean(run.records[-1]["virtual_seconds"] for run in seeds)
-        rows.append([section.name_of(setting), strategy, compressor, f"{seconds:,.0f}", str(section.final(seeds))])
+        rows.append([section.name_of(setting), strategy, compressor, f"{seconds:,.0f}", section.final(seeds)])
     header = ["attack", "defence", "compressor", "seconds", f"final {section.metric}"]
-    table = Table("time", f"{section.title}: the time on the virtual clock", header, rows, labels=3)
+    caption = f"{section.title}: the virtual time, and the final {legend(section.metric, (row[-1] for row in rows))}"
+    table = Table("time", caption, header, tabulated(rows), labels=3)
     return [Block("all defences and compressors", _panels(section, lines, name="time", x="seconds"), table)] if runs else []
 
 
@@ -195,17 +196,17 @@ def _panels(section: Section, lines: dict[Setting, list[Series]], *, name: str, 
 def _checkpoints(section: Section, compressor: str, runs: Sequence[Run], name: str) -> Table:
     rounds = max(run.cell.scenario.rounds for run in runs)
     at = sorted({max(1, round(share * rounds)) for share in _CHECKPOINTS})
-    rows = []
+    rows: list[list[str | Estimate]] = []
     for setting, strategy, brought, seeds in _lines(section, runs):
         values = [section.final(seeds, t) for t in at]
-        rows.append([section.name_of(setting), strategy, brought, *map(str, values)])
-    caption = f"{section.title}: {section.metric} by round with {compressor}, mean ± half of the range over the seeds"
+        rows.append([section.name_of(setting), strategy, brought, *values])
+    caption = f"{section.title}, by round with {compressor}: {legend(section.metric, (row[-1] for row in rows))}"
     header = ["attack", "defence", "compressor", *(f"round {t}" for t in at)]
-    return Table(f"{name}-{compressor}", caption, header, rows, labels=3)
+    return Table(f"{name}-{compressor}", caption, header, tabulated(rows), labels=3)
 
 
 def _traffic(section: Section) -> Table:
-    rows = []
+    rows: list[list[str | Estimate]] = []
     for setting, name, compressor, seeds in _lines(section, section.runs):
         volumes = [volume(run.records) for run in seeds]
         up = statistics.fmean(sent.up for sent in volumes)
@@ -213,9 +214,8 @@ def _traffic(section: Section) -> Table:
         down = f"{statistics.fmean(downs) / 1e6:,.3g}" if len(downs) == len(volumes) else MISSING
         update = up / statistics.fmean(run.updates for run in seeds)
         bits = MISSING if section.dimension is None else f"{8 * update / section.dimension:.3g}"
-        final = str(section.final(seeds))
+        final = section.final(seeds)
         rows.append([section.name_of(setting), name, compressor, f"{update:,.0f}", bits, f"{up / 1e6:,.3g}", down, final])
     header = ["attack", "defence", "compressor", "bytes per update", "bits per coordinate", "MB up", "MB down"]
-    return Table(
-        "bytes", f"{section.title}: bytes sent and where they led", [*header, f"final {section.metric}"], rows, labels=3
-    )
+    caption = f"{section.title}: bytes sent, and the final {legend(section.metric, (row[-1] for row in rows))}"
+    return Table("bytes", caption, [*header, f"final {section.metric}"], tabulated(rows), labels=3)

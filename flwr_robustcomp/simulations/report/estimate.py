@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-__all__ = ["Estimate", "aligned", "decimals_of", "quantity"]
+__all__ = ["Estimate", "aligned", "decimals_of", "legend", "quantity", "tabulated"]
 
 _PERCENT = "\u202f%"
 
@@ -32,8 +32,10 @@ class Estimate:
 
     @property
     def spread(self) -> float:
-        """Half the range over the seeds; 0 for a single seed, and NaN without values or after divergence."""
-        return (max(self.values) - min(self.values)) / 2 if self.values and not self.diverged else math.nan
+        """The sample standard deviation over the seeds; 0 for a single seed, and NaN without values or after divergence."""
+        if not self.values or self.diverged:
+            return math.nan
+        return statistics.stdev(self.values) if len(self.values) > 1 else 0.0
 
     def __str__(self) -> str:
         """Format the values as "mean ± spread"."""
@@ -44,21 +46,48 @@ class Estimate:
         return quantity(self.mean, self.spread or None) + self.mark
 
 
-def aligned(finals: Sequence[Estimate], *, with_unit: bool = False) -> list[str]:
+def aligned(finals: Sequence[Estimate], *, with_unit: bool = False, with_spread: bool = False) -> list[str]:
     """Format the means with a common number of decimals, for a table, or ``with_unit`` for a text that quotes the table.
 
     Accuracies are in percent, and have a decimal only if there are several seeds. Other metrics use scientific notation if any
-    mean lies outside 0.001 to 100,000.
+    mean lies outside 0.001 to 100,000. ``with_spread`` adds the spread of each that has several seeds, in the same form.
     """
     means = [abs(final.mean) for final in finals if math.isfinite(final.mean) and final.mean]
+    scale, form, unit = 1, ".1e", ""
     if any(final.metric == "accuracy" for final in finals):
-        decimals = int(any(len(final.values) > 1 for final in finals))
-        texts = (f"{100 * final.mean:.{decimals}f}{_PERCENT * with_unit}{final.mark}" for final in finals)
-        return [text if math.isfinite(final.mean) else str(final) for text, final in zip(texts, finals, strict=True)]
-    form = ".1e"
-    if means and min(means) >= 1e-3 and max(means) < 1e5:
+        scale, form, unit = 100, f".{any(len(final.values) > 1 for final in finals):d}f", _PERCENT * with_unit
+    elif means and min(means) >= 1e-3 and max(means) < 1e5:
         form = f",.{max(0, 1 - math.floor(math.log10(min(means))))}f"
-    return [f"{final.mean:{form}}{final.mark}" if math.isfinite(final.mean) else str(final) for final in finals]
+
+    def text(final: Estimate) -> str:
+        if not math.isfinite(final.mean):
+            return str(final)
+        spread = f" ± {scale * final.spread:{form}}" if with_spread and len(final.values) > 1 else ""
+        return f"{scale * final.mean:{form}}{spread}{unit}{final.mark}"
+
+    return [*map(text, finals)]
+
+
+def tabulated(rows: Sequence[Sequence[str | Estimate]]) -> list[list[str]]:
+    """Return a table's rows as text, with the same decimals in every mean and spread."""
+    texts = iter(aligned([cell for row in rows for cell in row if isinstance(cell, Estimate)], with_spread=True))
+    return [[next(texts) if isinstance(cell, Estimate) else cell for cell in row] for row in rows]
+
+
+def legend(metric: str, finals: Iterable[str | Estimate]) -> str:
+    """Say what the figures of a table are, for its caption.
+
+    Examples
+    --------
+    >>> legend("accuracy", [Estimate("accuracy", (0.5, 0.6, 0.7))])
+    'accuracy in %, mean ± standard deviation over 3 seeds'
+    """
+    counts = {len(final.values) for final in finals if isinstance(final, Estimate) and final.values}
+    name = "accuracy in %" if metric == "accuracy" else metric
+    if counts <= {1}:
+        return name
+    seeds = f"{min(counts)} to {max(counts)}" if len(counts) > 1 else max(counts)
+    return f"{name}, mean ± standard deviation over {seeds} seeds"
 
 
 def decimals_of(value: float, spread: float | None) -> int:

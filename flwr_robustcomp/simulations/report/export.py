@@ -6,6 +6,7 @@ Non-Latin labels need XeLaTeX or LuaLaTeX.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import re
 from collections.abc import Callable, Sequence
@@ -13,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Literal, get_args
 
-from flwr_robustcomp._internal.files import replace_file
+from flwr_robustcomp._internal.files import open_regular, replace_file
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.observers.charts import specs as charts
 from flwr_robustcomp.observers.charts.palette import printed
@@ -23,13 +24,19 @@ from flwr_robustcomp.simulations.report.page import Chapter
 from flwr_robustcomp.simulations.report.sweeps import Sweep
 from flwr_robustcomp.simulations.report.tables import Table
 
-__all__ = ["Format", "check_format", "export_figures", "export_tables", "file_name"]
+__all__ = ["Format", "check_format", "export_figures", "export_tables", "file_name", "remove_outdated"]
 
 Format = Literal["svg", "pdf", "png"]
 """The file formats of exported charts."""
 
 _LONGEST_NAME = 200
 """The most characters in a file name's stem; common file systems allow 255 bytes."""
+
+_CHART_WIDTH = 340
+"""The width of a chart's plot area in pixels, at which its text stays legible in one column of a paper."""
+
+_WRITTEN = ".written"
+"""Lists the files that the last export wrote to a folder, so that the next one removes none of the user's."""
 
 
 def check_format(figures: str | None) -> None:
@@ -43,24 +50,27 @@ def file_name(*parts: str) -> str:
 
 
 def export_tables(
-    chapters: Sequence[Chapter], folder: Path, ending: Literal["csv", "tex"], further: Sequence[tuple[str, Table]] = ()
+    chapters: Sequence[Chapter],
+    folder: Path,
+    ending: Literal["csv", "tex"],
+    further: Sequence[tuple[str, Table]] = (),
+    *,
+    only_results: bool = False,
 ) -> list[Path]:
     """Write each table of a report to ``folder`` as ``COMPARISON-TABLE.csv`` or ``.tex``; return the files.
 
-    ``further`` has the tables that belong to no chapter, each with the prefix of its file.
+    ``further`` has the tables that belong to no chapter, each with the prefix of its file. ``only_results`` takes from
+    each chapter only the table of its final results.
     """
     write: Callable[[Table], str] = Table.csv if ending == "csv" else Table.latex
     tables = []
     for chapter in chapters:
-        for table in chapter.tables:
-            if chapter.section.swept:  # the name is also its label in LaTeX, which the other points must not have
-                tables.append(("", replace(table, name=file_name(chapter.section.name, table.name))))
-            else:
-                tables.append((chapter.section.name, table))
+        own = [chapter.heat.table] if only_results else chapter.tables
+        tables += [(chapter.section.name, table) for table in own]
     paths: list[Path] = []
     for prefix, table in (*tables, *further):
         path = _unused(folder / f"{file_name(prefix, table.name)}.{ending}", paths)
-        _save(path, write(table).encode())
+        _save(path, write(replace(table, name=path.stem)).encode())  # its label in LaTeX, which no other file may have
         paths.append(path)
     return paths
 
@@ -76,7 +86,7 @@ def export_figures(chapters: Sequence[Chapter], folder: Path, ending: Format, sw
     def save_blocks(prefix: str, blocks: Sequence[Block[charts.Panel]]) -> None:
         for block in blocks:
             for panel in block.charts:
-                save(prefix, panel.name, charts.drawing(charts.specification(panel)))
+                save(prefix, panel.name, charts.drawing(charts.specification(panel), width=_CHART_WIDTH))
 
     for chapter in chapters:
         width = 240 + 90 * len(chapter.heat.columns)
@@ -86,6 +96,18 @@ def export_figures(chapters: Sequence[Chapter], folder: Path, ending: Format, sw
     for sweep in sweeps:
         save_blocks(sweep.name, sweep.blocks)
     return paths
+
+
+def remove_outdated(folder: Path, written: Sequence[Path]) -> None:
+    """Remove the files that the last call named as ``written`` to a folder, and this one does not."""
+    names = {path.name for path in written}
+    with contextlib.suppress(OSError):  # there is no list yet
+        with open_regular(folder / _WRITTEN) as file:
+            outdated = set(file.read().decode(errors="replace").split()) - names
+        for path in folder.iterdir():
+            if path.name in outdated:
+                path.unlink()
+    _save(folder / _WRITTEN, "\n".join(sorted(names)).encode())
 
 
 def _unused(path: Path, written: Sequence[Path]) -> Path:

@@ -94,7 +94,7 @@ def difference(gap: Gap) -> str:
 
 
 def shown(final: Estimate) -> str:
-    """Format final values as their mean ± half their range."""
+    """Format final values as their mean ± their standard deviation."""
     if final.diverged:
         return "diverged"
     if final.metric == "accuracy":

@@ -8,6 +8,7 @@ from typing import get_args
 
 from flwr_robustcomp.observers.charts.canvas import Spec, escaped, frame
 from flwr_robustcomp.simulations.report.estimate import aligned
+from flwr_robustcomp.simulations.report.results_table import results_table
 from flwr_robustcomp.simulations.report.section import Section, Setting
 from flwr_robustcomp.simulations.report.seeds import partial_note
 from flwr_robustcomp.simulations.report.tables import Table
@@ -60,13 +61,16 @@ def heat_map(section: Section, verdicts: Verdicts) -> HeatMap:
     best = _best(section, verdicts)
     partial = {cell.group for cell in section.unfinished}
 
+    notes = {place: verdicts.backdoor_note(*place) for place in verdicts.finals}
+    for (defence, setting), final in verdicts.finals.items():
+        if final.values and Group(*setting, defence.compressor, defence.strategy) in partial:
+            notes[defence, setting] += partial_note(section, [defence], [setting])
+
     def cell(defence: Defence, setting: Setting) -> Heat | None:
         place = (defence, setting)
         if place not in verdicts.finals:
             return None
-        note = verdicts.backdoor_note(*place)
-        if verdicts.finals[place].values and Group(*setting, defence.compressor, defence.strategy) in partial:
-            note += partial_note(section, [defence], [setting])
+        note = notes[place]
         return Heat(*place, texts[place] + note, str(verdicts.finals[place]) + note, verdicts.grade(*place), place in best)
 
     groups = [
@@ -80,15 +84,7 @@ def heat_map(section: Section, verdicts: Verdicts) -> HeatMap:
         for compressor in section.compressors
     ]
     columns = [section.name_of(setting) for setting in section.settings]
-    body = [
-        [name, compressor, *("" if heat is None else heat.full + " *" * (heat.verdict == "beaten") for heat in row)]
-        for compressor, rows in groups
-        for name, row in rows
-    ]
-    caption = f"{section.title}: final {section.metric}, mean ± half of the range over the seeds"
-    if verdicts.comparable:
-        caption += "; * the attack beats the defence"
-    return HeatMap(columns, groups, Table("heat-map", caption, ["defence", "compressor", *columns], body, labels=2))
+    return HeatMap(columns, groups, results_table(section, verdicts, notes))
 
 
 def _best(section: Section, verdicts: Verdicts) -> set[tuple[Defence, Setting]]:
@@ -113,7 +109,8 @@ def heat_chart(heat: HeatMap) -> Spec:
         if cell is not None
     ]
     axis = {"title": None, "domain": False, "ticks": False, "grid": False, "labelLimit": 260}
-    colours = {"domain": get_args(Grade), "range": [f"var(--{grade})" for grade in get_args(Grade)]}
+    grades = [grade for grade in get_args(Grade) if any(row["verdict"] == grade for row in rows)]
+    colours = {"domain": grades, "range": [f"var(--{grade})" for grade in grades]}
     spec = {
         **frame(heat.table.caption),
         "height": 26 * max(1, len({row["row"] for row in rows})),

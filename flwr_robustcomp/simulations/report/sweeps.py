@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
+from flwr_robustcomp._internal.metric_names import SIGNS
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.observers.charts.series import Axis, Chart, Series, axis_of
 from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.curves import metric_axis
-from flwr_robustcomp.simulations.report.estimate import Estimate
+from flwr_robustcomp.simulations.report.estimate import Estimate, aligned, legend, tabulated
 from flwr_robustcomp.simulations.report.section import Section, Study
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group
@@ -66,21 +67,40 @@ def _block(points: Sequence[Section], others: str) -> Block[Chart]:
 
     lines: dict[str, list[Series]] = {}
     looks: dict[str, int] = {}
-    rows = []
+    rows: list[list[str | Estimate]] = []
+    panels = [*dict.fromkeys(attack for attack, _, _ in finals)]
+    finals = dict(sorted(finals.items(), key=lambda entry: panels.index(entry[0][0])))
     for (attack, strategy, compressor), by_place in finals.items():
         label = strategy if len(points[0].compressors_of(strategy)) == 1 else f"{strategy} ({compressor})"
         fixed = "" if (attack, strategy, compressor) in varied else " (not swept)"
         mark = max(final.mark for final in by_place.values())
         lines.setdefault(attack, []).append(_line(label + fixed + mark, looks.setdefault(label, len(looks)), by_place))
-        rows.append([attack, strategy + fixed, compressor, *(str(by_place.get(place, MISSING)) for place, _ in x.ticks)])
-    rows.sort(key=lambda row: list(lines).index(row[0]))
+        rows.append([attack, strategy + fixed, compressor, *(by_place.get(place, MISSING) for place, _ in x.ticks)])
 
     y = metric_axis(points[0], [series for panel in lines.values() for series in panel])
     name = f"{points[0].metric}-by-{field}{others}".replace(" = ", "=")
     title = f"final {y.label} against {field}{others}"
-    caption = f"{points[0].configuration['title']}: {title}, mean ± half of the range over the seeds"
-    table = Table(name, caption, ["attack", "defence", "compressor", *(text for _, text in x.ticks)], rows, labels=3)
+    figures = legend(points[0].metric, (cell for row in rows for cell in row))
+    caption = f"{points[0].configuration['title']}, against {field}{others}: final {figures}"
+    header = ["attack", "defence", "compressor", *(text for _, text in x.ticks)]
+    table = Table(name, caption, header, tabulated(rows), labels=3, bold=_best(rows, points[0].better))
     return Block(title, [Chart(f"{name}-{attack}", attack, panel, x, y) for attack, panel in lines.items()], table)
+
+
+def _best(rows: Sequence[Sequence[str | Estimate]], better: str) -> set[tuple[int, int]]:
+    """Return the row and column of the best results under each attack and value, as the table rounds them."""
+    cells = {(i, j): cell for i, row in enumerate(rows) for j, cell in enumerate(row) if isinstance(cell, Estimate)}
+    rounded = dict(zip(cells, aligned([replace(cell, mark="") for cell in cells.values()]), strict=True))
+    rivals: dict[tuple[object, int], list[tuple[int, int]]] = {}
+    for i, j in cells:
+        rivals.setdefault((rows[i][0], j), []).append((i, j))
+    best = set()
+    for places in rivals.values():
+        finite = [place for place in places if not cells[place].diverged]
+        if finite and len(places) > 1:
+            top = max(finite, key=lambda place: SIGNS[better] * cells[place].mean)
+            best |= {place for place in finite if rounded[place] == rounded[top]}
+    return best
 
 
 def _panels_of(group: Group, point: Section, points: Sequence[Section], field: str) -> list[str]:

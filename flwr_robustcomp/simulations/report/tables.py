@@ -6,19 +6,22 @@ import csv
 import io
 import re
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.simulations.records.caveats import MARK
 
-__all__ = ["MISSING", "Table"]
+__all__ = ["BEATEN", "MISSING", "Table"]
 
 MISSING = "\N{EN DASH}"
 """The placeholder for a table cell without a value."""
 
+BEATEN = " *"
+"""Follows the result of a defence that the attack beats."""
+
 _FORMULA = re.compile(r"\s*[=+\-@]")
-_SIGNED_FIGURE = re.compile(r"[+-]\d[\d.,]*(e[+-]\d+)?[\d.\s±%]*")
+_SIGNED_FIGURE = re.compile(r"[+-]\d[\d.,]*(e[+-]\d+)?( ± [\d.,]+(e[+-]\d+)?)?[\d.\s±%]*")
 
 _GREEK = (
     "alpha beta gamma delta epsilon zeta eta theta iota kappa lambda mu nu xi pi rho sigma tau upsilon phi chi psi omega "
@@ -63,7 +66,8 @@ _LATEX = {
 class Table:
     """A table of formatted text, for the page and for export.
 
-    ``name`` is used in file names. The first ``labels`` columns identify the row, and the others hold numbers.
+    ``name`` is used in file names. The first ``labels`` columns identify the row, and the others hold numbers. ``bold``
+    has the row and column of the best results, which LaTeX sets in bold.
     """
 
     name: str
@@ -71,6 +75,7 @@ class Table:
     header: Sequence[str]
     rows: Sequence[Sequence[str]]
     labels: int = 1
+    bold: Collection[tuple[int, int]] = ()
 
     def csv(self) -> str:
         """Return the table as CSV (RFC 4180), header first. Text that looks like a formula gets a leading apostrophe."""
@@ -79,26 +84,39 @@ class Table:
         return out.getvalue()
 
     def latex(self) -> str:
-        r"""Return the table as a LaTeX ``table`` environment in booktabs style, labelled ``tab:NAME``."""
+        r"""Return the table as a LaTeX ``table`` environment in booktabs style, labelled ``tab:NAME``.
+
+        It shrinks to the line's width if it is wider.
+        """
         columns = "l" * self.labels + "r" * (len(self.header) - self.labels)
         caption = self.caption
+        if self.bold:
+            caption += "; the best in bold"
         if any(MARK in cell for row in self.rows for cell in row):
             caption += f";{MARK} a run has a warning, or failed and is left out"
         lines = [
             r"\begin{table}",
-            r"\centering",
+            r"\centering % needs \usepackage{booktabs,graphicx}",
             rf"\caption{{{_escaped(caption)}}}",
             rf"\label{{tab:{re.sub(r'[^A-Za-z0-9-]', '-', self.name)}}}",
+            r"\smallskip\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%",
             rf"\begin{{tabular}}{{{columns}}}",
             r"\toprule",
-            _row(self.header),
+            " & ".join(map(_escaped, self.header)) + r" \\",
             r"\midrule",
-            *map(_row, self.rows),
+            *(" & ".join(cells) + r" \\" for cells in zip(*map(self._latex_column, range(len(self.header))), strict=True)),
             r"\bottomrule",
-            r"\end{tabular}",
+            r"\end{tabular}}",
             r"\end{table}",
         ]
         return "\n".join(lines) + "\n"
+
+    def _latex_column(self, column: int) -> list[str]:
+        texts = [row[column] for row in self.rows]
+        if column < self.labels:
+            return [*map(_escaped, texts)]
+        widest = max(map(_spread_digits, texts), default=0)
+        return [_figure(text, widest, bold=(row, column) in self.bold) for row, text in enumerate(texts)]
 
 
 def _csv_cell(text: str) -> str:
@@ -106,8 +124,21 @@ def _csv_cell(text: str) -> str:
     return f"'{text}" if _FORMULA.match(text) and not _SIGNED_FIGURE.fullmatch(text) else text
 
 
-def _row(cells: Sequence[str]) -> str:
-    return " & ".join(map(_escaped, cells)) + r" \\"
+def _spread_digits(text: str) -> int:
+    """Return the number of digits before the point in a figure's spread; 0 if it has none."""
+    spread = re.search(r"± (\d+)", text)
+    return len(spread[1]) if spread else 0
+
+
+def _figure(text: str, spread_digits: int, *, bold: bool) -> str:
+    """Return a figure in LaTeX. Its spread is padded, and the marks at its end take no width, so that a column is aligned."""
+    figure = text.removesuffix(BEATEN).removesuffix(MARK)
+    marks = r"\dagger" * text.removesuffix(BEATEN).endswith(MARK) + "*" * text.endswith(BEATEN)
+    padding = r"\phantom{0}" * (spread_digits - _spread_digits(text))
+    shown = _escaped(figure).replace(r"$\pm$ ", rf"$\pm$ {padding}", 1)
+    if bold:
+        shown = rf"\textbf{{{shown}}}"
+    return rf"{shown}\rlap{{$^{{{marks}}}$}}" if marks else shown
 
 
 def _escaped(text: str) -> str:

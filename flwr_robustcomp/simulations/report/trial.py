@@ -318,7 +318,7 @@ def _results(results: Results) -> Table:
     caption = (
         f"{metric.name} after round {scenario.rounds}, {'higher' if metric.sign > 0 else 'lower'} is better; "
         f"{results.byzantine} of {scenario.nodes} nodes Byzantine under attack; "
-        + (f"mean ± half the range of {len(seeds)} seeds" if len(seeds) > 1 else "the first seed")
+        + (f"mean ± standard deviation over {len(seeds)} seeds" if len(seeds) > 1 else "the first seed")
     )
     attacks = (NO_ATTACK, *results.attacks)
     rows = [[recipe.name, *(shown(recipe.final(metric, attack, seeds)) for attack in attacks)] for recipe in recipes]

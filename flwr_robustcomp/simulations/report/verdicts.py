@@ -10,6 +10,7 @@ from functools import cached_property
 from typing import Literal
 
 from flwr_robustcomp._internal.metric_names import SIGNS
+from flwr_robustcomp.simulations.records.attacked import was_never_attacked
 from flwr_robustcomp.simulations.records.ranking import worst_of
 from flwr_robustcomp.simulations.report.estimate import Estimate, aligned
 from flwr_robustcomp.simulations.report.section import Section, Setting
@@ -66,6 +67,8 @@ class Verdicts:
         Grades that `robustcomp trial` assigned, with the same keys as ``finals``. If given, they override the rules here.
     collapsed : collection
         The keys of ``finals`` where a run ends collapsed. These never hold, even if no other run does better.
+    unattacked : collection
+        The keys of ``finals`` where the attack never happened in some run. These get no grade and no rank.
     """
 
     finals: dict[tuple[Defence, Setting], Estimate]
@@ -76,11 +79,28 @@ class Verdicts:
     relative: bool = False
     trial: dict[tuple[Defence, Setting], Grade] | None = None
     collapsed: Collection[tuple[Defence, Setting]] = ()
+    unattacked: Collection[tuple[Defence, Setting]] = ()
+
+    def counts(self, defence: Defence, setting: Setting) -> bool:
+        """Whether a defence has a result in a column, and has met that column's attack in each run."""
+        final = self.finals.get((defence, setting))
+        return final is not None and bool(final.values) and (defence, setting) not in self.unattacked
+
+    def faced(self, defence: Defence, settings: Collection[Setting]) -> bool:
+        """Whether a defence has a result that counts in each of these columns."""
+        return all(self.counts(defence, setting) for setting in settings)
+
+    @cached_property
+    def attacks(self) -> list[Setting]:
+        """The columns with an attack, except those where it has run but never happened."""
+        planned = dict.fromkeys(setting for _, setting in self.finals if setting[1] != NO_ATTACK)
+        absent = {setting for _, setting in self.unattacked} - self._ranked.keys()
+        return sorted((setting for setting in planned if setting not in absent), key=lambda setting: setting[0])
 
     def backdoored(self, defence: Defence, setting: Setting) -> bool:
         """Whether the attack's backdoor has a mean success rate above `BACKDOOR_LIMIT`."""
         success = self.backdoors.get((defence, setting))
-        return success is not None and success.mean > BACKDOOR_LIMIT
+        return success is not None and success.mean > BACKDOOR_LIMIT and (defence, setting) not in self.unattacked
 
     @cached_property
     def figures(self) -> dict[tuple[Defence, Setting], str]:
@@ -114,6 +134,8 @@ class Verdicts:
 
         It is "beaten" if the attack breaks it, else "holds" if it ends near the best unattacked result, and else "weak".
         """
+        if (defence, setting) in self.unattacked:
+            return "none"
         if self.trial is not None:
             return self.trial.get((defence, setting), "none")
         if self.beaten(defence, setting):
@@ -122,7 +144,7 @@ class Verdicts:
         return "none" if holds is None else "holds" if holds else "weak"
 
     def withstands(self, defence: Defence, setting: Setting) -> bool | None:
-        """Whether a defence ends near the best unattacked result, with no backdoor; None if either result is missing."""
+        """Whether a defence ends near the best unattacked result, with no backdoor; None without the evidence for that."""
         if self.backdoored(defence, setting):
             return False
         return self._within(defence, setting, self.reference) and (defence, setting) not in self.collapsed
@@ -147,9 +169,9 @@ class Verdicts:
         return final.diverged or min(final.values) > max(clean.values)
 
     def _within(self, defence: Defence, setting: Setting, reference: float) -> bool | None:
-        final = self.finals.get((defence, setting))
-        if final is None or not final.values or math.isnan(reference):
+        if not self.counts(defence, setting) or math.isnan(reference):
             return None
+        final = self.finals[defence, setting]
         if final.diverged:
             return False
         if self.relative:
@@ -165,20 +187,21 @@ class Verdicts:
         """Rank the results under one attack: best first, then backdoored ones by backdoor success, then diverged ones."""
         return list(self._ranked.get(setting, ()))
 
+    def rank(self, key: tuple[Defence, Setting]) -> tuple[bool, float, float]:
+        """Return the sort key of a result in that ranking: whether it diverged, a backdoor's success, and its `cost`."""
+        final = self.finals[key]
+        return final.diverged, self.backdoors[key].mean if self.backdoored(*key) else 0.0, self.cost(final)
+
     @cached_property
     def _ranked(self) -> dict[Setting, list[tuple[Defence, Estimate]]]:
-        def rank(key: tuple[Defence, Setting]) -> tuple[bool, float, float]:
-            final = self.finals[key]
-            return final.diverged, self.backdoors[key].mean if self.backdoored(*key) else 0.0, self.cost(final)
-
         ranking: dict[Setting, list[tuple[Defence, Estimate]]] = {}
-        for defence, setting in sorted((key for key, final in self.finals.items() if final.values), key=rank):
+        for defence, setting in sorted((key for key in self.finals if self.counts(*key)), key=self.rank):
             ranking.setdefault(setting, []).append((defence, self.finals[defence, setting]))
         return ranking
 
     def worst(self, settings: Collection[Setting]) -> dict[Defence, Setting]:
         """Return the attack among ``settings`` under which each defence ends worst, the best defence first."""
-        means = {key: final.mean for key, final in self.finals.items() if key[1] in settings and final.values}
+        means = {key: final.mean for key, final in self.finals.items() if key[1] in settings and self.counts(*key)}
         return worst_of(means, higher_is_better=self.higher_is_better)
 
     def cost(self, final: Estimate) -> float:
@@ -193,7 +216,7 @@ def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> 
     values: dict[tuple[Defence, Setting], list[float]] = {}
     successes: dict[tuple[Defence, Setting], list[float]] = {}
     trial: dict[tuple[Defence, Setting], Grade] = {}
-    collapsed = set()
+    collapsed, unattacked = set(), set()
     for cell in section.cells:
         group = cell.group
         values.setdefault((Defence(group.compressor, group.strategy), (group.byzantine, group.attack)), [])
@@ -203,6 +226,8 @@ def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> 
         values[key] += section.final([run]).values
         if run.ends_collapsed(section.metric, SIGNS[section.better]):
             collapsed.add(key)
+        if was_never_attacked(run.cell.scenario, run.records):
+            unattacked.add(key)
         if grades and run.cell in grades:
             trial[key] = grades[run.cell]
         if group.byzantine and isinstance(success := run.records[-1].get("backdoor"), int | float):
@@ -218,4 +243,5 @@ def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> 
     backdoors = {key: Estimate("backdoor", tuple(rates)) for key, rates in successes.items()}
     initial = statistics.fmean(first) if first else math.nan
     relative = section.app_metric or reference < 0  # a negative loss has no orders of magnitude
-    return Verdicts(finals, higher, reference, initial, backdoors, relative, None if grades is None else trial, collapsed)
+    given = None if grades is None else trial
+    return Verdicts(finals, higher, reference, initial, backdoors, relative, given, collapsed, unattacked)

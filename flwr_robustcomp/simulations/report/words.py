@@ -43,6 +43,8 @@ def summary(section: Section, verdicts: Verdicts) -> list[str]:
         return [*lines, "No run has finished, so there is nothing to say yet."]
     if seeds == 1:
         lines.append("With one seed nothing says how much of a difference is chance; figures are rounded to two digits.")
+    if absent := dict.fromkeys(section.name_of(key[1]) for key in verdicts.finals if key in verdicts.unattacked):
+        lines.append(f"Under {join(absent)}, results get no grade where nobody attacked in a run.")
     if attacks and not verdicts.comparable:
         lines.append(incomparable(section))
     else:

@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from PIL import Image
 
 from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.simulations.comparison.compare import compare
@@ -38,9 +37,6 @@ def test_suites_are_compared_together(tmp_path: Path) -> None:
 
     for (name, suite), finding in zip(suites.items(), findings, strict=True):
         assert (finding.suite, finding.nodes) == (suite, 10)
-        assert finding.picture == tmp_path / "out" / f"{name}.png"
-        with Image.open(finding.picture) as picture:
-            picture.load()
         assert finding.sentence.startswith("A title, 2 of 10 nodes Byzantine (")
         record = json.loads((tmp_path / "out" / f"{name}.json").read_text())
         assert record.keys() == {"suite", "sentence", "cells"}
@@ -68,4 +64,3 @@ def test_runs_that_diverge_are_told_as_such(tmp_path: Path) -> None:
     strategies = [{"name": "norm-threshold", "step_size": 1e38, "label": "bold"}]
     (finding,) = compare({"a": _suite({**SMALL, "rounds": 6}, strategies=strategies)}, tmp_path, jobs=1)
     assert "bold ends at error diverged \N{DAGGER} (diverged when all are honest)" in finding.sentence
-    assert finding.picture.exists()

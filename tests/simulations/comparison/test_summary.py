@@ -40,7 +40,7 @@ def test_a_row_is_the_mean_over_the_seeds() -> None:
     }
     (row,) = summarize(cells, curves)
     assert (row.group, row.metric) == (Group(2, NOISE, "l1-sign", "ours"), "error")
-    assert (row.final, row.spread, row.bytes_per_update) == (3.0, 2.0, 10.0)
+    assert (row.final, row.spread, row.bytes_per_update) == pytest.approx((3.0, math.sqrt(2), 10.0))
     assert row.found == pytest.approx((1 + 1 + 0.5 + 0) / 4)
     assert curves_of(cells, curves) == {row.group: [[9, 8, 7, 6, 2.0], [9, 8, 7, 6, 4.0]]}
 

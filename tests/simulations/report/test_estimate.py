@@ -12,13 +12,13 @@ from flwr_robustcomp.simulations.report.estimate import Estimate, decimals_of, q
 @pytest.mark.parametrize(
     ("metric", "values", "full"),
     [
-        ("accuracy", (0.90, 0.94), "92 ± 2\u202f%"),
-        ("accuracy", (0.9232, 0.9260), "92.46 ± 0.14\u202f%"),
-        ("accuracy", (0.328, 0.768), "55 ± 22\u202f%"),
+        ("accuracy", (0.90, 0.92, 0.94), "92 ± 2\u202f%"),
+        ("accuracy", (0.9232, 0.9246, 0.9260), "92.46 ± 0.14\u202f%"),
+        ("accuracy", (0.328, 0.548, 0.768), "55 ± 22\u202f%"),
         ("accuracy", (0.9347,), "93\u202f%"),  # one seed: nothing is known of the spread
-        ("error", (8.0e-6, 8.4e-6), "(8.2 ± 0.2)e-06"),
-        ("error", (1.0, 1.5), "1.2 ± 0.2"),
-        ("error", (1234.0, 1834.0), "1,500 ± 300"),
+        ("error", (8.0e-6, 8.2e-06, 8.4e-6), "(8.2 ± 0.2)e-06"),
+        ("error", (1.0, 1.25, 1.5), "1.2 ± 0.2"),
+        ("error", (1234.0, 1534, 1834.0), "1,500 ± 300"),
         ("error", (0.0021,), "0.0021"),
         ("error", (3.0, math.inf), "diverged"),
         ("accuracy", (0.9, math.nan), "diverged"),
@@ -30,9 +30,9 @@ def test_as_many_digits_as_the_spread_allows(metric: str, values: tuple[float, .
     assert str(estimate) == full
 
 
-def test_the_spread_is_half_of_the_range() -> None:
+def test_the_spread_is_the_sample_standard_deviation() -> None:
     estimate = Estimate("error", (1.0, 2.0, 6.0))
-    assert (estimate.mean, estimate.spread) == (3.0, 2.5)
+    assert (estimate.mean, estimate.spread) == pytest.approx((3.0, math.sqrt(7)))
 
 
 @given(st.floats(1e-9, 1e9), st.floats(1e-9, 1e9))

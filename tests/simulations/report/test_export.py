@@ -21,7 +21,7 @@ def test_every_table_becomes_csv_and_latex(folder: Path, tmp_path: Path) -> None
     assert len(files) == 2 * len(tables) + 1 == len(set(files))
     with (tmp_path / "csv" / "digits-heat-map.csv").open(newline="", encoding="utf-8") as file:
         header, *rows = csv.reader(file)
-    assert header == ["defence", "compressor", "no attack", "shifted-labels", "gaussian-noise"]
+    assert header == ["defence", "compressor", "no attack", "shifted-labels", "gaussian-noise", "worst case", "worst attack"]
     assert len(rows) == 2 * 2 + 1
     assert (tmp_path / "tex" / "digits-heat-map.tex").read_text(encoding="utf-8").startswith(r"\begin{table}")
 

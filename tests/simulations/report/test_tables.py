@@ -35,7 +35,7 @@ def test_suites_with_names_outside_ascii_keep_their_own_files(tmp_path) -> None:
 
 
 def test_latex_takes_any_label() -> None:
-    row = Table("t", "caption", ["a"], [["[12] a<b|λΩ\n\n\x1b"]]).latex().splitlines()[8]
+    row = Table("t", "caption", ["a"], [["[12] a<b|λΩ\n\n\x1b"]]).latex().splitlines()[9]
     assert row == r"{[}12] a\textless{}b\textbar{}$\lambda$$\Omega$ \textbackslash{}x1b \\"
 
 
@@ -44,10 +44,10 @@ def test_latex_is_escaped_and_complete() -> None:
     lines = table.latex().splitlines()
     assert lines[2] == r"\caption{50 \% of a\_b \& c}"
     assert lines[3] == r"\label{tab:heat-map}"
-    assert lines[4] == r"\begin{tabular}{lr}"
-    assert lines[6] == r"defence & x\textasciicircum{}2 \\"
-    assert lines[8] == r"\{ours\} & 92 $\pm$ 2\,\% \\"
-    assert lines[9] == r"\textbackslash{} & -- \\"
+    assert lines[5] == r"\begin{tabular}{lr}"
+    assert lines[7] == r"defence & x\textasciicircum{}2 \\"
+    assert lines[9] == r"\{ours\} & 92 $\pm$ 2\,\% \\"
+    assert lines[10] == r"\textbackslash{} & -- \\"
     opened = [line for line in lines if line.startswith(r"\begin")]
     closed = [line for line in lines if line.startswith(r"\end")]
     assert [line.split("}")[0][7:] for line in opened] == [line.split("}")[0][5:] for line in reversed(closed)]

@@ -25,8 +25,8 @@ def test_it_says_who_beats_the_first_defence_and_who_withstands() -> None:
     lines = summary(section, judge(section))
     assert lines[0] == "2 defences against 2 attacks with 1 compressor and 2 seeds: 12 of 12 runs finished."
     assert lines[1] == "Ours withstands gaussian-noise."
-    assert lines[2] == "Ours is beaten by sign-flip (accuracy 60.00 ± 0.12\u202f%). theirs withstands it."
-    assert "Gaussian-noise: best is ours, 89.00 ± 0.18\u202f%; worst is theirs, 30.00 ± 0.06\u202f%." in lines
+    assert lines[2] == "Ours is beaten by sign-flip (accuracy 60.00 ± 0.17\u202f%). theirs withstands it."
+    assert "Gaussian-noise: best is ours, 89.0 ± 0.3\u202f%; worst is theirs, 30.00 ± 0.08\u202f%." in lines
     assert "One update of 12 coordinates takes 48 bytes as float32: 6 with l1-sign (8.0 times less)." in lines
 
 
@@ -80,7 +80,7 @@ def test_norm_thresholding_is_told_of_wherever_it_stands(trim: int, told: bool) 
         ],
     )
     lines = summary(section, judge(section))
-    assert ("Theirs is beaten by gaussian-noise (accuracy 30.00 ± 0.06\u202f%). ours withstands it." in lines) == told
+    assert ("Theirs is beaten by gaussian-noise (accuracy 30.00 ± 0.08\u202f%). ours withstands it." in lines) == told
 
 
 def test_a_difference_within_the_spread_is_no_victory() -> None:
