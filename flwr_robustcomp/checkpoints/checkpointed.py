@@ -20,6 +20,7 @@ from flwr_robustcomp.checkpoints.experiment import STRUCTURE, Experiment, differ
 from flwr_robustcomp.checkpoints.history import HISTORIES, HISTORY_FILE, Entry, Mark, append_history
 from flwr_robustcomp.checkpoints.kept import KeptRounds, latest_by, link_file, most_promised
 from flwr_robustcomp.checkpoints.lock import locked
+from flwr_robustcomp.checkpoints.notices import seen_from
 from flwr_robustcomp.checkpoints.recovery import command_line
 from flwr_robustcomp.checkpoints.resumption import KeepsNodeStates, Resumption, find_resumption, name_of
 from flwr_robustcomp.checkpoints.rollback import Rollback, amend, tidy_up
@@ -213,7 +214,7 @@ class Checkpointed(Strategy):
                 history.progress.hear_server(self._done, metrics, self._result.arrays)
             history.monitor.way_back = functools.partial(self._way_back, grid) if self.keep else None
             try:
-                with history.running(self._result):
+                with history.running(num_rounds, self._result, after_round=self._done):
                     rounds()
             finally:
                 history.monitor.way_back = None
@@ -306,7 +307,8 @@ class Checkpointed(Strategy):
         if not rollback.identity:
             former = None if self._saved is None else ""
             rollback = rollback.model_copy(update={"identity": f"{secret_seed():x}", "former_identity": former})
-        self._rollback = rollback
+        folders = [] if self._history is None else self._history.observer.record_folders()
+        self._rollback = rollback.model_copy(update={"record_folders": seen_from(self.path.parent, folders)})
         self._exclusion = Exclusion(rollback.without, rollback.known)
         if self._saved is None:  # so that round 1 need not write the first checkpoint again for them
             self._exclusion.learn(grid)

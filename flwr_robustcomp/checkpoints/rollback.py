@@ -19,6 +19,7 @@ from flwr_robustcomp.checkpoints.fields import damaged
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE, Mark, read_history
 from flwr_robustcomp.checkpoints.kept import KeptRounds
 from flwr_robustcomp.checkpoints.lock import locked
+from flwr_robustcomp.checkpoints.notices import note_rollback
 from flwr_robustcomp.checkpoints.recovery import newest_whole, read_latest
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, read_snapshot, write_snapshot
 from flwr_robustcomp.checkpoints.spending import carry_spending, ledger_path
@@ -47,6 +48,7 @@ class Rollback(BaseModel, frozen=True):
     promised: tuple[NonNegativeInt, ...] = ()  # the rounds that printed commands name, which stay kept
     identity: str = ""  # by which a `Recorder` finds the run: its origin, and after a rollback a dot and the branch
     former_identity: str | None = None  # see `RunId`
+    record_folders: tuple[str, ...] = ()  # those of the run's `Recorder`, as `seen_from` gives them
 
     @property
     def origin(self) -> str:
@@ -132,11 +134,13 @@ def roll_back(
         has_metrics = _has_metrics(earlier, before.origin, folder)
         if earlier is latest and is_whole and has_metrics:
             _write(path, latest, rollback)
+            note_rollback(folder, before.record_folders, to, before.identity, rollback.identity)
             return _position(to, rollback, path)
         carry_spending(earlier, latest)
         last_round = latest.round_ if is_whole else latest.round_ + 1
         rollback = _branched(rollback, last_round)
         aside = _go_back(path, earlier if has_metrics else replace(earlier, history=Mark()), rollback)
+        note_rollback(folder, before.record_folders, to, before.identity, rollback.identity)
         return _position(to, rollback, path)._replace(abandoned=aside, lost_metrics=not has_metrics)
 
 

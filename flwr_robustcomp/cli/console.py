@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, Self
@@ -15,6 +15,7 @@ import click
 import typer
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
+from rich.segment import Segment
 from rich.text import Text
 from typer.core import TyperCommand
 
@@ -68,12 +69,22 @@ _LOG_SECONDS = 5.0
 
 
 class _PlainConsole(Console):
-    """A rich console that ignores markup, because strings hold users' labels and paths. Use `Text` objects for style."""
+    """A rich console that ignores markup, because strings hold users' labels and paths. Use `Text` objects for style.
+
+    Control characters are printed as text, whatever object holds them.
+    """
 
     def render_str(self, text: str, **options: Any) -> Text:
-        escaped = "\n".join(printable(line, len(line)) for line in text.split("\n"))
         options.update(markup=False, emoji=False, highlight=False)
-        return super().render_str(escaped, **options)
+        return super().render_str(_escaped(text), **options)  # before a table measures it
+
+    def render(self, *args: Any, **options: Any) -> Iterable[Segment]:
+        for segment in super().render(*args, **options):
+            yield segment if segment.control else segment._replace(text=_escaped(segment.text))
+
+
+def _escaped(text: str) -> str:
+    return "\n".join(printable(line, len(line)) for line in text.split("\n"))
 
 
 out = _PlainConsole()

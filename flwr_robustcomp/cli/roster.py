@@ -13,8 +13,8 @@ from typing import Annotated
 import typer
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.observers.records.curves import read_curves
 from flwr_robustcomp.observers.records.record import RoundRecord, node_names
+from flwr_robustcomp.observers.records.state import read_runs
 from flwr_robustcomp.roster import PARTITION, quoted
 
 __all__ = ["roster_command"]
@@ -28,7 +28,7 @@ def roster_command(
     folder: Annotated[Path, typer.Argument(help="Folder that run or an app's Recorder wrote to.")],
 ) -> None:
     """Print a draft TOML node list (roster) with the example counts of the last recorded run."""
-    runs = [records for records in read_curves(folder).values() if records[-1]["round"] > 0]
+    runs = [run.records for run in read_runs(folder).values() if run.round_ > 0]
     if not runs:
         raise ConfigurationError(f"{folder} must hold a run's record, got none: give the strategy on_round=Recorder(folder)")
     entries = _entries(runs[-1])

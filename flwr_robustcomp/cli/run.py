@@ -58,6 +58,7 @@ def run(
     """Run a simulation."""
     from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE
     from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
+    from flwr_robustcomp.observers.records.presence import simulating
     from flwr_robustcomp.observers.records.record import Recorder
     from flwr_robustcomp.observers.records.tensorboard import tensorboard
     from flwr_robustcomp.observers.records.traffic import volume
@@ -121,6 +122,7 @@ def run(
         tensorboard(board, {config.key: scenario.stem}) as write,
         collecting_warnings() as warnings,
         Recorder(out / ROUNDS_FILE) as recorder,
+        simulating(out),
         Bar(scenario.stem, config.rounds) as bar,
     ):
         note_start(out, sys.argv[1:])

@@ -58,4 +58,4 @@ def _screen(watched: Watched) -> RenderableType:
     from flwr_robustcomp.observers.watch.answers import view_of
     from flwr_robustcomp.observers.watch.terminal import screen
 
-    return "no round yet" if watched.latest is None else screen(view_of(watched.latest))
+    return screen(view_of(watched.latest)) if watched.latest else watched.trouble or "no round yet"

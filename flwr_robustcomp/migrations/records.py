@@ -10,6 +10,7 @@ The format of a run stands in its line of ``cells.jsonl``, and the first two rel
 6. The digests' second part, inputs of the form ``folder/*.suffix``, and ``previous-runs``.
 7. A run's ``fingerprint``. Its ``inputs`` are only the named files.
 8. An app's ``config_digest`` in place of its configs' values, and a deployment's ``identity``.
+9. A deployment's starts, ends and rollbacks in ``events.jsonl``, and a round's ``resumed``.
 
 What was never recorded stays absent, and the schema allows that. So rounds need no conversion.
 """
@@ -19,13 +20,13 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp.migrations.defaults import as_they_acted, with_former_defaults
 
-__all__ = ["files_of_pattern", "inferred_problem", "upgraded_cell", "upgraded_notes", "upgraded_start"]
+__all__ = ["files_of_pattern", "implied_events", "inferred_problem", "upgraded_cell", "upgraded_notes", "upgraded_start"]
 
 _NO_FILES = hashlib.sha256().hexdigest()[:16]
 """The digest that format 5 has for data that lie in a folder of records, whatever they are."""
@@ -69,6 +70,23 @@ def inferred_problem(measured: Collection[str]) -> dict[str, str]:
     """Return the main metric and its direction for runs whose lines name none, from the fields of their first rounds."""
     metric = next((name for name in _METRICS if name in measured), "error")
     return {"metric": metric, "better": _METRICS[metric]}
+
+
+def implied_events(identities: Mapping[str, str], curves: Mapping[str, Sequence[Mapping[str, Any]]]) -> list[dict[str, Any]]:
+    """Return the starts of the branches that rollbacks began before format 9. ``identities`` has those runs, in order.
+
+    A branch comes from the last run of its origin that ends in the round which the rollback abandoned.
+    """
+    events, last_by_end = [], dict[tuple[str, int], str]()
+    for cell, identity in identities.items():
+        origin, records = identity.partition(".")[0], curves.get(cell)
+        if not origin or not records:
+            continue
+        for first in [record for record in records[1:] if record.get("rolled_back")][-1:]:
+            if former := last_by_end.get((origin, first["rolled_back"]["abandoned"])):
+                events.append({"event": "start", "cell": cell, "round": first["round"] - 1, "former": former})
+        last_by_end[origin, records[-1]["round"]] = cell
+    return events
 
 
 def files_of_pattern(recorded: Path) -> list[Path] | None:

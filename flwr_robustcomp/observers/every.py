@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.observer import Metrics, Observer, harmless
-from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.report import RoundReport, RunId
 
 __all__ = ["Every"]
 
@@ -36,6 +38,22 @@ class Every(Observer):
         for observer in self.observers:
             with harmless(observer):
                 observer.evaluated(server_round, metrics, seconds)
+
+    def run_started(self, after_round: int, planned_rounds: int | None, run: RunId | None) -> None:
+        """Forward a run's start to each observer."""
+        for observer in self.observers:
+            with harmless(observer):
+                observer.run_started(after_round, planned_rounds, run)
+
+    def run_ended(self, *, finished: bool) -> None:
+        """Forward a run's end to each observer."""
+        for observer in self.observers:
+            with harmless(observer):
+                observer.run_ended(finished=finished)
+
+    def record_folders(self) -> list[Path]:
+        """Return the folders of all observers."""
+        return [folder for observer in self.observers for folder in observer.record_folders()]
 
     def close(self) -> None:
         """Close each observer."""

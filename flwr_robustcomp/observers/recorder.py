@@ -10,11 +10,12 @@ from flwr_robustcomp._internal.metric_names import better_of
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.observers.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells, read_curves
+from flwr_robustcomp.observers.records.presence import Presence
 from flwr_robustcomp.observers.records.record import Recorder as Lines
 from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.observers.records.round_record import deployed_record
 from flwr_robustcomp.observers.records.schema import BY_ROUND, FORMAT
-from flwr_robustcomp.strategies.observer import Metrics, Observer
+from flwr_robustcomp.strategies.observer import EVENTS_FILE, Metrics, Observer
 from flwr_robustcomp.strategies.report import RoundReport, RunId
 from flwr_robustcomp.wire.flower import LOG
 
@@ -27,8 +28,7 @@ class Recorder(Observer):
     Parameters
     ----------
     folder : str or Path
-        Created if missing. It may hold earlier runs: a resumed run continues its own record, and a new or
-        rolled-back run is added.
+        Created if missing. It may hold earlier runs: a resumed run continues its own record, and a new one is added.
     name : str
         The name of the run. `robustcomp watch` and `report` show the default as "run".
     metric : str
@@ -44,7 +44,8 @@ class Recorder(Observer):
     Notes
     -----
     A round is on disk as soon as it is aggregated. Each evaluation writes it again with its metrics; readers take the last line
-    of a round. If the folder becomes unwritable, the run continues without being recorded.
+    of a round. While the run goes on, it locks a file in the folder, so that readers can tell a slow run from a killed one. If
+    the folder becomes unwritable, the run continues without being recorded.
 
     Examples
     --------
@@ -74,6 +75,8 @@ class Recorder(Observer):
         self._run: RunId | None = None
         self._is_empty = True
         self._last: RoundRecord = {"round": 0}
+        self._planned: int | None = None
+        self._presence: Presence | None = None  # from a start on record to its end
         read_cells(self.folder)  # refuses a newer format
         with Lines(self.folder / ROUNDS_FILE):  # report an unwritable folder now, not in the first round
             pass
@@ -82,6 +85,8 @@ class Recorder(Observer):
     def __call__(self, report: RoundReport) -> None:
         """Append a training round's statistics to the log on disk. Without checkpoints, round 1 begins a new run."""
         self._enter(report.run, report.round_, restarts=report.round_ == 1 and self._last["round"] > 0)
+        if self._presence is None:  # an overridden start goes on after its parent's has ended
+            self._start(report.round_ - 1)
         if report.round_ == 1 and self._is_empty:
             self._write({"round": 0})  # readers count rounds from the initial model
         self._write({"round": report.round_, **deployed_record(report)})
@@ -102,6 +107,36 @@ class Recorder(Observer):
             record["seconds"] = {**so_far, "evaluation": round(so_far.get("evaluation", 0.0) + seconds, 6)}
         self._write(record)
 
+    def run_started(self, after_round: int, planned_rounds: int | None, run: RunId | None) -> None:
+        """Note the planned rounds. A run with checkpoints is found at once, and loses its rounds after the checkpoint."""
+        self._planned = planned_rounds
+        if run is not None:
+            self._cell = None
+            self._enter(run, after_round + 1, restarts=False)
+            known = {record["round"]: record for record in read_curves(self.folder).get(self._cell or "", [])}
+            self._last = known.get(after_round, {"round": after_round})
+            self._is_empty = False
+            self._append(ROUNDS_FILE, {**self._last, "resumed": True})
+
+    def run_ended(self, *, finished: bool) -> None:
+        """Note how the run has ended."""
+        try:
+            if self._presence is not None:
+                self._append(EVENTS_FILE, {"event": "finish" if finished else "stop"})
+        finally:
+            self._planned = None
+            self.close()
+
+    def record_folders(self) -> list[Path]:
+        """Return the folder."""
+        return [self.folder]
+
+    def close(self) -> None:
+        """Release the lock that shows the run as running."""
+        if self._presence is not None:
+            self._presence.close()
+            self._presence = None
+
     def _enter(self, run: RunId | None, round_: int, *, restarts: bool) -> None:
         """Choose the record of a round: that of its run's identity, or else the present one unless the run ``restarts``."""
         if self._cell is not None and run == self._run and (run is not None or not restarts):
@@ -111,17 +146,24 @@ class Recorder(Observer):
             cell = self._find(run.identity)
         else:
             cell = self._find("") if round_ > 1 else None
+        former = None
         if cell is not None:
             self._cell = cell
             self._is_empty = False
             self._last = next(reversed(read_curves(self.folder).get(cell, [])), {"round": 0})
-            return
+        else:
+            former = None if run is None or run.former is None else self._find(run.former)
+            self._begin(run)
+        self._start(max(0, round_ - 1), former)
         # A branch begins with a copy of the earlier rounds, so that the abandoned ones stay on record.
-        former = None if run is None or run.former is None else self._find(run.former)
-        earlier = [record for record in read_curves(self.folder).get(former, []) if record["round"] < round_] if former else []
-        self._begin(run)
-        for record in earlier:
-            self._write(record)
+        for record in read_curves(self.folder).get(former, []) if former else []:
+            if record["round"] < round_:
+                self._write(record)
+
+    def _start(self, after_round: int, former: str | None = None) -> None:
+        self.close()
+        self._presence = Presence(self.folder, self._cell or "")
+        self._append(EVENTS_FILE, {"event": "start", "round": after_round, "planned": self._planned, "former": former})
 
     def _find(self, identity: str) -> str | None:
         """Return the record with this identity. For an empty one, that is the latest without any that has this name."""
@@ -146,5 +188,8 @@ class Recorder(Observer):
     def _write(self, record: RoundRecord) -> None:
         self._is_empty = False
         self._last = record
-        with Lines(self.folder / ROUNDS_FILE) as rounds:
-            rounds({"cell": self._cell, **record})
+        self._append(ROUNDS_FILE, record)
+
+    def _append(self, file: str, line: RoundRecord) -> None:
+        with Lines(self.folder / file) as lines:
+            lines({"cell": self._cell, **line})

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, Literal
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.strategies.report import RoundReport, RunId
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["EvaluationMetrics", "MetricNames", "Metrics", "Observer", "Source", "harmless"]
+__all__ = ["EVENTS_FILE", "EvaluationMetrics", "MetricNames", "Metrics", "Observer", "Source", "harmless"]
+
+EVENTS_FILE = "events.jsonl"
+"""The file in a folder of records that lists its deployments' starts, ends and rollbacks."""
 
 Metrics = Mapping[str, int | float | list[int] | list[float]]
 """The metrics of an evaluation, as Flower takes them."""
@@ -88,6 +92,20 @@ class Observer:
         each. If both use a metric name, the later source gets a prefix, as in ``nodes/accuracy``. ``seconds`` is the time since
         the round's aggregation or the previous evaluation ended; None for the initial model.
         """
+
+    def run_started(self, after_round: int, planned_rounds: int | None, run: RunId | None) -> None:
+        """Learn that ``start`` goes on after a round, 0 in a new run, and in which round it will end, if that is known.
+
+        This and `run_ended` are not called under the old API, or if a wrapper or your own code runs the rounds. An overridden
+        ``start`` that calls its parent's causes a pair of calls for each.
+        """
+
+    def run_ended(self, *, finished: bool) -> None:
+        """Learn that ``start`` returns (``finished``) or raises."""
+
+    def record_folders(self) -> list[Path]:
+        """Return the folders of this observer's `Recorder`, in which `roll_back` notes the rounds that it abandons."""
+        return []
 
     def close(self) -> None:
         """Release files and ports. Call this if the process continues after the run."""

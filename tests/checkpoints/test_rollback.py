@@ -126,11 +126,11 @@ def test_the_alarms_command_still_works_long_after_and_the_pages_show_it(keep, e
 
     marks = [(mended.history.progress.best.round_, "best"), (8 - every, "rollback")]
     watched = Watched(records)
-    assert [len(one.records) for one in watched.runs.values()] == [25, 11]
+    assert [(len(one.records), *map(len, one.abandoned)) for one in watched.runs.values()] == [(11, 16 + every)]
     assert next(panels_of(view_of(watched.latest))).marks == marks
-    sections = read_study(records).sections
-    assert against_rounds(sections[1])[0].charts[0].marks == marks
-    assert [verdicts.grade(*key) for verdicts in map(judge, sections) for key in verdicts.finals] == ["weak", "holds"]
+    (section,) = read_study(records).sections
+    assert against_rounds(section)[0].charts[0].marks == marks
+    assert [judge(section).grade(*key) for key in judge(section).finals] == ["holds"]
 
 
 @pytest.mark.slow

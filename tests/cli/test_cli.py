@@ -287,7 +287,7 @@ def test_run_prints_the_curve_and_records_it(main: Main, tmp_path: Path, monkeyp
     cell = json.loads(index)
     assert cell.pop("settings")["attack"]["name"] == "gaussian-noise"
     assert cell == {
-        "format": 8,
+        "format": 9,
         "inputs": {},
         "warnings": [],
         "cell": scenario.key,

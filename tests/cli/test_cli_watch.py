@@ -11,6 +11,8 @@ import urllib.request
 from pathlib import Path
 
 import pytest
+from rich.panel import Panel
+from rich.text import Text
 
 from flwr_robustcomp import cli
 from flwr_robustcomp.observers import Recorder
@@ -34,6 +36,21 @@ def test_into_a_pipe_the_terminal_view_is_printed_once(
         cli.main()
     assert not ended.value.code
     assert "ward: round 1" in capsys.readouterr().out
+
+
+def test_control_characters_in_any_name_stay_text(tmp_path: Path, main: Main) -> None:
+    name = "a\x1b[2J\x9b\u202e\nb"
+    recorder = Recorder(tmp_path, name=name, metric=name, better="higher")
+    recorder(RoundReport(1, trimmed={2: 9.0}, threshold=1.0, names={2: name}, seconds={name: 1.0}, alarm=name))
+    recorder.evaluated(1, {name: 0.5}, 1.0)
+    shown = main("watch", tmp_path, "--tui").stdout
+    assert shown.count(ascii(name)[1:-1]) >= 6
+    assert all(line.isprintable() for line in shown.split("\n"))
+
+
+def test_the_console_escapes_styled_text_too(capsys: pytest.CaptureFixture[str]) -> None:
+    type(cli.console.out)().print(Panel(Text("\x1b[2J"), title=Text("\x9b")))
+    assert all(line.isprintable() for line in capsys.readouterr().out.split("\n"))
 
 
 @pytest.mark.parametrize("host", ["", "::1", "192.0.2.1", "\N{LATIN SMALL LETTER U WITH DIAERESIS}..b"])

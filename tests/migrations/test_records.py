@@ -231,6 +231,6 @@ def test_a_sign_flip_of_0_5_goes_on_although_its_stored_factor_is_wrong(tmp_path
     index = tmp_path / "cells.jsonl"
     text = index.read_text()
     assert '"factor": -1.0' in text
-    index.write_text(text.replace('"factor": -1.0', '"factor": 10.0').replace('"format": 8', '"format": 4'))
+    index.write_text(text.replace('"factor": -1.0', '"factor": 10.0').replace('"format": 9', '"format": 4'))
     (added,) = run_cells([scenario.varied(seed=1)], tmp_path).values()
     assert stored.curve(added) == stored.curve(run_scenario(scenario.varied(seed=1)))

@@ -87,7 +87,7 @@ def test_a_folder_that_already_mixes_defaults_says_so(tmp_path, caplog):
 
 @pytest.mark.parametrize(
     ("old", "new", "message"),
-    [('"format": 8', '"format": 9', "at most 8, got 9"), ('"qsgd", "levels"', '"module:Name", "levels"', "import path")],
+    [('"format": 9', '"format": 10', "at most 9, got 10"), ('"qsgd", "levels"', '"module:Name", "levels"', "import path")],
 )
 def test_a_folder_that_cannot_be_resumed_is_left_alone(tmp_path, old, new, message):
     run_cells([SCENARIO], tmp_path)
@@ -103,7 +103,7 @@ def test_a_folder_that_cannot_be_resumed_is_left_alone(tmp_path, old, new, messa
 def test_a_deployment_record_is_read_and_extended(release, tmp_path):
     stored.federate("", on_round=Recorder(out := tmp_path / "deployment"))
     assert [[record["accuracy"] for record in run] for run in read_curves(out).values()] == [[0.0, 0.1, 0.2]] * 2
-    assert read_cells(out)[-1].format == 8
+    assert read_cells(out)[-1].format == 9
     assert not read_study(out).skipped
 
 

@@ -7,7 +7,24 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-__all__ = ["Axis", "Chart", "Point", "Points", "Series", "axis_of", "norm_series", "number"]
+from flwr_robustcomp.observers.records.record import RoundRecord, measured
+
+__all__ = [
+    "Axis",
+    "Chart",
+    "Point",
+    "Points",
+    "Series",
+    "abandoned_series",
+    "axis_of",
+    "metric_series",
+    "norm_series",
+    "number",
+    "or_diverged",
+]
+
+_GREY = 7
+"""The style index of a grey, dotted line."""
 
 
 @dataclass(frozen=True)
@@ -21,7 +38,8 @@ class Series:
     x : sequence of float
         The horizontal positions, ascending.
     mid, low, high : sequence of float
-        The line and its band's edges, each as long as ``x``. A non-finite value leaves a gap.
+        The line and its band's edges, each as long as ``x``. NaN stands for no value and infinity for divergence; both leave
+        a gap.
     """
 
     label: str
@@ -91,7 +109,7 @@ class Chart:
             finite = [x for x, value in zip(line.x, line.mid, strict=True) if math.isfinite(value)]
             if not finite:
                 notes.append(f"{line.label} has no finite value.")
-            elif finite[-1] < line.x[-1]:
+            elif any(x > finite[-1] and math.isinf(value) for x, value in zip(line.x, line.mid, strict=True)):
                 notes.append(f"{line.label} diverges after {self.x.label} {finite[-1]:.4g}.")
             if any(value < self.y.low for value in line.mid):
                 notes.append(f"{line.label} falls below the axis, which ends at {self.y.low:.1g}.")
@@ -176,6 +194,24 @@ def axis_of(label: str, values: Iterable[float], *, log: bool = False, percent: 
 def number(value: object) -> float:
     """Return a recorded value as a float; NaN, which leaves a gap in a line, if it is not a number."""
     return float(value) if isinstance(value, int | float) else math.nan
+
+
+def or_diverged(value: float) -> float:
+    """Return a measured value for a `Series`, in which one that is not finite is infinity."""
+    return value if math.isfinite(value) else math.inf
+
+
+def metric_series(label: str, look: int, records: Sequence[RoundRecord], metric: str) -> Series:
+    """Return the line through the rounds that have measured a metric."""
+    known = measured(records, metric)
+    return Series(label, look, [record["round"] for record in known], [or_diverged(number(record[metric])) for record in known])
+
+
+def abandoned_series(abandoned: Sequence[Sequence[RoundRecord]], metric: str) -> list[Series]:
+    """Return a grey line of the metric for the rounds that each rollback has taken back."""
+    labels = ["abandoned"] if len(abandoned) == 1 else [f"abandoned {count + 1}" for count in range(len(abandoned))]
+    lines = [metric_series(label, _GREY, records, metric) for label, records in zip(labels, abandoned, strict=True)]
+    return [line for line in lines if line.x]
 
 
 def norm_series(records: Sequence[Mapping[str, Any]], labels: Mapping[str, str], *, threshold_look: int) -> list[Series]:

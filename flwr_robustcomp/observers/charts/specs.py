@@ -73,6 +73,7 @@ def lines(chart: Chart) -> Spec:
     value = {"field": "y", "type": "quantitative", "scale": scale(chart.y), "axis": axis(chart.y)}
     shown = "format(datum.y, '.1%')" if chart.y.percent else "format(datum.y, '.3~g')"
     points = {"mark": {"type": "point", "filled": True, "opacity": 1, "clip": True}, "encoding": {"y": value}}
+    has_lone_point = any(sum(map(math.isfinite, series.mid)) == 1 for series in chart.series)  # which makes no line
     return {
         **frame(chart.description),
         "data": {"values": [_columns(series, across) for series in chart.series]},
@@ -109,7 +110,7 @@ def lines(chart: Chart) -> Spec:
                 "encoding": {"color": {"value": "var(--soft)"}, "opacity": _POINTED},
                 "params": [_pointer(across)],
             },
-            *([points] if chart.x.ticks else []),
+            *([points] if chart.x.ticks or has_lone_point else []),
             *_marks(chart, across),
             _names(chart),
         ],

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.observers.records.record import RoundRecord, format_metric
 
-__all__ = ["Milestone", "milestones"]
+__all__ = ["Milestone", "milestones", "rollback_milestone"]
 
 
 class Milestone(NamedTuple):
@@ -23,13 +23,15 @@ def milestones(records: Sequence[RoundRecord], metric: str, better: str) -> list
     """Return the best round, and the rollbacks. The best is the one that the server keeps, or else the best by ``metric``."""
     marks = _best(records, metric, better)
     for record in records:
-        if record.get("rolled_back"):
-            to = record["round"] - 1
-            sentence = f"The run went back from round {record['rolled_back']['abandoned']} to round {to}"
-            if record["rolled_back"]["without"]:
-                sentence += f", without {printable(', '.join(record['rolled_back']['without']), 400)}"
-            marks.append(Milestone(to, "rollback", f"{sentence}."))
+        if back := record.get("rolled_back"):
+            marks.append(rollback_milestone(back["abandoned"], record["round"] - 1, back["without"]))
     return marks
+
+
+def rollback_milestone(last: int, to: int, without: Sequence[str] = ()) -> Milestone:
+    """Return the mark of a rollback from the round ``last``."""
+    nodes = f", without {printable(', '.join(without), 400)}" if without else ""
+    return Milestone(to, "rollback", f"The run went back from round {last} to round {to}{nodes}.")
 
 
 def _best(records: Sequence[RoundRecord], metric: str, better: str) -> list[Milestone]:

@@ -10,7 +10,7 @@ from flwr_robustcomp.migrations.records import upgraded_cell
 from flwr_robustcomp.observers.records.record import RoundRecord, SkippedLine, read_records
 from flwr_robustcomp.observers.records.schema import FORMAT, CellLine, RoundLine
 
-__all__ = ["CELLS_FILE", "ROUNDS_FILE", "Curves", "Observe", "cell_line", "read_cells", "read_curves"]
+__all__ = ["CELLS_FILE", "ROUNDS_FILE", "Curves", "Observe", "cell_line", "enter_round", "read_cells", "read_curves"]
 
 ROUNDS_FILE = "rounds.jsonl"
 """The file with one line per round of each run, appended as the round ends: ``{"cell": key, "round": t, ...}``."""
@@ -26,14 +26,19 @@ Observe = Callable[[str, RoundRecord], None]
 
 
 def read_curves(out: Path, skip: Callable[[SkippedLine], None] = lambda line: None) -> Curves:
-    """Read the round records in the folder ``out``, and call ``skip`` for each invalid line.
-
-    If a round was recorded twice, the later record counts.
-    """
+    """Read the round records in the folder ``out``, abandoned ones too, and call ``skip`` for each invalid line."""
     by_cell: dict[str, dict[int, RoundRecord]] = {}
     for record in read_records(out / ROUNDS_FILE, RoundLine.check, skip):
-        by_cell.setdefault(record.pop("cell"), {})[record["round"]] = record
+        enter_round(by_cell.setdefault(record.pop("cell"), {}), record)
     return {cell: [rounds[t] for t in sorted(rounds)] for cell, rounds in by_cell.items()}
+
+
+def enter_round(rounds: dict[int, RoundRecord], record: RoundRecord) -> None:
+    """Add a record to a run's rounds. It replaces an earlier one of its round, and all later rounds if the run has resumed."""
+    if record.pop("resumed", False):
+        for later in [round_ for round_ in rounds if round_ > record["round"]]:
+            del rounds[later]
+    rounds[record["round"]] = record
 
 
 def read_cells(out: Path, skip: Callable[[SkippedLine], None] = lambda line: None) -> list[CellLine]:

@@ -14,12 +14,13 @@ __all__ = [
     "FORMAT",
     "CellLine",
     "CostLine",
+    "EventLine",
     "ProblemFacts",
     "RoundLine",
     "StartLine",
 ]
 
-FORMAT = 8
+FORMAT = 9
 """The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``.
 
 A change raises it, and `flwr_robustcomp.migrations.records` converts the former one.
@@ -90,6 +91,7 @@ class RoundLine(_Line):
 
     cell: str
     round: _Count
+    resumed: bool = False  # the run goes on after this round, so its later ones on record are void
     kept: _Count = 0
     trimmed: list[_NodeId] = []
     rejected: dict[_Node, str] = {}
@@ -168,6 +170,18 @@ class CellLine(_Line):
     def shown_name(self) -> str:
         """The name of a `Recorder`'s run. Its default is shown as "run", because a simulation may have written it."""
         return re.sub(r"^deployment( [0-9]+)?$", r"run\1", self.deployment or "")
+
+
+class EventLine(_Line):
+    """The schema of a line in ``events.jsonl``. A deployment's start or rollback goes on after ``round``."""
+
+    event: Literal["start", "finish", "stop", "rollback"]
+    cell: str = ""
+    round: _Count = 0
+    planned: _Count | None = None  # the round in which a start is to end
+    former: str | None = None  # in the first start of a branch: the run whose rounds it has copied
+    identity: str = ""  # a rollback knows its run only by this
+    branch: str = ""  # the run's identity after a rollback
 
 
 class CostLine(_Line):

@@ -10,9 +10,11 @@ from dataclasses import dataclass
 
 from rich import filesize
 
+from flwr_robustcomp.errors import printable
+from flwr_robustcomp.observers.charts.series import number
 from flwr_robustcomp.observers.records.findings import findings_in
 from flwr_robustcomp.observers.records.record import RoundRecord, format_metric, node_names
-from flwr_robustcomp.observers.records.traffic import volume
+from flwr_robustcomp.observers.records.traffic import is_saving, volume
 from flwr_robustcomp.observers.watch.accounts import WINDOW, Account, accounts_of
 from flwr_robustcomp.observers.watch.watched import WatchedRun
 from flwr_robustcomp.strategies.report import node_label
@@ -51,13 +53,12 @@ class View:
 
     @property
     def progress(self) -> str:
-        """A status line with the current round and the metric's latest value."""
-        done = self.records[-1]["round"] if self.records else 0
-        total = "" if self.run.total is None else f" of {self.run.total}"
-        metric = self.run.metric
-        value = next((record[metric] for record in reversed(self.records) if isinstance(record.get(metric), int | float)), None)
-        latest = f", {metric} {format_metric(metric, value)}" if value is not None else ""
-        return f"round {done}{total}{latest}"
+        """A status line with the current round and the metric's last measured value."""
+        run, last = self.run, self.run.last_measured
+        if last is None:
+            return run.position
+        when = "" if last["round"] == run.round_ else f" in round {last['round']}"
+        return f"{run.position}, {printable(run.metric)} {format_metric(run.metric, number(last[run.metric]))}{when}"
 
 
 def view_of(run: WatchedRun) -> View:
@@ -128,6 +129,8 @@ def _saved(records: Sequence[RoundRecord]) -> Answer:
     if not sent.total or sent.dense is None:
         return Answer(question, f"Unknown; the replies had {filesize.decimal(sent.up)}.")
     ways = f"{filesize.decimal(sent.up)} up, {filesize.decimal(sent.down or 0)} down"
+    if not is_saving(sent.dense / sent.total):
+        return Answer(question, f"No traffic is saved ({ways}).")
     saved = filesize.decimal(sent.dense - sent.total)
     return Answer(question, f"{saved}: {sent.dense / sent.total:.3g} times less than dense ({ways}).")
 
@@ -152,6 +155,8 @@ def _late(records: Sequence[RoundRecord]) -> Answer:
 def _duration(records: Sequence[RoundRecord]) -> Answer:
     question = "How long does a round take, and why?"
     recent = [record for record in records if record.get("seconds")][-WINDOW:]
+    if not any(record["round"] for record in records):
+        return Answer(question, "No round has ended yet.")
     if not recent:
         return Answer(question, "The record of a simulation does not say: it is the same on every machine.")
     nodes: dict[str, list[float]] = defaultdict(list)

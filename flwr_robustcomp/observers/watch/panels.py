@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from flwr_robustcomp.observers.charts.fates import fates_of
-from flwr_robustcomp.observers.charts.series import Chart, Series, axis_of, norm_series, number
+from flwr_robustcomp.observers.charts.series import Chart, Series, abandoned_series, axis_of, metric_series, norm_series
 from flwr_robustcomp.observers.charts.specs import Panel
 from flwr_robustcomp.observers.charts.weights import weights_of
 from flwr_robustcomp.observers.records.record import RoundRecord
@@ -26,19 +26,17 @@ def panels_of(view: View) -> Iterator[Panel]:
     records = view.records
     trained = [record for record in records if record["round"] > 0]
     metric = view.run.metric
-    if any(isinstance(record.get(metric), int | float) for record in records):
-        values = [number(record.get(metric)) for record in records]
-        chart = _chart("metric", metric.capitalize(), records, [(metric, 0, values)], metric, percent=metric == "accuracy")
+    curves = [metric_series(metric, 0, records, metric), *abandoned_series(view.run.abandoned, metric)]
+    if any(curve.x for curve in curves):
+        chart = _chart("metric", metric.capitalize(), records, curves, metric, percent=metric == "accuracy")
         yield replace(chart, marks=[(mark.round_, mark.label) for mark in view.run.milestones])
     if trained:
         yield _traffic(trained)
     if any(record.get("norms") for record in trained):
         yield _norms(trained)
     if any(record.get("seconds") for record in trained):
-        lines = [
-            (station, index, [number(record.get("seconds", {}).get(station)) for record in trained])
-            for index, station in enumerate(_STATIONS)
-        ]
+        times = [{**record.get("seconds", {}), "round": record["round"]} for record in trained]
+        lines = [metric_series(station, look, times, station) for look, station in enumerate(_STATIONS)]
         yield _chart("seconds", "Time of a round by station", trained, lines, "seconds", log=True)
     byzantine = view.run.scenario.byzantine_partitions if view.run.scenario else ()
     if weights := weights_of(records, byzantine, name="weights", title="Weights by round, where 1 is an equal share"):
@@ -55,7 +53,8 @@ def _traffic(records: Sequence[RoundRecord]) -> Chart:
     """Chart the cumulative traffic, beside the traffic that dense models would have needed."""
     sent = _summed(record.get("bytes", 0) + (record.get("bytes_sent") or 0) for record in records)
     dense = _summed(2 * (record.get("bytes_dense") or 0) for record in records)
-    lines = [("sent", 0, sent), ("dense", 7, dense)] if dense[-1] else [("sent", 0, sent)]
+    rounds = [record["round"] for record in records]
+    lines = [Series("sent", 0, rounds, sent), *([Series("dense", 7, rounds, dense)] if dense[-1] else [])]
     return _chart("traffic", "Traffic so far, both ways", records, lines, "MB")
 
 
@@ -71,16 +70,16 @@ def _chart(
     name: str,
     title: str,
     records: Sequence[RoundRecord],
-    lines: Sequence[tuple[str, int, list[float]]],
+    lines: Sequence[Series],
     label: str,
     *,
     log: bool = False,
     percent: bool = False,
 ) -> Chart:
-    rounds = [record["round"] for record in records]
-    series = [Series(line, look, rounds, values) for line, look, values in lines]
+    series = [line for line in lines if line.x]
+    last = max([record["round"] for record in records[-1:]] + [line.x[-1] for line in series])
     values = [value for line in series for value in line.mid]
-    return Chart(name, title, series, axis_of("round", [0, rounds[-1]]), axis_of(label, values, log=log, percent=percent))
+    return Chart(name, title, series, axis_of("round", [0, last]), axis_of(label, values, log=log, percent=percent))
 
 
 def _summed(counts: Iterator[int]) -> list[float]:

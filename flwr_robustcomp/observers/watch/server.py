@@ -46,9 +46,10 @@ _HOSTS = "a name or an IPv4 address of this machine"
 def state(watched: Watched, key: str | None = None) -> dict[str, Any]:
     """Return the live page's JSON state for the run ``key``; by default for the run that recorded the latest round."""
     run = watched.runs.get(key or "") or watched.latest
-    finished = sum(run.total is not None and run.total in run.rounds for run in watched.runs.values())
+    finished = sum(run.status == "finished" for run in watched.runs.values())
     overview: dict[str, Any] = {
         "version": watched.version,
+        "trouble": watched.trouble,
         "age": watched.age,
         "folder": watched.folder.name,
         "runs": [{"key": run.key, "name": run.name} for run in watched.runs.values()],
@@ -62,6 +63,10 @@ def _shown(view: View) -> dict[str, Any]:
     return {
         "name": view.run.name,
         "progress": view.progress,
+        "status": view.run.status,
+        "round": view.run.round_,
+        "planned": view.run.planned,
+        "abandoned": [[rounds[0]["round"], rounds[-1]["round"]] for rounds in view.run.abandoned],
         "answers": [{"question": answer.question, "text": answer.text, "calls": answer.calls} for answer in view.answers],
         "findings": finding_rows(view.records),
         "warnings": view.warnings,
@@ -121,7 +126,7 @@ class WatchServer(ThreadingHTTPServer):
         asked = {name: values[0] for name, values in parse_qs(parts.query).items()}
         with self._lock:
             self._watched.update()
-            if asked.get("seen") == str(self._watched.version):
+            if asked.get("seen") == self._watched.version:
                 return "json", "null"
             return "json", json.dumps(state(self._watched, asked.get("run")))
 

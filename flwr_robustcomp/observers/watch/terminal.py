@@ -33,7 +33,8 @@ def screen(view: View) -> RenderableType:
         parts.append(_nodes(view.accounts, view.records))
     if view.warnings:
         parts.append(Text("\n".join(map(_shown, view.warnings)), style="yellow"))
-    title = Text(f"{_shown(view.run.name)}: {view.progress}")
+    status = f" ({view.run.status})" if view.run.status else ""
+    title = Text(f"{_shown(view.run.name)}: {view.progress}{status}")
     return Panel(Group(*parts), title=title, title_align="left")
 
 

@@ -2,42 +2,32 @@
 
 from __future__ import annotations
 
+import secrets
 import time
+import zlib
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO
 
 from flwr_robustcomp._internal.files import open_regular
 from flwr_robustcomp.component import described
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.observers.records.course import Milestone, milestones
-from flwr_robustcomp.observers.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells
+from flwr_robustcomp.observers.records.curves import CELLS_FILE, ROUNDS_FILE, enter_round, read_cells
 from flwr_robustcomp.observers.records.record import LONGEST, RoundRecord, decoded
 from flwr_robustcomp.observers.records.schema import CellLine, RoundLine
+from flwr_robustcomp.observers.records.state import RunState, run_states
+from flwr_robustcomp.strategies.observer import EVENTS_FILE
 
 if TYPE_CHECKING:
     from flwr_robustcomp.simulations.scenario import Scenario
 
 __all__ = ["Watched", "WatchedRun"]
 
+_CHUNK = 2**20
 
-@dataclass
-class WatchedRun:
-    """The records of one run so far.
 
-    ``key`` is the run's id, and ``line`` its entry in ``cells.jsonl``, the folder's list of runs and their settings; None if it
-    has no entry. ``rounds`` maps each round's number to its most recently written record.
-    """
-
-    key: str
-    line: CellLine | None = None
-    rounds: dict[int, RoundRecord] = field(default_factory=dict)
-
-    @property
-    def records(self) -> list[RoundRecord]:
-        """The round records in ascending order."""
-        return [self.rounds[t] for t in sorted(self.rounds)]
+class WatchedRun(RunState):
+    """A run's state, with the scenario and the name that `robustcomp watch` shows."""
 
     @property
     def scenario(self) -> Scenario | None:
@@ -61,98 +51,122 @@ class WatchedRun:
         attack = f"{scenario.byzantine} x {described(scenario.attack)}" if scenario.byzantine else "no attack"
         return f"{described(scenario.strategy)}, {described(scenario.compressor)}, {attack}, seed {scenario.seed}"
 
-    @property
-    def metric(self) -> str:
-        """The name of the run's main metric; "accuracy" if the index does not give one."""
-        return "accuracy" if self.line is None or self.line.problem is None else self.line.problem.metric
-
-    @property
-    def milestones(self) -> list[Milestone]:
-        """The best round so far, and the rollbacks."""
-        better = "higher" if self.line is None or self.line.problem is None else self.line.problem.better
-        return milestones(self.records, self.metric, better)
-
-    @property
-    def total(self) -> int | None:
-        """The planned number of rounds; None for a deployment, which does not record it."""
-        return None if self.scenario is None else self.scenario.rounds
-
 
 class Watched:
     """Tails a folder that `robustcomp run`, `compare` or a `Recorder` writes to.
 
-    Raises `ConfigurationError` if the folder has no record yet.
+    Raises `ConfigurationError` if the folder has no record yet, or an unreadable one.
 
     Attributes
     ----------
     runs : dict of str to WatchedRun
         The runs by key, in the order in which they began.
-    version : int
-        The number of lines read, by which a caller can detect changes.
+    version : str
+        Changes whenever anything else does, and is never that of another `Watched`.
     skipped : int
-        The number of invalid lines.
+        The number of invalid rounds.
+    trouble : str or None
+        Why there are no runs any more, if the record is gone or cannot be read.
     """
-
-    _inode: int | None = None
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         exists = (folder / ROUNDS_FILE).is_file()
         require(exists, "folder", str(folder), f"one that a run writes its record to ({ROUNDS_FILE}); start the run first")
-        self._forget()
-        self.update()
+        self._forget(None)
+        try:
+            self._follow()
+        except OSError as error:
+            raise ConfigurationError(f"record must be readable, got {str(folder)!r}: {error.strerror}") from error
 
-    def _forget(self) -> None:
+    def _forget(self, trouble: str | None) -> None:
         self.runs: dict[str, WatchedRun] = {}
-        self.version = self.skipped = 0
-        self._read = 0
-        self._latest: str | None = None
-        self._index_size = -1
+        self.version = secrets.token_hex(8)
+        self.trouble = trouble
+        self._stamps: dict[str, tuple[int, ...]] = {}
+        self._index: list[CellLine] = []
+        self._changed_at = time.time()
+        self._forget_rounds()
+
+    def _forget_rounds(self) -> None:
+        self.skipped = 0
+        self._rounds: dict[str, dict[int, RoundRecord]] = {}
+        self._read = self._checksum = 0
+        self._latest = ""
 
     @property
     def latest(self) -> WatchedRun | None:
-        """The run that recorded the most recent round."""
-        return None if self._latest is None else self.runs[self._latest]
+        """The run that recorded the most recent round, or the one that has taken its place."""
+        return self.runs.get(self._latest) or next((run for run in reversed(self.runs.values()) if run.records), None)
 
     @property
     def age(self) -> float:
-        """The seconds since the record file last changed. A large value suggests a stalled run."""
-        return max(0.0, time.time() - (self.folder / ROUNDS_FILE).stat().st_mtime)
+        """The seconds since the rounds last changed. A large value suggests a stalled run."""
+        return max(0.0, time.time() - self._changed_at)
 
     def update(self) -> None:
-        """Read the records that were appended to the folder's files since the last call."""
-        status = (self.folder / ROUNDS_FILE).stat()
-        if status.st_size < self._read or status.st_ino != self._inode:  # begun anew, or rewritten for a repeat
-            self._forget()
-        self._inode = status.st_ino
-        for line in self._appended():
-            self.version += 1
-            try:
-                record = decoded(line)
-                RoundLine.check(record)
-            except ValueError:
-                self.skipped += 1
-                continue
-            key = record.pop("cell")
-            self.runs.setdefault(key, WatchedRun(key)).rounds[record["round"]] = record
-            self._latest = key
-        self._update_index()
+        """Read what has changed in the folder since the last call. A record that is gone may come back."""
+        try:
+            self._follow()
+        except (OSError, ConfigurationError) as error:
+            trouble = "The record is gone." if isinstance(error, FileNotFoundError) else f"The record cannot be read: {error}"
+            if trouble != self.trouble:
+                self._forget(trouble)
 
-    def _appended(self) -> Iterator[bytes]:
-        """Yield the newly appended complete lines. A line that is still being written waits for the next call."""
+    def _follow(self) -> None:
+        changed_at = (self.folder / ROUNDS_FILE).stat().st_mtime
+        stamps = {name: _stamp(self.folder / name) for name in (ROUNDS_FILE, CELLS_FILE, EVENTS_FILE)}
+        statuses = [run.status for run in self.runs.values()]
+        if stamps == self._stamps and "running" not in statuses:  # a run that is killed changes no file
+            return
+        if stamps[ROUNDS_FILE] != self._stamps.get(ROUNDS_FILE):
+            self._read_rounds()
+        if stamps[CELLS_FILE] != self._stamps.get(CELLS_FILE):
+            self._index = read_cells(self.folder)
+        curves = {key: [rounds[t] for t in sorted(rounds)] for key, rounds in self._rounds.items()}
+        self.runs = {key: WatchedRun(**vars(run)) for key, run in run_states(self.folder, self._index, curves).items()}
+        if stamps != self._stamps or statuses != [run.status for run in self.runs.values()]:
+            self.version = secrets.token_hex(8)
+        self._stamps, self._changed_at, self.trouble = stamps, changed_at, None
+
+    def _read_rounds(self) -> None:
         with open_regular(self.folder / ROUNDS_FILE) as file:
-            file.seek(self._read)
-            while line := file.readline(LONGEST + 1):
-                if not line.endswith(b"\n") and len(line) <= LONGEST:
-                    return
-                self._read += len(line)
-                if line.strip():
-                    yield line
+            if _checksum(file, self._read) != self._checksum:  # replaced, which neither its size nor its inode need show
+                self._forget_rounds()
+            for line in self._appended(file):
+                try:
+                    record = decoded(line)
+                    RoundLine.check(record)
+                except ValueError:
+                    self.skipped += 1
+                    continue
+                self._latest = record.pop("cell")
+                enter_round(self._rounds.setdefault(self._latest, {}), record)
 
-    def _update_index(self) -> None:
-        path = self.folder / CELLS_FILE
-        size = path.stat().st_size if path.is_file() else 0
-        if size != self._index_size:
-            self._index_size = size
-            for line in read_cells(self.folder):
-                self.runs.setdefault(line.cell, WatchedRun(line.cell)).line = line
+    def _appended(self, file: BinaryIO) -> Iterator[bytes]:
+        """Yield the newly appended complete lines. A line that is still being written waits for the next call."""
+        file.seek(self._read)
+        while line := file.readline(LONGEST + 1):
+            if not line.endswith(b"\n") and len(line) <= LONGEST:
+                return
+            self._read += len(line)
+            self._checksum = zlib.crc32(line, self._checksum)
+            if line.strip():
+                yield line
+
+
+def _stamp(path: Path) -> tuple[int, ...]:
+    """Return what differs after any change of a file; empty if it is missing."""
+    try:
+        status = path.stat()
+    except FileNotFoundError:
+        return ()
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+def _checksum(file: BinaryIO, size: int) -> int:
+    """Return the CRC of the first ``size`` bytes of a file."""
+    checksum = 0
+    for start in range(0, size, _CHUNK):
+        checksum = zlib.crc32(file.read(min(_CHUNK, size - start)), checksum)
+    return checksum

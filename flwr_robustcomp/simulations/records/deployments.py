@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any
 
 from flwr_robustcomp.component import Component
-from flwr_robustcomp.observers.records.curves import Curves
-from flwr_robustcomp.observers.records.schema import CellLine
+from flwr_robustcomp.observers.records.state import RunState
 from flwr_robustcomp.simulations.scenario import Scenario
 
 __all__ = ["AS_DEPLOYED", "as_scenarios", "known_settings"]
@@ -23,28 +23,26 @@ def known_settings(scenario: Scenario) -> dict[str, Any]:
     return {"name": scenario.problem.name, "nodes": scenario.nodes, "rounds": scenario.rounds}
 
 
-def as_scenarios(lines: Mapping[str, CellLine], curves: Curves) -> tuple[dict[str, CellLine], Curves]:
-    """Return copies of a folder's run index (``lines``) and round records (``curves``), with deployments as simulated runs.
+def as_scenarios(runs: Iterable[RunState]) -> dict[str, RunState]:
+    """Return a folder's runs by key, with each deployment as a simulated run.
 
-    Each real deployment gets a placeholder scenario, and is keyed by its hash. That scenario has the rounds recorded so far,
-    and as many nodes as ever had an update kept, filtered out or late. A deployment with fewer than two records is dropped.
+    A deployment gets a placeholder scenario, and is keyed by its hash. That scenario has the rounds that count so far, and as
+    many nodes as ever had an update kept, filtered out or late. A deployment with fewer than two records is dropped.
     """
-    index, rounds = dict(lines), dict(curves)
-    for name, line in lines.items():
-        if line.deployment is None:
-            continue
-        del index[name]
-        records = rounds.pop(name, [])
-        if len(records) < 2:
-            continue
-        nodes = {node for record in records for key in ("kept_nodes", "trimmed", "late") for node in record.get(key) or ()}
-        scenario = Scenario(
-            problem=Component(name=line.shown_name),
-            nodes=max(1, len(nodes)),
-            compressor=AS_DEPLOYED,
-            strategy=AS_DEPLOYED,
-            rounds=records[-1]["round"],
-        )
-        index[scenario.key] = line.model_copy(update={"cell": scenario.key, "scenario": scenario.model_dump()})
-        rounds[scenario.key] = records
-    return index, rounds
+    by_key = {}
+    for run in runs:
+        if run.line is None or run.line.deployment is None:
+            by_key[run.key] = run
+        elif len(run.records) > 1:
+            fates = ("kept_nodes", "trimmed", "late")
+            nodes = {node for record in run.records for fate in fates for node in record.get(fate) or ()}
+            scenario = Scenario(
+                problem=Component(name=run.line.shown_name),
+                nodes=max(1, len(nodes)),
+                compressor=AS_DEPLOYED,
+                strategy=AS_DEPLOYED,
+                rounds=run.round_,
+            )
+            line = run.line.model_copy(update={"cell": scenario.key, "scenario": scenario.model_dump()})
+            by_key[scenario.key] = replace(run, key=scenario.key, line=line)
+    return by_key

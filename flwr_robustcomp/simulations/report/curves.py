@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from flwr_robustcomp._internal.metric_names import main_metrics
-from flwr_robustcomp.observers.charts.series import Axis, Chart, Point, Points, Series, axis_of
+from flwr_robustcomp.observers.charts.series import Axis, Chart, Point, Points, Series, abandoned_series, axis_of, or_diverged
 from flwr_robustcomp.observers.records.course import milestones
 from flwr_robustcomp.observers.records.record import measured
 from flwr_robustcomp.observers.records.traffic import volume
@@ -58,10 +58,13 @@ def against_rounds(section: Section, name: str = "rounds") -> list[Block[Chart]]
             label = f"{strategy} ({brought})" if guest else strategy
             look = len(looks) if guest and strategy in here else looks[strategy]
             lines.setdefault(setting, []).append(_series(section, label, look, seeds))
+            if state := seeds[0].deployment:
+                lines[setting] += abandoned_series(state.abandoned, section.metric)
         charts = _panels(section, lines, name=f"{name}-{compressor}")
         if len(section.runs) == 1 and name == "rounds":
-            marks = [(mark.round_, mark.label) for mark in milestones(runs[0].records, section.metric, section.better)]
-            charts = [replace(chart, marks=marks) for chart in charts]
+            state = runs[0].deployment
+            turns = state.milestones if state else milestones(runs[0].records, section.metric, section.better)
+            charts = [replace(chart, marks=[(turn.round_, turn.label) for turn in turns]) for chart in charts]
         if section.metric == "backdoor":
             charts = [replace(chart, marks=_schedule(runs, setting)) for chart, setting in zip(charts, lines, strict=True)]
         blocks.append(Block(compressor, charts, _checkpoints(section, compressor, runs, name), compressor))
@@ -167,7 +170,7 @@ def _series(section: Section, label: str, look: int, runs: Sequence[Run], field:
     columns = [[section.value(record) for record in records] for records in rounds]
     at = thinned(len(columns))
     x = [statistics.fmean(record[field] for record in rounds[i]) for i in at]
-    mid = [statistics.fmean(columns[i]) for i in at]
+    mid = [or_diverged(statistics.fmean(columns[i])) for i in at]
     if len(runs) == 1:
         return Series(label, look, x, mid)
     return Series(label, look, x, mid, [min(columns[i]) for i in at], [max(columns[i]) for i in at])

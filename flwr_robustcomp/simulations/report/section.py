@@ -12,6 +12,7 @@ from typing import Any
 
 from flwr_robustcomp.observers.charts.series import number
 from flwr_robustcomp.observers.records.record import RoundRecord, SkippedLine, measured
+from flwr_robustcomp.observers.records.state import RunState
 from flwr_robustcomp.observers.records.traffic import senders
 from flwr_robustcomp.simulations.records.caveats import MARK, footnotes
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED
@@ -38,6 +39,8 @@ class Run:
         The contraction factor that its compressor guarantees; None if there is none, or it was not recorded.
     projects : bool or None
         Whether its compressor is an orthogonal projection, which needs a smaller contraction factor; None if not recorded.
+    deployment : RunState or None
+        The state of a deployment, which a report shows as far as it has come.
     """
 
     cell: SuiteCell
@@ -45,6 +48,7 @@ class Run:
     cost: Mapping[str, Any]
     guaranteed: float | None = None
     projects: bool | None = None
+    deployment: RunState | None = None
 
     @property
     def asked(self) -> int:

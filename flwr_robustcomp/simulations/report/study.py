@@ -16,9 +16,10 @@ from pydantic import ValidationError
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.migrations.records import inferred_problem, upgraded_start
-from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, Curves, read_curves
+from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.observers.records.record import LONGEST, SkippedLine, decoded, read_records
 from flwr_robustcomp.observers.records.schema import CellLine, CostLine, ProblemFacts, StartLine
+from flwr_robustcomp.observers.records.state import RunState, run_states
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.records.caveats import caveats_of
 from flwr_robustcomp.simulations.records.cell_index import described, read_cells
@@ -46,9 +47,9 @@ _LARGEST, _SMALLEST = 1e100, 1e-100
 
 @dataclass
 class _Found:
-    """A parsed folder of records: each run's rounds, time and memory, and scenario, by run key. It also lists bad lines."""
+    """A parsed folder of records: each run's state, time and memory, and scenario, by run key. It also lists bad lines."""
 
-    curves: Curves
+    states: Mapping[str, RunState]
     costs: Mapping[str, Mapping[str, Any]]
     lines: Mapping[str, CellLine]
     skipped: list[SkippedLine] = field(default_factory=list)
@@ -67,9 +68,10 @@ def read_study(folder: Path) -> Study:
         raise ConfigurationError(f"folder must hold a record ({ROUNDS_FILE}), got {str(folder)!r}")
     curves = read_curves(folder, skipped.append)
     index = read_cells(folder, skipped.append)
-    lines, curves = as_scenarios(_with_stale_marked(index), curves)
+    states = as_scenarios(run_states(folder, _with_stale_marked(index).values(), curves, skipped.append).values())
+    lines = {key: state.line for key, state in states.items() if state.line is not None}
     costs = {entry["cell"]: entry for entry in read_records(folder / COSTS_FILE, CostLine.check, skipped.append)}
-    contents = _Found(curves, costs, lines, skipped)
+    contents = _Found(states, costs, lines, skipped)
     sections = []
     for name, suite in _suites(folder, starts, skipped.append).items():
         for point in suite.points():
@@ -120,7 +122,8 @@ def _section(name: str, title: str, cells: Sequence[SuiteCell], configuration: M
     cells = [found.clear_values.cell(cell) for cell in cells]
     for key, cell in zip(keys, cells, strict=True):
         rounds = cell.scenario.rounds
-        records = found.curves.get(key, [])
+        state = found.states.get(key, RunState(key))
+        records = list(state.records)
         line = found.lines.get(key)
         if cell.scenario.app:
             line, records = redacted_run(line, records)
@@ -132,7 +135,8 @@ def _section(name: str, title: str, cells: Sequence[SuiteCell], configuration: M
         if len(records) > rounds and records[rounds]["round"] == rounds and cell not in failed:
             known = (None, None) if line is None else (line.guaranteed_delta, line.projects)
             tamed = [{name: _tamed(value) for name, value in record.items()} for record in records[: rounds + 1]]
-            runs.append(Run(cell, tamed, found.costs.get(key, {}), *known))
+            deployment = replace(state, abandoned=_tamed(state.abandoned)) if cell.scenario.strategy == AS_DEPLOYED else None
+            runs.append(Run(cell, tamed, found.costs.get(key, {}), *known, deployment))
         else:
             unfinished[cell] = max(0, len(records) - 1)
     return Section(
@@ -160,7 +164,8 @@ def _facts(cells: Sequence[SuiteCell], found: _Found) -> ProblemFacts:
     made = PROBLEMS.get(cells[0].scenario.problem.name)
     if made is not None:
         return ProblemFacts(metric=getattr(made, "metric"), better=getattr(made, "better"))  # noqa: B009 (no instance is made)
-    measured = {name for cell in cells for record in found.curves.get(cell.scenario.key, [])[:1] for name in record}
+    states = filter(None, (found.states.get(cell.scenario.key) for cell in cells))
+    measured = {name for state in states for record in state.records[:1] for name in record}
     return ProblemFacts.model_validate(inferred_problem(measured))
 
 

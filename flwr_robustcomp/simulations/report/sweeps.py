@@ -92,10 +92,9 @@ def _panels_of(group: Group, point: Section, points: Sequence[Section], field: s
 
 
 def _line(label: str, look: int, finals: dict[float, Estimate]) -> Series:
-    ranges = [(math.nan,) if final.diverged else final.values for final in finals.values()]
-    return Series(
-        label, look, list(finals), [final.mean for final in finals.values()], [*map(min, ranges)], [*map(max, ranges)]
-    )
+    ranges = [(math.nan,) if math.isnan(final.mean) else final.values for final in finals.values()]
+    means = [math.inf if final.diverged else final.mean for final in finals.values()]
+    return Series(label, look, list(finals), means, [*map(min, ranges)], [*map(max, ranges)])
 
 
 def _axis(field: str, values: Sequence[Any]) -> Axis:

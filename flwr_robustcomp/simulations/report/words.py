@@ -6,8 +6,8 @@ import math
 from collections.abc import Iterable, Sequence
 
 from flwr_robustcomp._internal.metric_names import SIGNS
-from flwr_robustcomp.observers.records.course import milestones
 from flwr_robustcomp.observers.records.findings import findings_in
+from flwr_robustcomp.observers.records.state import RunState
 from flwr_robustcomp.observers.records.traffic import is_saving, senders
 from flwr_robustcomp.simulations.report.estimate import quantity
 from flwr_robustcomp.simulations.report.filtering import most_left_out
@@ -28,8 +28,8 @@ def summary(section: Section, verdicts: Verdicts) -> list[str]:
     the first-listed strategy, and which beat norm thresholding. For a deployment, it gives the final metric and the node that
     was excluded most often.
     """
-    if section.deployed and section.runs:
-        return [_deployment_in_words(section, run) for run in section.runs] + _roster_warning(section)
+    if deployments := [_deployment_in_words(section, run, run.deployment) for run in section.runs if run.deployment]:
+        return deployments + _roster_warning(section)
     attacks = [setting for setting in section.settings if setting[1] != NO_ATTACK]
     planned = len({cell.scenario.seed for cell in section.cells})
     seeds = len({run.cell.scenario.seed for run in section.runs})
@@ -91,21 +91,26 @@ def _roster_warning(section: Section) -> list[str]:
     return [f"{who} warned: {text.splitlines()[0]}" + f" It has findings on {named:,} nodes in all." * (named > 1)]
 
 
-def _deployment_in_words(section: Section, run: Run) -> str:
-    """Describe a deployment's final metric, and the node whose updates were excluded most often."""
-    last = run.records[-1]
+def _deployment_in_words(section: Section, run: Run, state: RunState) -> str:
+    """Describe how a deployment stands, its last measured metric, and the node whose updates were excluded most often."""
     final = section.final([run])
-    reached = f"{section.metric} {final}" if final.values else f"no {section.metric}"
+    last = state.last_measured
+    reached = f"no {section.metric}" if last is None else f"{section.metric} {final}"
+    if last is not None and last["round"] < state.round_:
+        reached += f" in round {last['round']}"
     left_out = "No update was left out."
     if most := most_left_out(run):
         node, rounds = most[0]
         who = f"Node {node} was" if [row[1] for row in most].count(rounds) == 1 else f"Node {node} and others were"
         left_out = f"{who} left out most often, in {rounds} rounds; `robustcomp watch` says why."
-    sentences = [f"{run.cell.scenario.problem.name}: {reached} after {_count(last['round'], 'round')}."]
+    status = f"{state.status} " if state.status else ""
+    sentences = [f"{run.cell.scenario.problem.name}: {status}after {state.position}, {reached}."]
     if run.ends_collapsed(section.metric, SIGNS[section.better]):
         sentences.append("The model has collapsed.")
     sentences.append(left_out)
-    sentences += [mark.sentence for mark in milestones(run.records, section.metric, section.better)]
+    sentences += [mark.sentence for mark in state.milestones]
+    if state.abandoned:
+        sentences.append("The abandoned rounds are grey in the charts by round, and count nowhere.")
     return " ".join(sentences)
 
 

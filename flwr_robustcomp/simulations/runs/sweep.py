@@ -9,6 +9,7 @@ from typing import Any
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, Curves, Observe, read_curves
+from flwr_robustcomp.observers.records.presence import simulating
 from flwr_robustcomp.observers.records.record import Recorder, RoundRecord, SkippedLine
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
 from flwr_robustcomp.simulations.records.first_round import FirstRound
@@ -137,7 +138,7 @@ def _run(
     """Run and record the scenarios in ``todo``, and return the folder's curves. ``cells`` has them as they were asked for."""
     index.begin(todo)  # in the order asked for: a report lists runs in the order of the index
     failures: dict[str, Attempt] = {}
-    with Recorder(out / ROUNDS_FILE) as recorder, Recorder(out / COSTS_FILE) as costs:
+    with Recorder(out / ROUNDS_FILE) as recorder, Recorder(out / COSTS_FILE) as costs, simulating(out):
         seen = dict.fromkeys(todo, -1)
         last_rounds: dict[str, list[RoundRecord]] = {}
         first_rounds: dict[str, dict[int, RoundRecord]] = {key: {} for key in todo}

@@ -103,17 +103,37 @@ class RunHistory:
     # -- a run ---------------------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def running(self, so_far: Result | None = None, *, in_flowers_loop: bool = True) -> Iterator[Run]:
+    def running(
+        self, planned_rounds: object, so_far: Result | None = None, *, after_round: int = 0, in_flowers_loop: bool = True
+    ) -> Iterator[Run]:
         """Return the context of a ``start``, which puts its result into the `Run`.
 
         An exception gets the result so far. If no round has had a quorum, the context raises `QuorumError`. Flower's own loop
-        is left early when the training stops.
+        is left early when the training stops. An overridden ``start`` may have anything for its ``planned_rounds``.
         """
         first = len(self.reports)
-        with self.hand_over.running(self.progress.conclude, so_far) as run:
+        planned = planned_rounds if type(planned_rounds) is int and planned_rounds >= 0 else None
+        with self._announced(after_round, planned), self.hand_over.running(self.progress.conclude, so_far) as run:
             with self.progress.stoppable(run, in_flowers_loop=in_flowers_loop):
                 yield run
             self.check_trained(self.reports[first:])
+
+    @property
+    def observer(self) -> Observer:
+        """The `Observer` in ``on_round``, or else one that does nothing."""
+        return self.on_round if isinstance(self.on_round, Observer) else Observer()
+
+    @contextmanager
+    def _announced(self, after_round: int, planned_rounds: int | None) -> Iterator[None]:
+        with harmless(self.observer), isolated_globals("start"):
+            self.observer.run_started(after_round, planned_rounds, self.run)
+        finished = False
+        try:
+            yield
+            finished = True
+        finally:
+            with harmless(self.observer), isolated_globals("end"):
+                self.observer.run_ended(finished=finished)
 
     def guarding(self, model: ArrayRecord | None = None) -> AbstractContextManager[None]:
         """Return a context for one call of the strategy, in which an exception gets the latest ``model``."""

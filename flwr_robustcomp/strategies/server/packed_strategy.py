@@ -83,7 +83,8 @@ def _begun(start: Callable[..., Result]) -> Callable[..., Result]:
     @functools.wraps(start)
     def begin_and_start(self: PackedStrategy, /, *args: Any, **options: Any) -> Result:
         args, options = _begun_arguments(self, functools.partial(start, self), args, options, None)
-        with self.history.running(in_flowers_loop=False) as run:
+        planned = start_arguments(functools.partial(start, self), args, options).get("num_rounds")
+        with self.history.running(planned, in_flowers_loop=False) as run:
             run.result = start(self, *args, **options)
         return self.history.conclude(cast("Result", run.result))
 
@@ -155,11 +156,12 @@ class RunsWrappedLoop(StrategyProxy):
         args, options = _begun_arguments(server, start, args, options, whole)
 
         redirected = Hooks(inner, {name: getattr(self, name) for name in _OF_A_ROUND}) if own else contextlib.nullcontext()
-        with redirected, server.history.running(in_flowers_loop=not own) as run:
+        named = start_arguments(start, args, options)
+        with redirected, server.history.running(named.get("num_rounds"), in_flowers_loop=not own) as run:
             run.result = start(*args, **options)
 
         result: Result = server.history.conclude(run.result)
-        initial = start_arguments(start, args, options).get("initial_arrays")
+        initial = named.get("initial_arrays")
         unmoved = isinstance(result, Result) and all(report.skipped for report in server.reports)
         return _with_final_model(result, initial) if unmoved and initial else result
 
@@ -234,7 +236,7 @@ class PackedStrategy(Strategy):
         """Run like Flower's `start`, and forward extra options. An exception that ends the run has its ``result`` so far."""
         self.note_first_model(initial_arrays)
         streaming, evaluate_fn = self.begin(grid, timeout, whole=False), self.observed(evaluate_fn)
-        with self.history.running() as run:
+        with self.history.running(num_rounds) as run:
             run.result = super().start(
                 streaming, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate_fn, **later_options
             )

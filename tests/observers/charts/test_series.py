@@ -34,7 +34,8 @@ def test_thinning_keeps_both_ends(count: int) -> None:
 def test_nothing_leaves_a_chart_in_silence(values: list[float]) -> None:
     chart = Chart("n", "t", [Series("ours", 0, range(5), values)], AXIS, Axis("error", 0.0, 5.0))
     shown = [math.isfinite(value) and 0 <= value <= 5 for value in values]
-    if not shown[-1] or any(math.isfinite(value) and not 0 <= value <= 5 for value in values):
+    measured = [value for value in values if not math.isnan(value)]
+    if not measured or math.isinf(measured[-1]) or any(math.isfinite(value) and not 0 <= value <= 5 for value in values):
         assert any(note.startswith("ours ") for note in chart.notes)
     if all(shown):
         assert chart.notes == []

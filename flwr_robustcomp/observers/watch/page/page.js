@@ -8,7 +8,7 @@
     return element;
   };
   const select = find("select");
-  let config, seen, grown, timer, busy;
+  let config, listed, seen, grown, timer, busy;
 
   // A run that is stuck writes nothing, so the page counts.
   function count() {
@@ -18,22 +18,32 @@
     find(".age").textContent = `The record last grew ${value} ${unit} ago.`;
   }
 
-  function choose({ runs, run, finished }) {
-    if (select.length !== runs.length + 1) {
+  function choose({ runs, finished }) {
+    if (listed !== JSON.stringify(runs)) {
+      listed = JSON.stringify(runs);
       const chosen = select.value;
       select.replaceChildren(new Option("the newest", ""), ...runs.map(({ key, name }) => new Option(name, key)));
-      select.value = chosen;
+      select.value = runs.some(({ key }) => key === chosen) ? chosen : "";
     }
     select.parentElement.hidden = runs.length < 2;
     return runs.length < 2 || !finished ? "" : ` (${finished} of ${runs.length} runs finished)`;
   }
 
+  const say = (selector, text) => Object.assign(find(selector), { textContent: text ?? "", hidden: !text });
+
+  // What stands in for a run while the record has none.
+  const NO_RUN = { progress: "", abandoned: [], answers: [], warnings: [], findings: [], nodes: [], panels: [] };
+
   function tell(state) {
     const among = choose(state);
-    if (!state.run) return;
-    document.title = `${state.progress}: ${state.folder}`;
-    find("h1").textContent = state.name;
+    document.title = [state.status, state.progress, state.folder].filter(Boolean).join(": ");
+    find("h1").textContent = state.name ?? (state.trouble ? state.folder : "Waiting for the first round");
     find(".progress").textContent = state.progress + among;
+    find(".age").hidden = !state.run;
+    say(".status", state.status).dataset.status = state.status ?? "";
+    say("#trouble", state.trouble);
+    const rounds = state.abandoned.map(([first, last]) => (first === last ? `round ${first}` : `rounds ${first} to ${last}`));
+    say("#abandoned", rounds.length ? `Abandoned by a rollback, and counted nowhere: ${rounds.join("; ")}.` : "");
     find("#answers").replaceChildren(
       ...state.answers.map(({ question, text, calls }) => {
         const card = make("div", "", ...(calls ? ["calls"] : []));
@@ -59,17 +69,24 @@
     );
   }
 
+  // Vega measures a card only when the window resizes, but a card also changes with its neighbours and with a scroll bar.
+  const cards = new ResizeObserver(() => requestAnimationFrame(() => window.dispatchEvent(new Event("resize"))));
+
   // A chart is drawn out of sight and then takes the place of the last one: nothing flickers.
   async function draw(panels) {
     const place = find("#panels");
-    while (place.children.length > panels.length) place.lastChild.remove();
+    while (place.children.length > panels.length) {
+      find(".chart", place.lastChild).finalize?.();
+      cards.unobserve(place.lastChild);
+      place.lastChild.remove();
+    }
+    while (place.children.length < panels.length) {
+      const figure = place.appendChild(document.createElement("figure"));
+      figure.append(make("figcaption", ""), make("div", "", "chart"), make("small", ""));
+      cards.observe(figure);
+    }
     for (const [index, { title, spec, notes }] of panels.entries()) {
-      let figure = place.children[index];
-      if (!figure) {
-        figure = document.createElement("figure");
-        figure.append(make("figcaption", ""), make("div", "", "chart"), make("small", ""));
-        place.append(figure);
-      }
+      const figure = place.children[index];
       const next = make("div", "", "chart", "next");
       find(".chart", figure).after(next);
       const { finalize } = await vegaEmbed(next, spec, { config, renderer: "svg", actions: false });
@@ -95,8 +112,9 @@
     if (state && config) {
       seen = { run, version: state.version };
       grown = performance.now() - 1000 * state.age;
-      tell(state);
-      await draw(state.panels ?? []);
+      const whole = { ...NO_RUN, ...state };
+      tell(whole);
+      await draw(whole.panels);
     }
     count();
   }

@@ -1,0 +1,174 @@
+"""The state of each run in a folder of records: the rounds that count, those that were abandoned, and whether it goes on.
+
+The live page, the terminal and the report all take it from here.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from flwr_robustcomp.migrations.records import implied_events
+from flwr_robustcomp.observers.records.course import Milestone, milestones, rollback_milestone
+from flwr_robustcomp.observers.records.curves import Curves, read_cells, read_curves
+from flwr_robustcomp.observers.records.presence import SIMULATIONS, is_present
+from flwr_robustcomp.observers.records.record import RoundRecord, SkippedLine, measured, read_records
+from flwr_robustcomp.observers.records.schema import CellLine, EventLine
+from flwr_robustcomp.strategies.observer import EVENTS_FILE
+
+__all__ = ["RunState", "Status", "read_runs", "run_states"]
+
+Status = Literal["running", "finished", "stopped", "ended"]
+"""How a run stands. It is "stopped" after an exception, a kill or a rollback.
+
+It has only "ended" if its process is gone, and a loop that tells no observer of its plan has run the rounds.
+"""
+
+
+@dataclass(frozen=True)
+class RunState:
+    """One run, with the branches that it has left behind.
+
+    Attributes
+    ----------
+    key, line
+        Its key, and its entry in ``cells.jsonl`` if it has one.
+    records : sequence of RoundRecord
+        The rounds that count, in ascending order.
+    abandoned : sequence of sequence of RoundRecord
+        The rounds that each rollback has taken back, the oldest rollback first.
+    status : Status or None
+        None if the record does not tell.
+    planned : int or None
+        The round in which it is to end, if that is known.
+    """
+
+    key: str
+    line: CellLine | None = None
+    records: Sequence[RoundRecord] = ()
+    abandoned: Sequence[Sequence[RoundRecord]] = ()
+    status: Status | None = None
+    planned: int | None = None
+
+    @property
+    def round_(self) -> int:
+        """The last round that counts."""
+        return self.records[-1]["round"] if self.records else 0
+
+    @property
+    def metric(self) -> str:
+        """The name of the run's main metric; "accuracy" if the index does not give one."""
+        return "accuracy" if self.line is None or self.line.problem is None else self.line.problem.metric
+
+    @property
+    def position(self) -> str:
+        """The last round that counts, and the planned one: "round 4 of 10"."""
+        return f"round {self.round_}" + ("" if self.planned is None else f" of {self.planned}")
+
+    @property
+    def last_measured(self) -> RoundRecord | None:
+        """The record of the last round that counts and has the main metric."""
+        return next(reversed(measured(self.records, self.metric)), None)
+
+    @property
+    def milestones(self) -> list[Milestone]:
+        """The best round so far, and the rollbacks, also one that no round has followed yet."""
+        better = "higher" if self.line is None or self.line.problem is None else self.line.problem.better
+        marks = milestones(self.records, self.metric, better)
+        if self.abandoned and self.abandoned[-1][0]["round"] > self.round_:
+            marks.append(rollback_milestone(self.abandoned[-1][-1]["round"], self.round_))
+        return marks
+
+
+def read_runs(folder: Path) -> dict[str, RunState]:
+    """Read the runs of a folder of records, by key and in the order in which they began."""
+    return run_states(folder, read_cells(folder), read_curves(folder))
+
+
+def run_states(
+    folder: Path, index: Iterable[CellLine], curves: Curves, skip: Callable[[SkippedLine], None] = lambda line: None
+) -> dict[str, RunState]:
+    """Return the runs of a folder whose ``index`` and ``curves`` are read already; ``skip`` gets each invalid event.
+
+    A run that has gone on after a rollback stands under the key of its branch, with the name that it had.
+    """
+    lines = {line.cell: line for line in index}
+    # The locks first: a run notes its end before it lets go, so it is never taken for killed in between.
+    present = {key: is_present(folder, key) for key in (SIMULATIONS, *(key for key, line in lines.items() if line.deployment))}
+    former = {key: line.identity for key, line in lines.items() if line.format < 9}
+    stored = [*implied_events(former, curves), *read_records(folder / EVENTS_FILE, EventLine.check, skip)]
+    lives = _lives(map(EventLine.model_validate, stored), lines)
+    states: dict[str, RunState] = {}
+    for key in dict.fromkeys([*lines, *curves]):
+        line, life, records = lines.get(key), lives[key], curves.get(key, [])
+        if line is None or line.deployment is None:
+            states[key] = _simulated(key, line, records, present[SIMULATIONS])
+            continue
+        counted = [record for record in records if life.cut is None or record["round"] <= life.cut]
+        abandoned: list[Sequence[RoundRecord]] = [records[len(counted) :]] if len(counted) < len(records) else []
+        status = "stopped" if abandoned else life.status(present[key])
+        if life.former in states and lives[life.former].branch == key:
+            earlier = states.pop(life.former)
+            abandoned = [*earlier.abandoned, *abandoned]
+            line = line.model_copy(update={"deployment": (earlier.line or line).deployment})
+        states[key] = RunState(key, line, counted, abandoned, status, life.planned)
+    return states
+
+
+def _simulated(key: str, line: CellLine | None, records: Sequence[RoundRecord], present: bool | None) -> RunState:
+    planned = None if line is None else line.scenario.get("rounds")
+    if line is None or type(planned) is not int:
+        return RunState(key, line, records)
+    status: Status | None = None
+    if line.failure:
+        status = "stopped"
+    elif records and records[-1]["round"] >= planned:
+        status = "finished"
+    elif records and present is not None:
+        status = "running" if present else "stopped"
+    return RunState(key, line, records, (), status, planned)
+
+
+@dataclass
+class _Life:
+    """What the events say of one deployment."""
+
+    last: str | None = None  # its last event that is no rollback
+    planned: int | None = None
+    cut: int | None = None  # the round after which its rounds are abandoned
+    former: str | None = None  # the run that it has branched from
+    branch: str | None = None  # the run that has taken its place
+    is_revived: bool = False  # whether it was resumed from its abandoned rounds, and so is a run of its own
+
+    def status(self, present: bool | None) -> Status | None:
+        if self.last in ("finish", "stop"):
+            return "finished" if self.last == "finish" else "stopped"
+        if self.last is None or present is None:
+            return None
+        return "running" if present else "ended" if self.planned is None else "stopped"
+
+
+def _lives(events: Iterable[EventLine], lines: Mapping[str, CellLine]) -> dict[str, _Life]:
+    lives: dict[str, _Life] = defaultdict(_Life)
+    by_identity = {line.identity: key for key, line in lines.items() if line.identity}
+    sources: dict[str, str] = {}  # the run that each identity has branched from
+    for event in events:
+        if event.event == "rollback":
+            if key := by_identity.get(event.identity) or sources.get(event.identity):
+                lives[key].cut, lives[key].is_revived = event.round, False
+                sources.setdefault(event.branch, key)
+            continue
+        life = lives[event.cell]
+        life.last = event.event
+        if event.event != "start":
+            continue
+        life.is_revived |= life.cut is not None
+        life.planned, life.cut, life.branch = event.planned, None, None
+        if event.former is not None and event.cell in lines:
+            life.former = sources.get(lines[event.cell].identity, event.former)
+            if not lives[life.former].is_revived:
+                lives[life.former].cut, lives[life.former].branch = event.round, event.cell
+    return lives
