@@ -73,7 +73,7 @@ class Roster:
     """
 
     sites: Mapping[int | str, Site] = field(default_factory=dict)
-    keys: Mapping[int, str] | None = None
+    keys: Mapping[int, int | str] | None = None
     in_file: bool = field(default=False, compare=False, repr=False)
 
     def __getitem__(self, node: int) -> Site:

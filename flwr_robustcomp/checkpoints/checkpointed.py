@@ -27,9 +27,8 @@ from flwr_robustcomp.checkpoints.rollback import Rollback, amend, tidy_up
 from flwr_robustcomp.checkpoints.settings import changes_since, settings_of
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, write_snapshot
 from flwr_robustcomp.checkpoints.spending import PrivacyLedger, open_ledger
-from flwr_robustcomp.errors import ConfigurationError, printable, require
+from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import Sampler, detach_sampler, restored_sampler, sampler_state, sampling_from, secret_seed
-from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.flower.builtin import check_nodes, is_user_code, layers_of
 from flwr_robustcomp.strategies.flower.private import PRIVATE
 from flwr_robustcomp.strategies.flower.stateful import has_foreign_moments, stateful
@@ -42,7 +41,7 @@ from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.report import RolledBack, RunId
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 from flwr_robustcomp.wire.flower import LOG, start_options
-from flwr_robustcomp.wire.flower.grids import grids_in, resolved_on
+from flwr_robustcomp.wire.flower.grids import grids_in
 
 __all__ = ["Checkpointed", "KeepsNodeStates"]
 
@@ -309,21 +308,21 @@ class Checkpointed(Strategy):
             rollback = rollback.model_copy(update={"identity": f"{secret_seed():x}", "former_identity": former})
         folders = [] if self._history is None else self._history.observer.record_folders()
         self._rollback = rollback.model_copy(update={"record_folders": seen_from(self.path.parent, folders)})
-        self._exclusion = Exclusion(rollback.without, rollback.known)
+        self._exclusion = rollback.exclusion()
         if self._saved is None:  # so that round 1 need not write the first checkpoint again for them
             self._exclusion.learn(grid)
         self._checked = False
         if rollback.without:
             allowed = "none with a privacy wrapper outside configured_strategy, whose noise counts on all nodes"
-            require(not self._noise_needs_all, "nodes left out", rollback.without, allowed)
-            LOG.info("These nodes are left out: %s", ", ".join(map(printable, rollback.without)))
+            require(not self._noise_needs_all, "nodes left out", self._exclusion.labels, allowed)
+            LOG.info("These nodes are left out: %s", ", ".join(self._exclusion.labels))
         if not isinstance(grid, KeepsNodeStates):  # such nodes must drop the residuals and momenta of abandoned rounds
             training_on(grid).branch = rollback.branch
         history = self._history
         if history is not None:
-            history.nodes.exclusion = self._exclusion
+            history.nodes.begin(self._exclusion)
             history.run = RunId(rollback.identity, rollback.former_identity)
-            history.rolled_back = None if rollback.abandoned is None else RolledBack(rollback.abandoned, rollback.without)
+            history.rolled_back = None if rollback.abandoned is None else RolledBack(rollback.abandoned, self._exclusion.labels)
 
     @property
     def _noise_needs_all(self) -> bool:
@@ -337,11 +336,9 @@ class Checkpointed(Strategy):
 
         An alarm's round is kept even then.
         """
-        roster = cast("RunHistory", self._history).nodes.roster or resolved_on(Roster(), grid)
-        without = [self._exclusion.key_of(node, roster) for node in sorted(nodes)]
         if self._saved is None:
             return None
-        goes_on = self._goes_on_without(without, grid)
+        goes_on = self._goes_on_without(nodes, grid)
         if not (goes_on or alarm):
             return None
         saved = [*KeptRounds(self.path.parent).before(self._saved), self._saved]
@@ -350,15 +347,16 @@ class Checkpointed(Strategy):
         to = latest_by(saved if has_room else promised, good_round)
         if to is None:
             return None
-        if to not in promised:
-            self._amend(promised=(*promised, to))
-        return command_line(self.path.parent, to, without) if goes_on else None
+        sites = self._exclusion.sites
+        rollback = self._rollback.knowing(sites)
+        self._amend(rollback if to in promised else rollback.model_copy(update={"promised": (*promised, to)}))
+        return command_line(self.path.parent, to, map(sites.word_for, sorted(nodes))) if goes_on else None
 
-    def _amend(self, **fields: Any) -> None:
+    def _amend(self, rollback: Rollback) -> None:
         """Save at once what a printed command relies on, since the run may stop before its next checkpoint."""
-        rollback = self._rollback.model_copy(update=fields)
-        amend(self.path, rollback)
-        self._rollback = rollback
+        if rollback != self._rollback:
+            amend(self.path, rollback)
+            self._rollback = rollback
 
     def _goes_on_without(self, keys: Collection[int | str], grid: Grid) -> bool:
         """Whether the run could train on if it left out these nodes too."""
@@ -440,9 +438,8 @@ class Checkpointed(Strategy):
         if self._saved is None:  # `start` does not run
             return
         self._exclusion.learn(grid)
-        known = self._exclusion.known
-        if self.keep and known != self._rollback.known:
-            self._amend(known=dict(known))
+        if self.keep and self._exclusion.sites.aliases != self._rollback.known:
+            self._amend(self._rollback.knowing(self._exclusion.sites))
 
     def _sampling(self) -> AbstractContextManager[None]:
         return nullcontext() if self._sampler is None else sampling_from(self._sampler)
@@ -539,7 +536,7 @@ class Checkpointed(Strategy):
             "app": self.app_state,
             "variables": cast(AppVariables, self._variables).state(),
         }
-        self._rollback = self._rollback.model_copy(update={"abandoned": None, "known": self._exclusion.known})
+        self._rollback = self._rollback.knowing(self._exclusion.sites).model_copy(update={"abandoned": None})
         records |= self._rollback.records()
         nodes = grid.node_states() if isinstance(grid, KeepsNodeStates) else {}
         random = sampler_state(cast(Sampler, self._sampler))

@@ -10,9 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from flwr_robustcomp._internal.files import PRIVATE_FILE, open_regular, replacing, sync_folder
-from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.checkpoints.fields import damaged
+from flwr_robustcomp.checkpoints.snapshot import Snapshot, read_snapshot
+from flwr_robustcomp.errors import ConfigurationError, require
 
-__all__ = ["KeptRounds", "copy_file", "latest_by", "link_file", "most_promised", "thinned"]
+__all__ = ["KeptRounds", "copy_file", "earlier_snapshot", "latest_by", "link_file", "most_promised", "thinned"]
 
 
 @dataclass(frozen=True)
@@ -55,6 +57,19 @@ class KeptRounds:
         rounds = self.before(latest)
         for round_ in set(rounds).difference(thinned(rounds, latest, keep, wanted)):
             self.path(round_).unlink()
+
+
+def earlier_snapshot(kept: KeptRounds, round_: int, latest: Snapshot, field: str) -> Snapshot:
+    """Read a round before the ``latest``; `ConfigurationError` about ``field`` if it is not kept, and if it is damaged."""
+    rounds = kept.before(latest.round_)
+    allowed = f"one of the kept rounds ({', '.join(map(str, [*rounds, latest.round_]))})"
+    if not rounds:
+        allowed += "; Checkpointed(..., keep=8) keeps earlier ones"
+    require(type(round_) is int and round_ in rounds, field, round_, allowed)
+    snapshot = read_snapshot(kept.path(round_))
+    if snapshot is None or (snapshot.round_, snapshot.run) != (round_, latest.run):
+        raise damaged(kept.path(round_), ValueError("it is of another run or round"))
+    return snapshot
 
 
 def latest_by(rounds: Sequence[int], limit: int) -> int | None:

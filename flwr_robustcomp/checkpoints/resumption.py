@@ -28,7 +28,7 @@ from flwr_robustcomp.strategies.progress.tracker import PROGRESS_RECORDS
 from flwr_robustcomp.strategies.protected import Protected
 from flwr_robustcomp.wire.flower import LOG
 
-__all__ = ["KeepsNodeStates", "Resumption", "find_resumption", "name_of", "restore_strategy"]
+__all__ = ["KeepsNodeStates", "Resumption", "find_resumption", "model_in", "name_of", "restore_strategy"]
 
 
 @runtime_checkable
@@ -145,7 +145,7 @@ def find_resumption(path: Path, *, run: str, initial: ArrayRecord, num_rounds: i
     if snapshot is None:
         return None
     try:
-        model = _model(snapshot)
+        model = model_in(snapshot)
         restored_sampler(snapshot.random)
         AppVariables.check(snapshot.records.get("variables", RecordDict()))
     except ValueError as error:
@@ -172,7 +172,8 @@ def _cast(model: ArrayRecord, like: ArrayRecord) -> ArrayRecord:
     return wire.to_arrays({name: wire.view_dense(array).to(wire.view_dense(like[name]).dtype) for name, array in model.items()})
 
 
-def _model(snapshot: Snapshot) -> ArrayRecord:
+def model_in(snapshot: Snapshot) -> ArrayRecord:
+    """Return a checkpoint's model; ValueError if the checkpoint is incomplete."""
     for name in ("model", "strategy", "app"):
         if name not in snapshot.records:
             raise ValueError(f"records must have {name!r}")

@@ -17,23 +17,22 @@ from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints.abandoned import copy_aside
 from flwr_robustcomp.checkpoints.fields import damaged
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE, Mark, read_history
-from flwr_robustcomp.checkpoints.kept import KeptRounds
+from flwr_robustcomp.checkpoints.kept import KeptRounds, earlier_snapshot
 from flwr_robustcomp.checkpoints.lock import locked
 from flwr_robustcomp.checkpoints.notices import note_rollback
 from flwr_robustcomp.checkpoints.recovery import newest_whole, read_latest
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, read_snapshot, write_snapshot
 from flwr_robustcomp.checkpoints.spending import carry_spending, ledger_path
-from flwr_robustcomp.errors import ConfigurationError, printable, require
+from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.roster import node_key
-from flwr_robustcomp.strategies.nodes.directory import KnownNodes
-from flwr_robustcomp.strategies.report import listed
+from flwr_robustcomp.strategies.nodes.directory import Exclusion
+from flwr_robustcomp.strategies.nodes.sites import KnownSites
 from flwr_robustcomp.wire.flower import LOG
 
 __all__ = ["Position", "Rollback", "amend", "roll_back", "tidy_up"]
 
 _RECORD = "rollback"
-_MOST_LISTED = 50
 
 Alias = Annotated[str, Field(min_length=1)]
 
@@ -44,7 +43,8 @@ class Rollback(BaseModel, frozen=True):
     without: tuple[str, ...] = ()  # the keys of the nodes that stay out
     abandoned: NonNegativeInt | None = None  # the last abandoned round, until the next checkpoint
     branch: str = ""  # drawn anew by each rollback, so that nodes can tell that their state is of abandoned rounds
-    known: dict[int, tuple[Alias, ...]] = {}  # see `KnownNodes`
+    known: dict[int, tuple[Alias, ...]] = {}  # the aliases of `KnownSites`
+    names: dict[int, str] = {}  # and its names
     promised: tuple[NonNegativeInt, ...] = ()  # the rounds that printed commands name, which stay kept
     identity: str = ""  # by which a `Recorder` finds the run: its origin, and after a rollback a dot and the branch
     former_identity: str | None = None  # see `RunId`
@@ -54,6 +54,14 @@ class Rollback(BaseModel, frozen=True):
     def origin(self) -> str:
         """The part of the identity that all branches of a run share."""
         return self.identity.partition(".")[0]
+
+    def exclusion(self) -> Exclusion:
+        """Return the nodes that stay out, among the known sites."""
+        return Exclusion(self.without, KnownSites(self.known, self.names))
+
+    def knowing(self, sites: KnownSites) -> Rollback:
+        """Return it with these known sites."""
+        return self.model_copy(update={"known": dict(sites.aliases), "names": dict(sites.names)})
 
     @classmethod
     def of(cls, snapshot: Snapshot, path: Path) -> Rollback:
@@ -75,7 +83,7 @@ class Position(NamedTuple):
 
     round_: int
     kept: list[int]
-    without: tuple[str, ...]
+    without: tuple[str, ...]  # the roster's names, or else keys
     abandoned: Path | None = None
     lost_metrics: bool = False  # whether the history file was damaged, so that the run goes on without it
 
@@ -93,7 +101,7 @@ def roll_back(
         One of the rounds that it keeps; by default the latest. All state goes back to that round, except spent privacy.
         With it, the latest checkpoint and the history may be damaged or gone.
     without, readmit : collection of int or str
-        Nodes to leave out from now on, and to let in again, named as in a roster.
+        Nodes to leave out from now on, and to let in again: each by its name in the roster, or by a key as a roster has it.
 
     Raises
     ------
@@ -130,7 +138,8 @@ def roll_back(
         # Also for the latest round, since the nodes may have trained in later ones that were not saved.
         promised = tuple(round_ for round_ in before.promised if round_ < to)
         rollback = rollback.model_copy(update={"branch": f"{secret_seed():x}", "promised": promised})
-        earlier = latest if to == latest.round_ else _earlier(KeptRounds(folder), to, latest)
+        kept = KeptRounds(folder)
+        earlier = latest if to == latest.round_ else _checked(earlier_snapshot(kept, to, latest, "to"), kept.path(to))
         has_metrics = _has_metrics(earlier, before.origin, folder)
         if earlier is latest and is_whole and has_metrics:
             _write(path, latest, rollback)
@@ -196,45 +205,23 @@ def _write(path: Path, snapshot: Snapshot, rollback: Rollback) -> None:
 
 
 def _position(round_: int, rollback: Rollback, path: Path) -> Position:
-    return Position(round_, KeptRounds(path.parent).before(round_), rollback.without)
+    return Position(round_, KeptRounds(path.parent).before(round_), rollback.exclusion().labels)
 
 
 def _left_out(before: Rollback, without: Collection[int | str], readmit: Collection[int | str]) -> tuple[str, ...]:
-    keys = set(before.without)
-    for key in _keys("without", without):
-        if key not in keys:
-            _check_known(key, before.known)
-        keys.add(key)
-    for key in _keys("readmit", readmit):
-        require(key in before.without, "readmit", key, f"a node that is left out ({', '.join(before.without) or 'none is'})")
-        keys.discard(key)
-    return tuple(sorted(keys))
-
-
-def _check_known(key: str, known: KnownNodes) -> None:
-    """Refuse a key that no node of the run has had. A checkpoint that knows no nodes takes any key."""
-    keys_by_node = [[str(node), *aliases] for node, aliases in sorted(known.items())]
-    valid = [key for keys in keys_by_node for key in keys]
-    if valid and key not in valid:
-        nodes = listed([" = ".join(map(printable, keys)) for keys in keys_by_node], _MOST_LISTED)
-        raise ConfigurationError(f"without must be a node of this run ({nodes}), got {key!r}")
-
-
-def _keys(field: str, nodes: Collection[int | str]) -> list[str]:
-    require(not isinstance(nodes, int | str), field, nodes, "a list of nodes")
-    return [str(node_key(node, field)) for node in nodes]
-
-
-def _earlier(kept: KeptRounds, to: int, latest: Snapshot) -> Snapshot:
-    rounds = kept.before(latest.round_)
-    allowed = f"one of the kept rounds ({', '.join(map(str, [*rounds, latest.round_]))})"
-    if not rounds:
-        allowed += "; Checkpointed(..., keep=8) keeps earlier ones"
-    require(type(to) is int and to in rounds, "to", to, allowed)
-    snapshot = _checked(read_snapshot(kept.path(to)), kept.path(to))
-    if (snapshot.round_, snapshot.run) != (to, latest.run):
-        raise damaged(kept.path(to), ValueError("it is of another run or round"))
-    return snapshot
+    for field, words in (("without", without), ("readmit", readmit)):
+        require(not isinstance(words, int | str), field, words, "a list of nodes")
+    exclusion = before.exclusion()
+    sites = exclusion.sites
+    keys = {*exclusion.keys, *(sites.find(word, "without") for word in without if str(word) not in before.without)}
+    for word in readmit:
+        wanted = node_key(word) if str(word) in before.without else sites.find(word, "readmit")
+        nodes = sites.matching(wanted)
+        readmitted = {key for key in exclusion.keys if key == wanted or frozenset() < sites.matching(key) <= nodes}
+        allowed = f"a node that is left out ({', '.join(exclusion.labels) or 'none is'})"
+        require(bool(readmitted), "readmit", str(word), allowed)
+        keys -= readmitted
+    return tuple(sorted(map(str, keys)))
 
 
 def _has_metrics(snapshot: Snapshot, origin: str, folder: Path) -> bool:

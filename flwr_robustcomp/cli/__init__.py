@@ -48,6 +48,8 @@ _COMMANDS = {
     "rollback": _Command(
         "rollback:rollback_command", "Set a run back to an earlier round, without a node.", "checkpoints --to 19 --without 4711"
     ),
+    "sites": _Command("sites:sites_command", "Account for a run, site by site.", "records --out sites.csv"),
+    "export": _Command("export:export_command", "Write a run's model as a file.", "checkpoints model.safetensors --best"),
     "reproduce": _Command("reproduce:reproduce_command", "Reproduce one of the paper's figures.", "figure1 --runs 2"),
     "advise": _Command(
         "advise:advise_command", "Say which theorems cover a configuration.", "--nodes 200 --byzantine 20 --compressor l1-sign"

@@ -17,9 +17,10 @@ def rollback_command(
     folder: Annotated[Path, typer.Argument(help="The folder of Checkpointed. Without options, it is only read.")],
     to: Annotated[int | None, typer.Option(metavar="ROUND", help="A kept round to go on from.")] = None,
     without: Annotated[
-        list[str] | None, typer.Option(metavar="NODE", help="A node to leave out, named as in a roster. Repeatable.")
+        list[str] | None,
+        typer.Option(metavar="NODE", help="A site to leave out, by name, id or key. Repeatable."),
     ] = None,
-    readmit: Annotated[list[str] | None, typer.Option(metavar="NODE", help="A node to let in again. Repeatable.")] = None,
+    readmit: Annotated[list[str] | None, typer.Option(metavar="NODE", help="A site to let in again. Repeatable.")] = None,
 ) -> None:
     """Set a stopped run back to an earlier round, without some of its nodes. Then start the app again."""
     position = roll_back(folder, to, without=without or (), readmit=readmit or ())

@@ -28,6 +28,7 @@ from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.guards import aggregate_metrics
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import tensors_in
+from flwr_robustcomp.strategies.nodes.renumbering import renumbered
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, Sampler, gather_nodes
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.checks import shown
@@ -323,7 +324,9 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     ) -> list[Message]:
         check_wrapped(self)
         sampler = Sampler(type(self).__name__, self, lambda view: self.told(sample(view)), need)
-        messages = self._server.configure_train(self._round_plan(server_round), arrays, grid, sampler)
+        messages = self._server.configure_train(
+            self._round_plan(server_round), arrays, grid, sampler, lambda ids: self.restore(renumbered(self.state(), ids))
+        )
         self._check_shapes()
         return messages
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any, Literal
 
@@ -18,6 +18,7 @@ from flwr_robustcomp.strategies.flower.builtin import check_hostable, check_para
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.hosting import StrategyAdapter
+from flwr_robustcomp.strategies.nodes.renumbering import renumbered
 from flwr_robustcomp.strategies.nodes.sampling import MinimumNodes, Sampler
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
@@ -163,7 +164,10 @@ class Decompressed(RunsWrappedLoop, PackedStrategy):
         options: Any = SimpleNamespace(**{"fraction_train": 1.0, "configrecord_key": "config", **adapter.sampling()})
         draw = functools.partial(adapter.train_messages, server_round, arrays, config)
         sampler = Sampler(type(self).__name__, options, draw, MinimumNodes(type(adapter.core).__name__, self.check_nodes))
-        return self._server.configure_train(self._round_plan(server_round), arrays, grid, sampler)
+        return self._server.configure_train(self._round_plan(server_round), arrays, grid, sampler, self._renumber)
+
+    def _renumber(self, new_ids: Mapping[int, int]) -> None:
+        self._server.resume_from(renumbered(self._server.save(), new_ids))
 
     def _round_plan(self, server_round: int) -> RoundPlan:
         return RoundPlan(server_round, "Decompressed", reads_padding=self.step_size == 1, step_size=self.step_size)

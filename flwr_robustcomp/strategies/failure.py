@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import tempfile
 import time
-import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from flwr.app import Array, ArrayRecord
+from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import Result
 
-from flwr_robustcomp import wire
 from flwr_robustcomp._internal.files import PRIVATE_FOLDER
 from flwr_robustcomp.errors import ConfigurationError, QuorumError
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.callers import local_of
 from flwr_robustcomp.wire.flower.supernode import flower_home
-from flwr_robustcomp.wire.npy import each_stored
+from flwr_robustcomp.wire.model_file import write_npz
 
 __all__ = ["HandOver", "Run"]
 
@@ -138,18 +136,9 @@ def _save(model: ArrayRecord) -> Path:
     folder.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
     descriptor, name = tempfile.mkstemp(".npz", time.strftime("%Y-%m-%d-%H%M%S-"), folder)
     try:
-        with open(descriptor, "wb") as file, zipfile.ZipFile(file, "w") as archive:
-            for key, array in model.items():
-                (stored,) = each_stored(ArrayRecord({key: _for_numpy(array)}))
-                archive.writestr(f"{key}.npy", stored)
+        with open(descriptor, "wb") as file:
+            write_npz(model, file)
     except OSError:
         Path(name).unlink()
         raise
     return Path(name)
-
-
-def _for_numpy(array: Array) -> Array:
-    """Return an array that NumPy reads. It lacks bfloat16, which becomes float32 exactly."""
-    if array.dtype == "bfloat16":
-        return wire.to_array(wire.view_dense(array).float())
-    return array

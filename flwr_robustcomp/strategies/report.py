@@ -279,6 +279,15 @@ class RoundReport:
         A line for each of the ``findings`` that arose in this round, and once per run one on large nodes that lack weight.
     weights : mapping of int to float
         Each update's normalised weight before clipping; empty if neither sizes nor a root set the weights.
+    shares : mapping of int to float
+        Each accepted update's share of the step: its weight times what clipping left of it, normalised to a sum of 1. Empty
+        if the round was skipped, or if the step is no weighted sum that the plugin knows, as under Flower's Krum.
+    bytes_from, bytes_to : mapping of int to int
+        By node: ``bytes_received``, and ``bytes_sent`` with ``bytes_sent_ahead``.
+    privacy : mapping of int to (float, float)
+        The epsilon and delta that a node has spent so far: as its `LocalPrivacy` reports, or else by the server's accountant.
+    former_ids : mapping of int to int
+        In the first round in which the server sees a known site under a new id: that id, by each of the site's former ones.
     staleness : dict of int to int
         For each of the ``stand_ins``, how many rounds ago its node received the model.
     findings : tuple of Finding
@@ -338,6 +347,11 @@ class RoundReport:
     rolled_back: RolledBack | None = None
     partitions: dict[int, int] = field(default_factory=dict, compare=False)
     run: RunId | None = field(default=None, compare=False)
+    shares: Mapping[int, float] = field(default_factory=dict)
+    bytes_from: Mapping[int, int] = field(default_factory=dict)
+    bytes_to: Mapping[int, int] = field(default_factory=dict)
+    privacy: Mapping[int, tuple[float, float]] = field(default_factory=dict, compare=False)
+    former_ids: Mapping[int, int] = field(default_factory=dict, compare=False)
 
     @property
     def missed(self) -> list[int]:

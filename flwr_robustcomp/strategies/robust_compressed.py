@@ -43,7 +43,6 @@ from flwr_robustcomp.strategies.round_plan import RoundPlan
 from flwr_robustcomp.strategies.server.server import Aggregate, StagedDefence, StageStates
 from flwr_robustcomp.strategies.server_step import Adam, Plain, ServerStep
 from flwr_robustcomp.wire.flower import LOG
-from flwr_robustcomp.wire.flower.grids import resolved_on
 
 __all__ = ["DEFENCE", "RECIPE", "RobustCompressed", "default_filters"]
 
@@ -320,8 +319,7 @@ class RobustCompressed(CompressedStrategy):
         Warns once if a node is not listed, and once if a node holds more weight than the defence can outvote.
         """
         messages = list(super().configure_train(server_round, arrays, config, grid))
-        self.roster = resolved_on(self.roster, grid)
-        self.history.nodes.set_roster(self.roster)
+        self.roster = self.history.nodes.set_roster(self.roster, grid)
         self._connected = []
         if self.roster.sites or self._server.plan.uncapped_sizes:
             self._connected = list(grid.get_node_ids())

@@ -7,7 +7,7 @@ allocate memory for it.
 
 from __future__ import annotations
 
-from flwr_robustcomp.wire import choice, deflated, exact, npy, offer, plain, release, rounded, zeros
+from flwr_robustcomp.wire import choice, deflated, exact, npy, offer, plain, privacy, release, rounded, zeros
 from flwr_robustcomp.wire.npy import (
     LazyArray,
     float_tensors,
@@ -57,6 +57,7 @@ __all__ = [
     "pack",
     "packed_fields",
     "plain",
+    "privacy",
     "read_dense",
     "read_packed",
     "release",

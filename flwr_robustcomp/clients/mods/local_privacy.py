@@ -20,7 +20,7 @@ from flwr_robustcomp.clients.state.privacy_ledger import ledgers_of, spend
 from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, with_update
 from flwr_robustcomp.compressors.packing.exact import statistics_of
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.privacy import noise_for
+from flwr_robustcomp.privacy import Spent, noise_for, privacy_spent
 from flwr_robustcomp.randomness import generator, secret_gaussians
 from flwr_robustcomp.wire.flower.supernode import is_deployed
 
@@ -69,7 +69,7 @@ class LocalPrivacy(TrainingMod):
     ``robustcomp-privacy`` in Flower's home, or in the state folder if the node's config names one; then both count. SuperNodes
     with the same folder and the same ``partition-id``, or none, share one budget. The ledger records what each reply has spent,
     over all runs, apps and settings. A damaged ledger, or one in a newer format, stops the node's replies; deleting it resets
-    the budget.
+    the budget. Each reply tells the server the epsilon that the node has spent in all.
 
     *Normalisation statistics* get noise too. A running variance that the noise would make negative stays unchanged.
 
@@ -116,6 +116,7 @@ class LocalPrivacy(TrainingMod):
         require(0 < clipping_norm < math.inf, "clipping_norm", clipping_norm, "positive and finite")
         self.clipping_norm = clipping_norm
         self.replies = replies
+        self.delta = delta
         self.seed = seed
         self.deviation = clipping_norm * noise_for(epsilon, replies, delta)
         """Standard deviation of the noise in each coordinate."""
@@ -148,7 +149,9 @@ class LocalPrivacy(TrainingMod):
             named = ", ".join(f"array {slot.name!r}" for slot in layout.uncompressed[:8])
             raise ConfigurationError(f"the model must hold floating arrays alone for LocalPrivacy, got {named}: use GroupNorm")
         further = _further_arrays(exchange)
-        self._spend(context)  # first: an attempt that fails later may have revealed something
+        cost = self._spend(context)  # first: an attempt that fails later may have revealed something
+        if cost:
+            wire.privacy.write(exchange.answer.content, Spent(privacy_spent(cost**-0.5, 1, self.delta), self.delta))
         x, buffers = dense_update(layout, exchange.model, exchange.arrays, self.reply)
         parts = [x, *(tensor.reshape(-1) for record in further.values() for tensor in record.values())]
         joint = torch.cat(parts) if further else x
@@ -162,18 +165,21 @@ class LocalPrivacy(TrainingMod):
             tensors = {name: next(noisy).reshape(tensor.shape).to(tensor.dtype) for name, tensor in record.items()}
             exchange.answer.content[key] = wire.to_arrays(tensors)
 
-    def _spend(self, context: Context) -> None:
-        """Charge one reply to the privacy budget. Count it in `Context.state`, and in the node's ledger if it has one."""
+    def _spend(self, context: Context) -> float:
+        """Count one reply in `Context.state`, and in the node's ledger if it has one; return the cost of all its replies."""
         counted = self.counted(context.state)
         earlier = cast(int, counted["replies"]) - 1
+        total = 0.0
         if self.deviation:
             if self.seed is not None and is_deployed():  # the message goes to the server, so it omits the seed
                 raise ConfigurationError("seed of LocalPrivacy must be None on a deployed node: seeded noise can be removed")
             ledgers = ledgers_of(OPEN_FOLDER.get(), context.node_config.get("partition-id"))
+            cost = (self.clipping_norm / self.deviation) ** 2
+            total = cost * (earlier + 1)
             if ledgers:
-                cost = (self.clipping_norm / self.deviation) ** 2
-                spend(ledgers[0], cost, self.replies, earlier=earlier, others=ledgers[1:])
+                total = spend(ledgers[0], cost, self.replies, earlier=earlier, others=ledgers[1:])
         context.state[self.record] = counted
+        return total
 
     def counted(self, state: RecordDict) -> ConfigRecord:
         """Return the node's reply counter increased by one, as a record to store; raise if the privacy budget is spent."""

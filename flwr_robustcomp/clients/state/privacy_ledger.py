@@ -51,7 +51,7 @@ def ledgers_of(state_folder: Path | None, partition: object | None) -> list[Path
     return [ledger_path(folder, partition) for folder in folders]
 
 
-def spend(path: Path, cost: float, replies: int, *, earlier: int = 0, others: Sequence[Path] = ()) -> None:
+def spend(path: Path, cost: float, replies: int, *, earlier: int = 0, others: Sequence[Path] = ()) -> float:
     """Add one reply's cost to the ledger, the file that records a node's spent privacy budget, before the reply is sent.
 
     Parameters
@@ -68,26 +68,32 @@ def spend(path: Path, cost: float, replies: int, *, earlier: int = 0, others: Se
     others : sequence of Path
         Ledgers that count too if they exist, and are not written.
 
+    Returns
+    -------
+    float
+        The total cost in all these ledgers, with this reply's.
+
     Raises
     ------
     ConfigurationError
         If the budget is spent, or the ledger has a newer format or cannot be read or written.
     """
     budget = cost * replies * (1 + 1e-9)
+    elsewhere = 0.0
     try:
         for other in filter(os.path.exists, others):
             if other.resolve() != path.resolve():
                 with open_regular(other) as reader:
-                    budget -= _total(reader, other.name)
+                    elsewhere += _total(reader, other.name)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with open_own(path, append=True, mode=PRIVATE_FILE) as writer, open_regular(path) as reader:
             make_private(path)
-            if (spent := _total(reader, path.name)) + cost <= budget:
+            if (spent := _total(reader, path.name)) + cost <= budget - elsewhere:
                 lines = f"{cost!r}\n".encode() * (1 if spent else 1 + earlier)
                 writer.write(lines if spent else f"format {_FORMAT}\n".encode() + lines)
                 os.fsync(writer.fileno())
-                if _total(reader, path.name) <= budget:  # a concurrent run may have written, too
-                    return
+                if (total := _total(reader, path.name) + elsewhere) <= budget:  # a concurrent run may have written, too
+                    return total
     except ConfigurationError:
         raise
     except (OSError, ValueError) as error:

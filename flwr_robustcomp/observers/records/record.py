@@ -39,7 +39,8 @@ RoundRecord = dict[str, Any]
   inner products), and ``excess`` (each trimmed norm divided by the threshold).
 - If they apply: the warnings ``minority_warning``, ``roster_warning`` and ``alarm``, ``abstained_nodes`` (those without
   examples), the configured ``node_names``, the reported ``node_examples`` (in simulations only if unequal), the ``staleness``
-  of reused updates, ``node_weights`` (in simulations only with a root), and ``virtual_seconds`` (simulated time).
+  of reused updates, ``node_weights`` (the shares of the step; in simulations only with a root), and ``virtual_seconds``
+  (simulated time).
 - ``node_findings``: each `Finding` that arose or cleared in the round, by node; -1 is the root.
 - ``best_so_far`` if the server keeps the round's model as the best, and ``rolled_back`` in the first round after a rollback.
 - If an app's nodes evaluate: ``sites``, ``site_examples`` and ``site.NAME``, lists with an entry for each of these nodes.
@@ -47,7 +48,9 @@ RoundRecord = dict[str, Any]
 A simulation's record depends only on its scenario; machine-dependent data go to other files (`cost`, `provenance`). A
 deployment's record adds ``kept_nodes``, ``late`` (nodes with no reply in time and no earlier update to reuse), ``arrived``
 (each node's reply time) and ``seconds`` (each phase's duration). Its ``norms`` are grouped into ``kept`` and ``trimmed``.
-An app's `Recorder` writes that form in a simulation too, where ``node_names`` has the partitions of the unnamed nodes.
+By node, it has ``node_bytes`` (up and down), ``dropped_by`` (the stage), ``node_privacy`` (epsilon and delta), and under
+``former_ids`` the new id of a site. An app's `Recorder` writes that form in a simulation too, where ``node_names`` has the
+partitions of the unnamed nodes.
 """
 
 LONGEST = 2**24

@@ -42,7 +42,17 @@ def deployed_record(report: RoundReport) -> RoundRecord:
         "late": sorted(report.missed),
         "arrived": {str(node): round(seconds, 3) for node, seconds in sorted(report.arrived.items())},
         "seconds": {station: round(seconds, 6) for station, seconds in report.seconds.items()},
+        "node_bytes": {
+            str(node): [report.bytes_from.get(node, 0), report.bytes_to.get(node, 0)]
+            for node in sorted({*report.bytes_from, *report.bytes_to})
+        },
     }
+    if_any = {
+        "dropped_by": {str(node): verdict.filter for node, verdict in report.filtered.items() if node in report.trimmed},
+        "node_privacy": {str(node): list(spent) for node, spent in sorted(report.privacy.items())},
+        "former_ids": {str(former): node for former, node in report.former_ids.items()},
+    }
+    record |= {field: values for field, values in if_any.items() if values}
     if report.partitions:  # an app's simulation, whose ids can change from run to run
         by_partition = {str(node): f"{PARTITION}{partition}" for node, partition in report.partitions.items()}
         record["node_names"] = by_partition | record.get("node_names", {})
@@ -93,7 +103,7 @@ def _record(report: RoundReport, names: Mapping[int, int]) -> RoundRecord:
 
 
 def _weights(report: RoundReport, names: Mapping[int, int]) -> RoundRecord:
-    weights = sorted((names.get(node, node), weight) for node, weight in report.weights.items())
+    weights = sorted((names.get(node, node), weight) for node, weight in report.shares.items())
     return {"node_weights": {str(node): _digits(weight, 3) for node, weight in weights}} if weights else {}
 
 

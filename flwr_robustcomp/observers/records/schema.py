@@ -113,6 +113,10 @@ class RoundLine(_Line):
     node_names: dict[_Node, str] = {}
     node_examples: dict[_Node, Annotated[float, Field(ge=0, le=2**53)]] = {}
     node_weights: dict[_Node, Annotated[float, Field(ge=0, le=1)]] = {}
+    node_bytes: dict[_Node, Annotated[list[_Count], Field(min_length=2, max_length=2)]] = {}
+    node_privacy: dict[_Node, Annotated[list[_Number | None], Field(min_length=2, max_length=2)]] = {}
+    dropped_by: dict[_Node, str] = {}
+    former_ids: dict[_Node, _NodeId] = {}
     abstained_nodes: list[_NodeId] = []
     norms: dict[str, Annotated[list[_Number | None], Field(min_length=3, max_length=3)]] = {}
     excess: dict[_Node, _Number | None] = {}

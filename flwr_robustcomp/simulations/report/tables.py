@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import re
 import unicodedata
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from flwr_robustcomp._internal.csv_text import csv_text
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.simulations.records.caveats import MARK
 
@@ -17,8 +16,6 @@ __all__ = ["MISSING", "Table"]
 MISSING = "\N{EN DASH}"
 """The placeholder for a table cell without a value."""
 
-_FORMULA = re.compile(r"\s*[=+\-@]")
-_SIGNED_FIGURE = re.compile(r"[+-]\d[\d.,]*(e[+-]\d+)?[\d.\s±%]*")
 
 _GREEK = (
     "alpha beta gamma delta epsilon zeta eta theta iota kappa lambda mu nu xi pi rho sigma tau upsilon phi chi psi omega "
@@ -74,9 +71,7 @@ class Table:
 
     def csv(self) -> str:
         """Return the table as CSV (RFC 4180), header first. Text that looks like a formula gets a leading apostrophe."""
-        out = io.StringIO(newline="")
-        csv.writer(out).writerows(map(_csv_cell, row) for row in (self.header, *self.rows))
-        return out.getvalue()
+        return csv_text((self.header, *self.rows))
 
     def latex(self) -> str:
         r"""Return the table as a LaTeX ``table`` environment in booktabs style, labelled ``tab:NAME``."""
@@ -99,11 +94,6 @@ class Table:
             r"\end{table}",
         ]
         return "\n".join(lines) + "\n"
-
-
-def _csv_cell(text: str) -> str:
-    text = text.replace("\u202f", " ")
-    return f"'{text}" if _FORMULA.match(text) and not _SIGNED_FIGURE.fullmatch(text) else text
 
 
 def _row(cells: Sequence[str]) -> str:

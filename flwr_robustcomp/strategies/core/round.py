@@ -344,6 +344,9 @@ class Outcome:
         If a server optimiser has made ``step``, the l2 norm of its input. A much longer step gets more bits on the downlink.
     buffers_by_node : mapping of int to mapping of str to Tensor
         Where groups of nodes train different models, the buffers of each node's group.
+    unclipped : mapping of int to float, optional
+        If ``step`` is the sum of the updates by ``weights``: the fraction of each that clipping within it has left, by node id.
+        With it, or with a `PackedSum`, the report has each node's share of the step.
 
     Examples
     --------
@@ -372,6 +375,7 @@ class Outcome:
     has_momentum: bool = False
     aggregate_norm: float | None = None
     buffers_by_node: Mapping[int, Mapping[str, Tensor]] = field(default_factory=dict)
+    unclipped: Mapping[int, float] | None = None
 
 
 class SkippedRound(Exception):

@@ -218,6 +218,7 @@ def _joined(round_: Round, groups: Sequence[_Defended], attackers: int) -> tuple
         norms=_merged(outcome.norms for outcome in outcomes),
         threshold=None,
         survived=survived,
+        unclipped=_merged(outcome.unclipped or {} for outcome in outcomes),
         filtered=_merged(outcome.filtered for outcome in outcomes),
         terms=JoinedTerms(scaled_terms).itself,
         sizes=counted,

@@ -122,6 +122,7 @@ def outcome_of(survivors: Survivors, step: Step, norms: dict[int, float], filter
         state=step.state,
         weakened=survivors.filtered.weakened,
         survived=zeros | survived,
+        unclipped=survivors.by_node(clipped_sum(survivors).shares) if survivors.is_clipped else {},
         spread=spread_seen(filters, vectors, attackers_left),
         buffers=None if reference is None else reference.buffers,
         filtered=filtered,

@@ -95,12 +95,17 @@ class Sent:
 class Traffic:
     """Downlink traffic statistics of one training or evaluation round."""
 
-    sent: int = 0  # bytes of Array data, including resends
+    sent_to: Counter[int] = field(default_factory=Counter)  # bytes of Array data by node, including resends
     dense: int = 0  # bytes that the dense model would have taken, without resends
     forms: Counter[Form] = field(default_factory=Counter)  # how many nodes were sent which form first
     again: dict[int, str] = field(default_factory=dict)  # the nodes that were sent the model again, and why
     unpacked: Bytes = field(default_factory=Bytes)  # the records other than a compressed model
     unpacked_arrays: int = 0  # the bytes of Array data among them
+
+    @property
+    def sent(self) -> int:
+        """The bytes of Array data for all nodes."""
+        return self.sent_to.total()
 
     def count_unpacked(self, sent: Iterable[Sent]) -> None:
         """Measure the records that travel as they are."""
@@ -120,13 +125,22 @@ class Traffic:
         """Add the bytes of the ``sent`` messages, and of their uncompressed equivalents ``dense``."""
         contents = {id(message.content): message.content for message in (*sent, *dense)}
         sizes = {identity: array_bytes(content) for identity, content in contents.items()}
-        self.sent += sum(sizes[id(message.content)] for message in sent)
+        for message in sent:
+            self.sent_to[message.metadata.dst_node_id] += sizes[id(message.content)]
         self.dense += sum(sizes[id(message.content)] for message in dense)
 
-    def account(self, report: RoundReport, **fields: Any) -> RoundReport:
-        """Return a copy of ``report`` with these traffic statistics and ``fields`` filled in."""
+    def account(self, report: RoundReport, sent_ahead: Counter[int]) -> RoundReport:
+        """Return a copy of ``report`` with this traffic, and with the bytes that the nodes got for the evaluation before."""
         forms = {str(form): count for form, count in sorted(self.forms.items())}
-        return replace(report, bytes_sent=self.sent, bytes_dense=self.dense, forms=forms, resent=dict(self.again), **fields)
+        return replace(
+            report,
+            bytes_sent=self.sent,
+            bytes_sent_ahead=sent_ahead.total(),
+            bytes_to=dict(self.sent_to + sent_ahead),
+            bytes_dense=self.dense,
+            forms=forms,
+            resent=dict(self.again),
+        )
 
     def evaluation_metrics(self) -> MetricRecord:
         """Return the bytes sent in an evaluation round as a metric."""
@@ -283,7 +297,7 @@ class DownlinkEncoder:
         """Deduct messages that were packed but never sent from the traffic."""
         for message in messages:
             if (sent := self._sent.get(message.metadata.dst_node_id)) is not None:
-                self.traffic.sent -= array_bytes(message.content)
+                self.traffic.sent_to[sent.node] -= array_bytes(message.content)
                 self.traffic.dense -= array_bytes(sent.plain)
                 self.traffic.forms -= Counter([sent.header.form])
 
@@ -311,7 +325,7 @@ class DownlinkEncoder:
         if (next_ := self._sent.get(sent.node)) is not None and next_.compressed and any(next_.message is m for m in held):
             self.take_back([next_.message])
             next_.message.content, next_.again = self._second(next_), 1
-            self.traffic.sent += array_bytes(next_.message.content)
+            self.traffic.sent_to[sent.node] += array_bytes(next_.message.content)
             self.traffic.dense += array_bytes(next_.plain)
             self.traffic.forms[next_.header.form] += 1
             self.traffic.again[sent.node] = why
@@ -413,7 +427,7 @@ class DownlinkEncoder:
                 node.logged = node.version
                 missed.append(f"node {self.label(id_)} missed {version - node.version} ({forms[id_]})")
         if missed:
-            LOG.info("\t> changes of the model to catch up with: %s", listed(missed))
+            LOG.debug("\t> changes of the model to catch up with: %s", listed(missed))
 
     # -- reading replies --------------------------------------------------------------------------------------------------
 

@@ -315,7 +315,7 @@ def unlisted_warning(roster: Roster, connected: Collection[int], *, believed: bo
     It names entries that match no node. It also names nodes without a declared number of examples, unless ``believed`` says
     that the nodes' own reports of that number are used.
     """
-    unmatched = [printable(str(key)) for key in roster.sites.keys() - map(roster.key, connected)]
+    unmatched = [_entry(key, roster) for key in roster.sites.keys() - map(roster.key, connected)]
     unsized = []
     if roster.smallest and not believed:
         unsized = [node for node in connected if roster[node].examples is None]
@@ -356,6 +356,12 @@ def _label(node: int, roster: Roster | None) -> str:
     if name == str(node):
         return name
     return f"{name} [{node}]"
+
+
+def _entry(key: int | str, roster: Roster) -> str:
+    """Return the name of a roster's entry, with its key."""
+    name = roster.sites[key].name
+    return printable(f"{name} [{key}]" if name else str(key))
 
 
 def _with_shares(nodes: Collection[int], shares: Mapping[int, float], roster: Roster | None) -> str:

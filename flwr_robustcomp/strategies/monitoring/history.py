@@ -30,6 +30,7 @@ from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RolledBack, RoundReport, RunId
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.flower.round_log import only_apps_metrics
 
 __all__ = ["HistoryState", "RunHistory"]
 
@@ -114,7 +115,7 @@ class RunHistory:
         first = len(self.reports)
         planned = planned_rounds if type(planned_rounds) is int and planned_rounds >= 0 else None
         with self._announced(after_round, planned), self.hand_over.running(self.progress.conclude, so_far) as run:
-            with self.progress.stoppable(run, in_flowers_loop=in_flowers_loop):
+            with only_apps_metrics(), self.progress.stoppable(run, in_flowers_loop=in_flowers_loop):
                 yield run
             self.check_trained(self.reports[first:])
 
@@ -284,7 +285,7 @@ class RunHistory:
     def resume(self, state: HistoryState) -> None:
         """Go on from the result of `load`."""
         self.monitor = state.monitor
-        self.progress = state.progress
+        self.progress.resume(state.progress)
         self.ledger.standings = state.standings
         self.patience.proven = state.had_rounds  # a run that has had rounds was judged in its first one
 
@@ -305,6 +306,9 @@ def _with_replies(report: RoundReport, validated: ValidatedReplies, nodes: NodeD
         report,
         rejected=tuple(validated.rejected),
         bytes_received=validated.bytes_received,
+        bytes_from=dict(validated.bytes_from),
+        privacy={**report.privacy, **validated.privacy},
+        former_ids=nodes.take_news(),
         dropped_metrics=validated.dropped_metrics,
         waited=validated.waited,
         late=validated.late,

@@ -12,7 +12,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp.compressors.packing import RARELY_SAMPLED
-from flwr_robustcomp.errors import ConfigurationError, printable, require
+from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.strategies.nodes.directory import Exclusion, NodeDirectory
@@ -248,7 +248,7 @@ def ask_remaining(
         if why is None:
             return messages
         if not _somebody_joins(grid, len(connected), why, _LOOKS):
-            keys = listed(sorted(printable(str(key)) for key in exclusion.roster.sites))
+            keys = listed(exclusion.labels)
             raise ConfigurationError(
                 f"enough nodes must remain without {keys}, but {why}. "
                 "Connect more nodes, change that setting, or let one in with robustcomp rollback --readmit"

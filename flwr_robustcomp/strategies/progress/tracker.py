@@ -22,7 +22,7 @@ from flwr_robustcomp.strategies.replies.evaluation import Evaluation, Evaluation
 from flwr_robustcomp.wire.flower import LOG
 from flwr_robustcomp.wire.flower.callers import local_of, rounds_of_starts
 
-__all__ = ["PROGRESS_RECORDS", "Progress"]
+__all__ = ["PROGRESS_RECORDS", "Progress", "saved_best"]
 
 T = TypeVar("T")
 
@@ -39,6 +39,19 @@ class _Saved(BaseModel):
     curves: dict[str, Curve] = {}
     best: BestModel | None = None
     node_curves: NodeCurves | None = None
+
+
+def _read(state: RecordDict) -> _Saved:
+    try:
+        return _Saved.model_validate_json(str(state.get(_RECORD, {"json": "{}"}).get("json")), strict=True)
+    except ValidationError as error:
+        raise ConfigurationError(f"{_RECORD} must be as a checkpoint keeps it: {printable(one_line(error))}") from error
+
+
+def saved_best(state: RecordDict) -> BestModel | None:
+    """Return the best model in a strategy's saved state, if it has followed one."""
+    best = _read(state).best
+    return None if best is None else best.model_copy(update={"arrays": state.array_records.get(_BEST_MODEL)})
 
 
 class Progress:
@@ -220,15 +233,17 @@ class Progress:
             state[_BEST_MODEL] = self.best.arrays
         return state
 
+    def resume(self, loaded: Progress) -> None:
+        """Go on from the result of `load`. A ``start`` in progress holds this object, so it is changed in place."""
+        self.reset()
+        self.curves, self.node_curves, self.best = loaded.curves, loaded.node_curves, loaded.best
+
     def load(self, state: RecordDict) -> Progress:
         """Return the progress that a checkpoint holds. A change of metric would lose its best model, and is a fault.
 
         A curve or a best model that followed the wrong direction is dropped.
         """
-        try:
-            saved = _Saved.model_validate_json(str(state.get(_RECORD, {"json": "{}"}).get("json")), strict=True)
-        except ValidationError as error:
-            raise ConfigurationError(f"{_RECORD} must be as a checkpoint keeps it: {printable(one_line(error))}") from error
+        saved = _read(state)
         other = Progress(self.policy)
         other.node_curves = saved.node_curves
         for name, curve in saved.curves.items():

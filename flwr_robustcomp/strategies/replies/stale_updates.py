@@ -61,7 +61,7 @@ class StaleUpdates:
         self._arrivals, self._seed = arrivals, seed
         self._overflow = Overflow(np.inf if arrivals.memory_limit is None else 0)
         self._round = 0
-        self._late_bytes = 0  # of the late replies that no round has counted yet
+        self._late = ValidatedReplies()  # the bytes and privacy of the late replies that no round has counted yet
         self._past: dict[int, _Past] = {}
         self._latest: dict[int, tuple[int, Update | Rejection]] = {}  # by node, with the round that asked for it
         self._unused: set[int] = set()  # the nodes whose latest update no round has counted yet
@@ -104,7 +104,8 @@ class StaleUpdates:
         if round_ not in self._past:
             return False
         validated = validate([reply], replace(self._now, spans=self._past[round_].spans, requests={node: request}))
-        self._late_bytes += validated.bytes_received
+        self._late.bytes_from.update(validated.bytes_from)
+        self._late.privacy |= validated.privacy
         for rejection in validated.rejected:
             LOG.warning("\t> the late reply of node %s is not used (%s): %s", label or node, rejection.reason, rejection.detail)
             if rejection.code not in UNAVAILABLE:  # an outage is over by the time that the node is sampled again
@@ -122,7 +123,9 @@ class StaleUpdates:
 
         Nothing is reused for a node that could not be sent its message, or in a round that has no new update at all.
         """
-        validated.bytes_received, self._late_bytes = validated.bytes_received + self._late_bytes, 0
+        validated.bytes_from.update(self._late.bytes_from)
+        validated.privacy = self._late.privacy | validated.privacy
+        self._late = ValidatedReplies()
         self.forget(node for node in validated.asked if node not in busy)
         if self._arrivals.asynchronous and self._past:
             self._keep(self._round, validated)

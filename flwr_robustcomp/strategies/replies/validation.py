@@ -8,6 +8,7 @@ import math
 import mmap
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
@@ -27,6 +28,7 @@ from flwr_robustcomp.compressors.packing.exact import keeps_non_finite, possible
 from flwr_robustcomp.compressors.packing.layout import Layout, to_floats
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC, Span
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.privacy import Spent
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.checks import (
     Inbox,
@@ -160,7 +162,8 @@ class ValidatedReplies:
 
     accepted: list[Update] = field(default_factory=list)
     rejected: list[Rejection] = field(default_factory=list)
-    bytes_received: int = 0
+    bytes_from: Counter[int] = field(default_factory=Counter)
+    privacy: dict[int, Spent] = field(default_factory=dict)
     bytes_outside_arrays: int = 0  # of names, numbers and texts
     asked: AbstractSet[int] = frozenset()
     late: tuple[int, ...] = ()
@@ -177,6 +180,11 @@ class ValidatedReplies:
     full_norms: dict[int, float] = field(default_factory=dict)  # the l2 norms of shortened stale updates, as they were sent
     spent: set[int] = field(default_factory=set)  # the nodes whose stale update was shortened to zero
     left_out: AbstractSet[int] = frozenset()  # the asked nodes that the operator has left out; nothing of theirs is kept
+
+    @property
+    def bytes_received(self) -> int:
+        """The bytes of Array data in all replies."""
+        return self.bytes_from.total()
 
     @property
     def abstained(self) -> tuple[int, ...]:
@@ -220,7 +228,7 @@ def validate(
     def read(node_id: int, message: Message) -> Update:
         request = expected.of(node_id)
         size = size_of(message, request.limits)
-        validated.bytes_received += size.arrays
+        validated.bytes_from[node_id] += size.arrays
         validated.bytes_outside_arrays += size.besides - size.overhead
         if wire.release.is_too_old(message.content):
             validated.too_old.add(node_id)
@@ -228,6 +236,8 @@ def validate(
             validated.older.add(node_id)
         check_asked(message, node_id, request.requests)
         check_size(size, request.limits)  # before anything walks the content
+        if (spent := wire.privacy.read(message.content)) is not None:
+            validated.privacy[node_id] = spent
         if not request.has_model or node_id in expected.without_model:
             return _read_without_model(node_id, message, size, request)
         choice = ""
@@ -361,7 +371,7 @@ def _without_model(message: Message, arrays: ArrayRecord) -> Message:
     rest = object.__new__(type(message))
     content = message.content.copy()
     vars(rest).update(vars(message))  # `copy.copy` would go through the slower pickle protocol
-    ours = (wire.NORM_RECORD, wire.exact.RECORD, wire.release.RECORD, wire.choice.RECORD)
+    ours = (wire.NORM_RECORD, wire.exact.RECORD, wire.release.RECORD, wire.choice.RECORD, wire.privacy.RECORD)
     for name in [name for name, record in content.items() if record is arrays or name in ours]:
         del content[name]
     rest.content = content

@@ -14,6 +14,7 @@ from torch import Tensor
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.bits.controller import Observed
 from flwr_robustcomp.strategies.core.next_model import (
+    PackedSum,
     finite_norm,
     is_finite_model,
     median_delta,
@@ -62,7 +63,7 @@ class Skip(Exception):
         self, report: RoundReport, why: str | None, *, quorum: bool = True, metrics: Mapping[str, Any] | None = None
     ) -> None:
         super().__init__(why)
-        self.report = replace(report, skipped=why, quorum=quorum)
+        self.report = replace(report, skipped=why, quorum=quorum, shares={})
         self.metrics = metrics
 
 
@@ -148,7 +149,9 @@ def skipping(report: RoundReport) -> Iterator[None]:
 
 def report_undefended(replies: Replies, round_: Round) -> RoundReport:
     """Return the report of a round without a defence, which keeps every update."""
-    return replace(replies.report, kept=tuple(round_.nodes), delta=median_delta(round_.updates))
+    sizes = {update.node_id: update.weight for update in round_.updates}
+    shares = _shares(replies.plan, sizes)
+    return replace(replies.report, kept=tuple(round_.nodes), delta=median_delta(round_.updates), shares=shares)
 
 
 def report_defence(replies: Replies, round_: Round, outcome: Outcome) -> RoundReport:
@@ -160,7 +163,21 @@ def report_defence(replies: Replies, round_: Round, outcome: Outcome) -> RoundRe
     report = _with_outcome(report, round_, outcome, replies.plan.trim)
     if not is_finite_model(outcome.state):
         raise Skip(replace(report, kept=()), "what the step carries overflows")
-    return report
+    if outcome.unclipped is None and not isinstance(outcome.step, PackedSum):
+        return report
+    unclipped = outcome.unclipped or {}
+    parts = {node: weight * unclipped.get(node, 1.0) for node, weight in zip(round_.nodes, outcome.weights, strict=True)}
+    return replace(report, shares=_shares(replies.plan, parts))
+
+
+def _shares(plan: RoundPlan, parts: Mapping[int, float]) -> dict[int, float]:
+    """Return the updates' normalised ``parts`` of their mean; none if the combiner does not take that mean."""
+    if plan.adds_noise:  # which fits equal weights
+        parts = {node: float(part > 0) for node, part in parts.items()}
+    elif plan.has_rule or not (plan.follows_mean or plan.has_optimiser):
+        return {}
+    total = math.fsum(max(part, 0.0) for part in parts.values())
+    return {node: max(part, 0.0) / total for node, part in parts.items()} if total else {}
 
 
 def _with_outcome(report: RoundReport, round_: Round, outcome: Outcome, trim: int | float) -> RoundReport:

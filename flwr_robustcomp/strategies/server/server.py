@@ -13,6 +13,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.filters.base import trim_of
+from flwr_robustcomp.privacy import Spent
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.bits.controller import BitController, BitRate, Observed, Signals, Step
 from flwr_robustcomp.strategies.bits.savings import Savings
@@ -20,7 +21,7 @@ from flwr_robustcomp.strategies.core.moves import measure_moves
 from flwr_robustcomp.strategies.core.round import NextModel, Outcome, Round
 from flwr_robustcomp.strategies.defence.groups import GroupedDefence, has_groups
 from flwr_robustcomp.strategies.defence.stage import log_new
-from flwr_robustcomp.strategies.flower.private import check_buffers, check_model, enclosing_wrapper, wrapper_in
+from flwr_robustcomp.strategies.flower.private import accountant_of, check_buffers, check_model, enclosing_wrapper, wrapper_in
 from flwr_robustcomp.strategies.flower.private_mean import calibrated
 from flwr_robustcomp.strategies.hosting import Combined, StrategyAdapter
 from flwr_robustcomp.strategies.hosting.decoding import AcceptedUpdates, KeptUpdates
@@ -119,14 +120,22 @@ class Server:
 
     # -- asking ------------------------------------------------------------------------------------------------------------
 
-    def configure_train(self, plan: RoundPlan, arrays: ArrayRecord, grid: Grid, sampler: Sampler) -> list[Message]:
-        """Begin a round with the strategy's part of its ``plan``, and return the messages, with the model compressed."""
+    def configure_train(
+        self, plan: RoundPlan, arrays: ArrayRecord, grid: Grid, sampler: Sampler, renumber: Callable[[Mapping[int, int]], None]
+    ) -> list[Message]:
+        """Begin a round with the strategy's part of its ``plan``, and return the messages, with the model compressed.
+
+        ``renumber`` moves the strategy's state from the former ids of some sites to their new ones.
+        """
         self.stage_states = StageStates(self.stage_states.latest)
         with self.transport.history.guarding(arrays):
-            self.bits.begin_round(plan, self.transport.receiver.packing)
             self._check_private_model(arrays)
             self.transport.check_begun(grid, sampler.strategy)
             messages = self.transport.sample(plan.number, grid, sampler)
+            # Only now, because sites connect while sampling waits for them.
+            if new_ids := self.transport.history.nodes.recognise(grid, [each.metadata.dst_node_id for each in messages]):
+                renumber(new_ids)
+            self.bits.begin_round(plan, self.transport.receiver.packing)
             self.plan = self._completed(plan, arrays, grid, messages)
             self.transport.check_private(self.plan.private)
             return self.transport.ask_to_train(self.plan, self.bits, arrays, messages, grid, sampler.options.configrecord_key)
@@ -199,7 +208,16 @@ class Server:
         self.metric_bound.log("aggregate_train")
         self._compare_variances(replies, result.arrays)
         self.transport.settle(replies.validated)
-        return result
+        return self._with_privacy(result)
+
+    def _with_privacy(self, result: RoundResult) -> RoundResult:
+        """Add to the report what the accountant of the app's privacy wrapper has counted. It holds for every node."""
+        accountant = accountant_of(self.adapter.strategy) if self.adapter is not None and self.private else None
+        if accountant is None:
+            return result
+        spent = accountant.get_privacy_spent()
+        privacy = dict.fromkeys(result.validated.asked, Spent(spent.epsilon, spent.delta))
+        return replace(result, report=replace(result.report, privacy=privacy))
 
     def _pass_on(self, replies: Replies, adapter: StrategyAdapter) -> RoundResult:
         """Give the app's strategy the replies of a round without a model. There is no update to defend."""

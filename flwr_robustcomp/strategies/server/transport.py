@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -48,7 +49,6 @@ class Transport:
     """The server's communication: it samples nodes, compresses the model, waits for the replies, and validates them."""
 
     _collector: Collector | None = None  # of the current run
-    sent_ahead = 0  # bytes of the compressed model in the evaluation since the last training round
 
     def __init__(
         self,
@@ -71,6 +71,7 @@ class Transport:
         if isinstance(downlink, Downlink):
             downlink = downlink.sparing(self.packing.uncompressed)
         self.downlink_encoder = DownlinkEncoder(downlink, receiver.arrays_key, self.history.nodes.label)
+        self._sent_ahead: Counter[int] = Counter()  # the compressed model's bytes in the evaluation since the last training
 
     def _check_late_updates(self) -> None:
         """Refuse late updates with a compressor that changes in every round. `Arraywise` does, but can be repacked."""
@@ -247,8 +248,8 @@ class Transport:
     def report_traffic(self, server_round: int, validated: ValidatedReplies) -> RoundReport:
         """Count a training round's bytes. Return its first report, with the bytes that were sent since the last one."""
         self.history.byte_count.add_training(self._bytes_sent() + of_replies(validated, self.receiver.expected))
-        report = self.downlink_encoder.traffic.account(RoundReport(server_round), bytes_sent_ahead=self.sent_ahead)
-        self.sent_ahead = 0
+        report = self.downlink_encoder.traffic.account(RoundReport(server_round), self._sent_ahead)
+        self._sent_ahead = Counter()
         return report
 
     def receive_evaluations(self, replies: Iterable[Message]) -> list[Evaluation]:
@@ -257,7 +258,7 @@ class Transport:
         self.close_stream()
         self.history.byte_count.add_evaluation(self._bytes_sent() + of_records(reply.message.content for reply in accepted))
         traffic = self.downlink_encoder.traffic
-        self.sent_ahead = traffic.sent if traffic.sent < traffic.dense else 0
+        self._sent_ahead = traffic.sent_to if traffic.sent < traffic.dense else Counter()
         return accepted
 
     def _bytes_sent(self) -> Bytes:

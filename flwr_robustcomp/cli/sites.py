@@ -1,0 +1,101 @@
+"""`robustcomp sites`: print and export the accounts of a recorded run, site by site."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from rich import filesize
+from rich.table import Column, Table
+
+from flwr_robustcomp._internal.csv_text import csv_text
+from flwr_robustcomp._internal.files import replace_file
+from flwr_robustcomp.cli.console import out, say
+from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
+from flwr_robustcomp.observers.records.site_table import SiteAccount, site_accounts
+from flwr_robustcomp.observers.records.state import RunState, read_runs
+
+__all__ = ["sites_command"]
+
+_UNKNOWN = "-"
+
+
+def sites_command(
+    folder: Annotated[Path, typer.Argument(help="The folder of the app's Recorder.")],
+    file: Annotated[Path | None, typer.Option("--out", help="Also write the table to a .csv or .json file.")] = None,
+    name: Annotated[str | None, typer.Option("--run", help="The run, as watch names it; by default the latest.")] = None,
+) -> None:
+    """Print a table by site: rounds sampled, answered and dropped, the reasons, its share of the model, bytes and privacy."""
+    require(file is None or file.suffix.lower() in (".csv", ".json"), "out", str(file), "a .csv or .json file")
+    name, run = _chosen_run(folder, name)
+    sites = site_accounts(run)
+    abandoned = sum(map(len, run.abandoned))
+    say(f"{name}, up to round {run.round_}" + (f", without {abandoned} abandoned rounds" if abandoned else ""))
+    out.print(_table(sites))
+    if file is not None:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        replace_file(file, _as_json(sites) if file.suffix.lower() == ".json" else _as_csv(sites))
+        say(f"The table is in {file}")
+
+
+def _chosen_run(folder: Path, name: str | None) -> tuple[str, RunState]:
+    runs = {
+        run.line.shown_name: run
+        for run in read_runs(folder).values()
+        if run.line is not None and run.line.deployment is not None and (run.round_ or run.abandoned)
+    }
+    if not runs:
+        raise ConfigurationError(f"{folder} must hold an app's rounds, got none: give the strategy on_round=Recorder(folder)")
+    name = list(runs)[-1] if name is None else name
+    require_one_of(list(runs), "run", name)
+    return name, runs[name]
+
+
+def _table(sites: Sequence[SiteAccount]) -> Table:
+    rows = [_shown(site) for site in sites]
+    titles = [title for title in ("share", "up", "down", "epsilon", "delta") if any(row[title] != _UNKNOWN for row in rows)]
+    numbers = [Column(title, justify="right", no_wrap=True) for title in ("sampled", "answered", "dropped", *titles)]
+    table = Table(Column("site", overflow="fold"), *numbers, Column("reasons", overflow="fold"), box=None, pad_edge=False)
+    for row in rows:
+        table.add_row(*(row[str(column.header)] for column in table.columns))
+    return table
+
+
+def _shown(site: SiteAccount) -> dict[str, str]:
+    return {
+        "site": site.name.replace("\n", r"\n") or str(site.node),
+        "sampled": str(site.sampled),
+        "answered": str(site.answered),
+        "dropped": str(site.dropped),
+        "share": _UNKNOWN if site.share is None else f"{site.share:.1%}",
+        "up": _UNKNOWN if site.bytes_up is None else filesize.decimal(site.bytes_up),
+        "down": _UNKNOWN if site.bytes_down is None else filesize.decimal(site.bytes_down),
+        "epsilon": _UNKNOWN if site.privacy is None else f"{site.privacy.epsilon:.3g}",
+        "delta": _UNKNOWN if site.privacy is None else f"{site.privacy.delta:.3g}",
+        "reasons": _reasons(site),
+    }
+
+
+def _reasons(site: SiteAccount) -> str:
+    return ", ".join(f"{count} {reason}" for reason, count in site.reasons.most_common())
+
+
+def _exported(site: SiteAccount) -> dict[str, Any]:
+    epsilon, delta = site.privacy or (None, None)
+    fields = {name: value for name, value in vars(site).items() if name != "privacy"}
+    share = None if site.share is None else round(site.share, 6)
+    return fields | {"node": str(site.node), "share": share, "epsilon": epsilon, "delta": delta}
+
+
+def _as_json(sites: Sequence[SiteAccount]) -> bytes:
+    """Return the table as a list of objects. An id is a text, because JSON's readers round large numbers."""
+    return (json.dumps(list(map(_exported, sites)), indent=2, ensure_ascii=False) + "\n").encode()
+
+
+def _as_csv(sites: Sequence[SiteAccount]) -> bytes:
+    rows = [_exported(site) | {"reasons": _reasons(site)} for site in sites]
+    cells = [["" if value is None else str(value) for value in row.values()] for row in rows]
+    return csv_text([list(_exported(SiteAccount())), *cells]).encode()

@@ -1,0 +1,30 @@
+"""The record in which a node reports the privacy that it has spent. Nobody can check the figure."""
+
+from __future__ import annotations
+
+import math
+
+from flwr.app import ConfigRecord, RecordDict
+
+from flwr_robustcomp.privacy import Spent
+
+__all__ = ["RECORD", "read", "write"]
+
+RECORD = "robustcomp.epsilon"
+"""Name of the ConfigRecord of a training reply with the node's total ``epsilon`` so far, and its ``delta``."""
+
+
+def write(content: RecordDict, spent: Spent) -> None:
+    """Add the record to a reply, in place."""
+    content[RECORD] = ConfigRecord({"epsilon": float(spent.epsilon), "delta": float(spent.delta)})
+
+
+def read(content: RecordDict) -> Spent | None:
+    """Return what a reply reports; None if it reports nothing that could be true."""
+    record = content.get(RECORD)
+    if not isinstance(record, ConfigRecord):
+        return None
+    epsilon, delta = record.get("epsilon"), record.get("delta")
+    if isinstance(epsilon, float) and isinstance(delta, float) and 0 <= epsilon < math.inf and 0 < delta < 1:
+        return Spent(epsilon, delta)
+    return None
