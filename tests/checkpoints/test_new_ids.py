@@ -24,6 +24,8 @@ from flwr_robustcomp.strategies.nodes.renumbering import renumbered
 from tests.checkpoints.wards import Wards
 from tests.support.command_line import caller
 
+pytestmark = pytest.mark.slow
+
 SITES, ROUNDS = 6, 9
 PUBLIC = [ec.derive_private_key(site + 1, ec.SECP256R1()).public_key() for site in range(SITES)]
 PEM = [key.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo) for key in PUBLIC]

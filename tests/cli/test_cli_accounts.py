@@ -3,6 +3,7 @@
 import csv
 import json
 import logging
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -81,7 +82,7 @@ def test_a_recorded_share_is_the_updates_part_in_the_step(seed, stages):
 
     wards = Wards(7, {"compressor": "identity", "strategy": {"stages": stages} if stages else {"name": "norm-threshold"}})
     strategy = configured_strategy(FedAvg(fraction_evaluate=0.0), wards.config)
-    result = strategy.start(InProcessGrid(app, 7, wards.config), to_arrays({"w": torch.zeros(600)}), 1)
+    result = strategy.start(InProcessGrid(app, 7, run_config=wards.config), to_arrays({"w": torch.zeros(600)}), 1)
     real = np.linalg.lstsq(updates.T, result.arrays["w"].numpy(), rcond=None)[0]
     shares = strategy.reports[0].shares
     assert [shares[1000 + site] for site in range(7)] == pytest.approx(real / real.sum(), abs=0.01)
@@ -160,19 +161,17 @@ def test_bad_input_gets_one_line_and_changes_no_file(main, tmp_path):
     assert before == {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
 
 
-def test_a_healthy_round_adds_one_line_to_flowers_log(caplog, tmp_path):
-    wards = Wards()
+def test_a_healthy_round_adds_one_line_to_flowers_log(caplog):
+    wards = Wards(sampled=4)
     caplog.set_level(logging.INFO, "flwr")
+    ours = []
 
-    def log_of(strategy, rounds):
-        caplog.clear()
-        result = strategy.start(wards.grid(), to_arrays({"w": torch.zeros(24)}), rounds)
-        return [record.getMessage() for record in caplog.records], result
+    def count_ours(round_, arrays):
+        ours.append(sum("flwr_robustcomp" in Path(record.pathname).parts for record in caplog.records))
 
-    short, _ = log_of(configured_strategy(wards.stock(), {}), 2)
-    long, result = log_of(configured_strategy(wards.stock(), {}), 3)
-    # Flower's own: a blank line, the round's number, the sample, and the app's metrics, in the round and at the end.
-    assert len(long) - len(short) == 5 + 1
-    assert not any("robustcomp.kept" in line for line in long)
-    assert sum("'site'" in line for line in long) == 2 * 3
-    assert result.train_metrics_clientapp[3]["robustcomp.kept"] == 5
+    strategy = configured_strategy(wards.stock(), {})
+    result = strategy.start(wards.grid(), to_arrays({"w": torch.zeros(24)}), 6, evaluate_fn=count_ours)
+    assert set(np.diff(ours[1:])) == {1}
+    assert "robustcomp.kept" not in caplog.text
+    assert caplog.text.count("'site'") == 2 * 6  # the app's metric, in each round and at the end
+    assert result.train_metrics_clientapp[3]["robustcomp.kept"] == 4

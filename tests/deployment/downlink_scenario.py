@@ -14,8 +14,8 @@ from typing import Any
 
 from benchmarks.harness.deployment.relay import Relay, Traffic
 from benchmarks.harness.deployment.superlink import Deployment, Node, wait_for
+from tests.deployment.logged_metrics import copy_quickstart
 from tests.deployment.pauses import Pauses
-from tests.support.quickstart import ROBUST
 
 __all__ = ["COORDINATES", "ROUNDS", "Played", "Stories", "app_folder", "play"]
 
@@ -165,7 +165,7 @@ def _tell(
 
 def app_folder(folder: Path) -> Path:
     """Copy the example, with a wider model, a downlink, and a liar that reads its role."""
-    shutil.copytree(ROBUST, folder)
+    copy_quickstart(folder)
     shutil.copy(Path(__file__).with_name("liar.py"), folder / "quickstart")
     _change(
         folder / "quickstart" / "task.py",

@@ -11,9 +11,9 @@ from typing import Any
 
 from benchmarks.harness.deployment.relay import Traffic
 from benchmarks.harness.deployment.superlink import Deployment, Node, wait_for
+from tests.deployment.logged_metrics import copy_quickstart
 from tests.deployment.pauses import Pauses
 from tests.support.effort import EXHAUSTIVE
-from tests.support.quickstart import ROBUST
 
 __all__ = ["PACKED", "ROLES", "ROUNDS", "Outcome", "play"]
 
@@ -99,7 +99,7 @@ def play(folder: Path, *, warm: bool = not EXHAUSTIVE) -> Outcome:
 
 def _app(folder: Path) -> Path:
     """Copy the example; what its nodes do is changed by their role alone."""
-    shutil.copytree(ROBUST, folder)
+    copy_quickstart(folder)
     shutil.copy(Path(__file__).with_name("hostile.py"), folder / "quickstart")
     project = folder / "pyproject.toml"
     text = project.read_text(encoding="utf-8")

@@ -14,9 +14,9 @@ import pytest
 
 from benchmarks.harness.deployment.superlink import Deployment, wait_for
 from tests.deployment.downlink_scenario import Played
+from tests.deployment.logged_metrics import copy_quickstart
 from tests.deployment.pauses import Pauses
 from tests.simulations.kit import nothing_left_running
-from tests.support.quickstart import ROBUST
 from tests.wire.flower.renaming import LIMITS
 
 pytestmark = pytest.mark.deployment
@@ -52,7 +52,7 @@ def federation(tmp_path_factory):
 
 def _app(folder: Path, settings: str, client: str = "slow:app", server: str = "server_app:app") -> Path:
     """Copy the quickstart, with other components and with ``settings`` in place of its trim."""
-    app = shutil.copytree(ROBUST, folder / "app")
+    app = copy_quickstart(folder / "app")
     for module in ("slow.py", "own_strategy.py"):
         shutil.copy(Path(__file__).with_name(module), app / "quickstart")
     project = app / "pyproject.toml"

@@ -56,6 +56,7 @@ def client(model: str) -> Iterator[ModuleType]:
 
 def test_it_learns_below_one_bit_from_weights_that_the_nodes_hold(model, tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(heap, "_HUGE", 1)
+    monkeypatch.setenv("FLWR_LOG_LEVEL", "DEBUG")
     text = tmp_path / "text.txt"
     text.write_text(" ".join(f"{number} squared is {number**2}." for number in range(300)), encoding="utf-8")
     config = {"model": model, "data": str(text), "min-nodes": NODES, "num-server-rounds": ROUNDS, "learning-rate": 0.003}

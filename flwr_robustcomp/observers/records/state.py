@@ -5,12 +5,14 @@ The live page, the terminal and the report all take it from here.
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from flwr_robustcomp._internal.node_ids import with_ids
 from flwr_robustcomp.migrations.records import implied_events
 from flwr_robustcomp.observers.records.course import Milestone, milestones, rollback_milestone
 from flwr_robustcomp.observers.records.curves import Curves, read_cells, read_curves
@@ -107,15 +109,25 @@ def run_states(
         if line is None or line.deployment is None:
             states[key] = _simulated(key, line, records, present[SIMULATIONS])
             continue
-        counted = [record for record in records if life.cut is None or record["round"] <= life.cut]
+        counted: Sequence[RoundRecord] = [record for record in records if life.cut is None or record["round"] <= life.cut]
         abandoned: list[Sequence[RoundRecord]] = [records[len(counted) :]] if len(counted) < len(records) else []
         status = "stopped" if abandoned else life.status(present[key])
         if life.former in states and lives[life.former].branch == key:
             earlier = states.pop(life.former)
             abandoned = [*earlier.abandoned, *abandoned]
             line = line.model_copy(update={"deployment": (earlier.line or line).deployment})
+        *abandoned, counted = _under_latest_ids([*abandoned, counted])
         states[key] = RunState(key, line, counted, abandoned, status, life.planned)
     return states
+
+
+def _under_latest_ids(branches: list[Sequence[RoundRecord]]) -> list[Sequence[RoundRecord]]:
+    """Return the branches of a deployment's records with each site under the last id that it has had."""
+    latest: dict[int, int] = {}
+    for record in itertools.chain(*branches):
+        if news := record.get("former_ids"):
+            latest |= {int(former): node for former, node in news.items()} | {node: node for node in news.values()}
+    return with_ids(branches, lambda node: latest.get(node, node)) if latest else branches
 
 
 def _simulated(key: str, line: CellLine | None, records: Sequence[RoundRecord], present: bool | None) -> RunState:

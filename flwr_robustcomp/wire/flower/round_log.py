@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -22,9 +23,13 @@ _LINE_OF_RESULT = "\t%s"
 
 @contextmanager
 def only_apps_metrics() -> Iterator[None]:
-    """Return a context in which Flower's ``start`` logs the metrics of each round, and its result, without ours."""
+    """Return a context in which Flower's ``start`` logs the metrics of each round, and its result, without ours.
+
+    A log at the level DEBUG keeps them.
+    """
     hiding = _Hiding()
-    LOG.addFilter(hiding)
+    if os.environ.get("FLWR_LOG_LEVEL", "").upper() != "DEBUG":
+        LOG.addFilter(hiding)
     try:
         yield
     finally:
