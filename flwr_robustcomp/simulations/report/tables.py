@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import re
 import unicodedata
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
+from flwr_robustcomp._internal.csv_text import csv_text
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.simulations.records.caveats import MARK
 
@@ -19,9 +18,6 @@ MISSING = "\N{EN DASH}"
 
 BEATEN = " *"
 """Follows the result of a defence that the attack beats."""
-
-_FORMULA = re.compile(r"\s*[=+\-@]")
-_SIGNED_FIGURE = re.compile(r"[+-]\d[\d.,]*(e[+-]\d+)?( ± [\d.,]+(e[+-]\d+)?)?[\d.\s±%]*")
 
 _GREEK = (
     "alpha beta gamma delta epsilon zeta eta theta iota kappa lambda mu nu xi pi rho sigma tau upsilon phi chi psi omega "
@@ -79,9 +75,7 @@ class Table:
 
     def csv(self) -> str:
         """Return the table as CSV (RFC 4180), header first. Text that looks like a formula gets a leading apostrophe."""
-        out = io.StringIO(newline="")
-        csv.writer(out).writerows(map(_csv_cell, row) for row in (self.header, *self.rows))
-        return out.getvalue()
+        return csv_text((self.header, *self.rows))
 
     def latex(self) -> str:
         r"""Return the table as a LaTeX ``table`` environment in booktabs style, labelled ``tab:NAME``.
@@ -117,11 +111,6 @@ class Table:
             return [*map(_escaped, texts)]
         widest = max(map(_spread_digits, texts), default=0)
         return [_figure(text, widest, bold=(row, column) in self.bold) for row, text in enumerate(texts)]
-
-
-def _csv_cell(text: str) -> str:
-    text = text.replace("\u202f", " ")
-    return f"'{text}" if _FORMULA.match(text) and not _SIGNED_FIGURE.fullmatch(text) else text
 
 
 def _spread_digits(text: str) -> int:

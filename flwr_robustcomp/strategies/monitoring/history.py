@@ -30,6 +30,7 @@ from flwr_robustcomp.strategies.replies.validation import ValidatedReplies
 from flwr_robustcomp.strategies.report import RolledBack, RoundReport, RunId
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.wire.flower import LOG
+from flwr_robustcomp.wire.flower.round_log import only_apps_metrics
 
 __all__ = ["HistoryState", "RunHistory"]
 
@@ -103,17 +104,37 @@ class RunHistory:
     # -- a run ---------------------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def running(self, so_far: Result | None = None, *, in_flowers_loop: bool = True) -> Iterator[Run]:
+    def running(
+        self, planned_rounds: object, so_far: Result | None = None, *, after_round: int = 0, in_flowers_loop: bool = True
+    ) -> Iterator[Run]:
         """Return the context of a ``start``, which puts its result into the `Run`.
 
         An exception gets the result so far. If no round has had a quorum, the context raises `QuorumError`. Flower's own loop
-        is left early when the training stops.
+        is left early when the training stops. An overridden ``start`` may have anything for its ``planned_rounds``.
         """
         first = len(self.reports)
-        with self.hand_over.running(self.progress.conclude, so_far) as run:
-            with self.progress.stoppable(run, in_flowers_loop=in_flowers_loop):
+        planned = planned_rounds if type(planned_rounds) is int and planned_rounds >= 0 else None
+        with self._announced(after_round, planned), self.hand_over.running(self.progress.conclude, so_far) as run:
+            with only_apps_metrics(), self.progress.stoppable(run, in_flowers_loop=in_flowers_loop):
                 yield run
             self.check_trained(self.reports[first:])
+
+    @property
+    def observer(self) -> Observer:
+        """The `Observer` in ``on_round``, or else one that does nothing."""
+        return self.on_round if isinstance(self.on_round, Observer) else Observer()
+
+    @contextmanager
+    def _announced(self, after_round: int, planned_rounds: int | None) -> Iterator[None]:
+        with harmless(self.observer), isolated_globals("start"):
+            self.observer.run_started(after_round, planned_rounds, self.run)
+        finished = False
+        try:
+            yield
+            finished = True
+        finally:
+            with harmless(self.observer), isolated_globals("end"):
+                self.observer.run_ended(finished=finished)
 
     def guarding(self, model: ArrayRecord | None = None) -> AbstractContextManager[None]:
         """Return a context for one call of the strategy, in which an exception gets the latest ``model``."""
@@ -264,7 +285,7 @@ class RunHistory:
     def resume(self, state: HistoryState) -> None:
         """Go on from the result of `load`."""
         self.monitor = state.monitor
-        self.progress = state.progress
+        self.progress.resume(state.progress)
         self.ledger.standings = state.standings
         self.patience.proven = state.had_rounds  # a run that has had rounds was judged in its first one
 
@@ -285,6 +306,9 @@ def _with_replies(report: RoundReport, validated: ValidatedReplies, nodes: NodeD
         report,
         rejected=tuple(validated.rejected),
         bytes_received=validated.bytes_received,
+        bytes_from=dict(validated.bytes_from),
+        privacy={**report.privacy, **validated.privacy},
+        former_ids=nodes.take_news(),
         dropped_metrics=validated.dropped_metrics,
         waited=validated.waited,
         late=validated.late,

@@ -20,7 +20,10 @@ def test_csv_comes_back(rows: list[list[str]]) -> None:
 
 
 def test_csv_holds_no_formula_and_keeps_signed_figures() -> None:
-    formulas, figures = ["=1+1", "+ momentum", "-1+2", "@SUM(A1)", "\t=A1"], ["-0.5", "+3 %", "-1.2e-05", "-1 ± 2", "top-k"]
+    formulas, figures = (
+        ["=1+1", "+ momentum", "-1+2", "@SUM(A1)", "\t=A1"],
+        ["-0.5", "+3 %", "-1.2e-05", "-1.2e-05 ± 3.0e-06", "-1 ± 2"],
+    )
     quoted = [f"'{cell}" for cell in formulas]
     text = Table("t", "caption", formulas, [formulas, figures]).csv()
     assert list(csv.reader(io.StringIO(text))) == [quoted, quoted, figures]
