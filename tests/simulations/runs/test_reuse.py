@@ -298,6 +298,7 @@ def test_the_check_runs_on_ray(started):
 
 @pytest.mark.slow
 def test_compare_says_how_many_runs_it_reused(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("flwr_robustcomp.simulations.report.report_for_paper", lambda folder: folder)
     main = caller(tmp_path, monkeypatch, capsys)
     base = 'base = { nodes = 3, rounds = 2, problem = { name = "least-squares", samples = 30, dimension = 4 } }'
     Path("s.toml").write_text(f'title = "T"\nstrategies = ["fed-avg", "reused_rule:Rule"]\nbyzantine = [0]\n{base}')
