@@ -4,6 +4,7 @@ import json
 import pickle
 import random
 import shlex
+from pathlib import Path
 
 import pytest
 
@@ -98,7 +99,7 @@ def test_a_suite_shows_what_it_sweeps_and_notices_a_hidden_change(jobs, tmp_path
         assert len((out / "costs.jsonl").read_text().splitlines()) == runs
     assert "rate = 0.375" in report(out)[0].read_text("utf-8")
     assert [len(section.runs) for section in read_study(out).sections] == [1, 1]
-    assert not leaks(out.iterdir())
+    assert not leaks(filter(Path.is_file, out.rglob("*")))
 
 
 def test_no_form_of_an_option_keeps_its_value():
