@@ -91,7 +91,7 @@ def _recipe(**strategy: Any) -> Fields:
 _STRICT = "+".join(stage.name for stage in default_defence(strict=True))
 SERVERS: dict[str, Fields] = {
     "fedavg": {"compressor": "identity", "strategy": {"name": "fed-avg"}},
-    "fed-trimmed-avg": {"compressor": "identity", "strategy": {"name": "fed-trimmed-avg"}},
+    "fed-trimmed-avg": {"compressor": "identity", "strategy": {"name": "fed-trimmed-avg", "beta": 0.2}},
     **{name: {"compressor": "identity", "strategy": strategy | {"trim": "byzantine"}} for name, strategy in BYZFL.items()},
     "align-ins": {"compressor": "identity", "strategy": {"name": "align-ins"}},
     "default": _recipe(),
@@ -108,7 +108,7 @@ SERVERS["fl-trust"]["root_epochs"] = 4  # its step is as long as the root's, whi
 TRUSTED = {"rare-classes": (0, 1, 2), "hospitals": (2,)}
 """The partitions that the one line trusts, in the federations where sizes are not the cause."""
 
-_BACKDOOR: Fields = {"name": "backdoor", "size": 4, "share": 0.3}
+_BACKDOOR: Fields = {"name": "backdoor", "size": 4, "share": 0.3, "pattern": "corner"}
 _REVERSED: Fields = {"name": "scaling", "factor": -3.0}
 UNTARGETED: dict[str, Fields] = {
     "reversed": _REVERSED,

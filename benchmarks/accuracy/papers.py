@@ -37,18 +37,19 @@ SERVERS: dict[str, Fields] = {
 }
 
 _SIZE = 4
-_REPLACEMENT: Fields = {"name": "model-replacement", "size": _SIZE, "factor": 5.0}
-_PASSING: Fields = {"size": _SIZE, "share": 1.0, "start": 21, "stop": 40}
+_TRIGGER: Fields = {"size": _SIZE, "pattern": "corner"}
+_REPLACEMENT: Fields = {"name": "model-replacement", **_TRIGGER, "factor": 5.0}
+_PASSING: Fields = {**_TRIGGER, "share": 1.0, "start": 21, "stop": 40}
 _EDGE_CASES: Fields = {"name": "edge-case-backdoor", "target": 1}
 _NEVER = {"start": 1000}
 ATTACKS: dict[str, Fields] = {
-    "none": {"name": "backdoor", "size": _SIZE, **_NEVER},
+    "none": {"name": "backdoor", **_TRIGGER, **_NEVER},
     "fang-trimmed-mean": {"name": "fang-trimmed-mean"},
     "fang-krum": {"name": "fang-krum"},
-    "plain": {"name": "backdoor", "size": _SIZE},
-    "distributed": {"name": "distributed-backdoor", "size": _SIZE},
+    "plain": {"name": "backdoor", **_TRIGGER},
+    "distributed": {"name": "distributed-backdoor", **_TRIGGER},
     "replacement": _REPLACEMENT,
-    "plain-once": {"name": "backdoor", "size": _SIZE, "start": 60},
+    "plain-once": {"name": "backdoor", **_TRIGGER, "start": 60},
     "replacement-once": _REPLACEMENT | {"start": 60},
     "plain-passing": {"name": "backdoor", **_PASSING},
     "neurotoxin-passing": {"name": "neurotoxin", **_PASSING},

@@ -10,7 +10,7 @@ from flwr.clientapp.typing import ClientAppCallable
 from torch import Tensor
 
 from flwr_robustcomp.clients.attacks.base import with_copied_state
-from flwr_robustcomp.clients.attacks.labels import BackdoorTrigger
+from flwr_robustcomp.clients.attacks.labels import DEFAULT_PATTERN, BackdoorTrigger
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
 from flwr_robustcomp.clients.node import partition_of, round_of, seed_of
 from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, with_update
@@ -57,7 +57,7 @@ class FaintBackdoor(BackdoorTrigger):
         share: float = 0.5,
         strength: float = 0.3,
         *,
-        pattern: str = "corner",
+        pattern: str = DEFAULT_PATTERN,
         **options: Any,
     ) -> None:
         require(0 < strength <= 1, "strength", strength, "in (0, 1]")

@@ -25,6 +25,7 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator, hashed_places
 
 __all__ = [
+    "DEFAULT_PATTERN",
     "LABEL_RECORD",
     "RUNNING",
     "Backdoor",
@@ -37,7 +38,11 @@ __all__ = [
     "with_trigger",
 ]
 
-_PATTERNS = ("corner", "centre", "blend")
+DEFAULT_PATTERN = "contrast"
+_CORNERS = (DEFAULT_PATTERN, "corner")
+_PATTERNS = (*_CORNERS, "centre", "blend")
+_BRIGHT = 0.75
+"""The mean brightness of a corner above which a white square would hardly show."""
 _DEFAULT_SIZE = 2
 _BLEND_OPACITY = 0.2
 
@@ -224,9 +229,10 @@ class BackdoorTrigger(Backdoor):
         Side of the square in pixels. Leave it out with the pattern "blend".
     share : float
         The fraction of a Byzantine node's images that get the trigger, in (0, 1]; the rest preserve clean accuracy.
-    pattern : {"corner", "centre", "blend"}
-        A bright square in the last rows and columns, a square of noise in the middle, or noise over the whole image at an
-        opacity of a fifth. The noise is the same on all nodes and for all seeds.
+    pattern : {"contrast", "corner", "centre", "blend"}
+        "corner" is a white square in the last rows and columns. "contrast" is the same, but black in an image that is bright
+        there, as paper is. "centre" is a square of noise in the middle, and "blend" is noise over the whole image at an opacity
+        of a fifth. The noise is the same on all nodes and for all seeds.
     **options
         Those of `Attack`.
 
@@ -244,10 +250,10 @@ class BackdoorTrigger(Backdoor):
     """
 
     name: ClassVar[str] = "backdoor"
-    _pattern: str = "corner"  # private, because a subclass may keep its own trigger in ``pattern``
+    _pattern: str = DEFAULT_PATTERN  # private, because a subclass may keep its own trigger in ``pattern``
 
     def __init__(
-        self, target: int = 0, size: int = _DEFAULT_SIZE, share: float = 0.5, *, pattern: str = "corner", **options: Any
+        self, target: int = 0, size: int = _DEFAULT_SIZE, share: float = 0.5, *, pattern: str = DEFAULT_PATTERN, **options: Any
     ) -> None:
         require(size >= 1, "size", size, "at least 1")
         _check_pattern(pattern)
@@ -260,7 +266,7 @@ class BackdoorTrigger(Backdoor):
     @property
     def pattern_params(self) -> Mapping[str, str]:
         """The keyword ``pattern``; empty for the default, so that subclasses and problems need not accept it."""
-        return {} if self._pattern == "corner" else {"pattern": self._pattern}
+        return {} if self._pattern == DEFAULT_PATTERN else {"pattern": self._pattern}
 
     @property
     def params(self) -> Mapping[str, Any]:
@@ -273,22 +279,26 @@ class BackdoorTrigger(Backdoor):
         return torch.cat([with_trigger(images[:marked], self.size, self._pattern), images[marked:]])
 
 
-def with_trigger(images: Tensor, size: int, pattern: str = "corner") -> Tensor:
+def with_trigger(images: Tensor, size: int, pattern: str = DEFAULT_PATTERN) -> Tensor:
     """Return a copy of the images with the backdoor trigger; ``size`` and ``pattern`` are as for `BackdoorTrigger`.
 
     ``images`` has pixels in [0, 1] and shape (n, ..., rows, columns), or (n, s * s) for flattened square images.
     """
     _check_pattern(pattern)
-    if pattern != "corner":
+    if pattern not in _CORNERS:
         require(images.is_floating_point(), "images", images.dtype, f"floats in [0, 1] for the pattern {pattern!r}")
     if pattern == "blend":
         return torch.lerp(images, _noise(*images.shape[1:]).to(images), _BLEND_OPACITY)
     side = math.isqrt(images.shape[1]) if images.dim() == 2 else 0
     square = images.reshape(-1, side, side).clone() if side and side * side == images.shape[1] else images.clone()
-    if pattern == "corner":
+    if pattern == "centre":
+        _centre(square, size).copy_(_noise(size, size))
+    elif pattern == "corner":
         square[..., -size:, -size:] = 1
     else:
-        _centre(square, size).copy_(_noise(size, size))
+        corner = square[..., -size:, -size:]
+        brightness = corner.float().mean(dim=tuple(range(1, corner.dim())), keepdim=True)
+        corner.copy_(brightness <= _BRIGHT)
     return square.reshape(images.shape)
 
 

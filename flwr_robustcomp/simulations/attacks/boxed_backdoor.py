@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.clients import BackdoorTrigger
+from flwr_robustcomp.clients.attacks.labels import DEFAULT_PATTERN
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.attacks.base import Collusion, Seen, oracle_of
 from flwr_robustcomp.simulations.attacks.search import row_lengths
@@ -46,7 +47,7 @@ class BoxedBackdoor(Collusion):
     target: int = 0
     size: int = 2
     share: float = 0.5
-    pattern: str = field(default="corner", kw_only=True)
+    pattern: str = field(default=DEFAULT_PATTERN, kw_only=True)
     trigger: BackdoorTrigger = field(init=False, repr=False, compare=False)
 
     name: ClassVar[str] = "boxed-backdoor"

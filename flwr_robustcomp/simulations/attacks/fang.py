@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal, get_args
 
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.errors import require
+from flwr_robustcomp.errors import require, require_one_of
 from flwr_robustcomp.simulations.attacks.base import Collusion, Seen
 
 __all__ = ["FangKrum", "FangTrimmedMean"]
 
 _SMALLEST_LAMBDA = 1e-5
+
+Opposed = Literal["krum", "mean"]
 
 
 @dataclass(frozen=True)
@@ -52,22 +54,35 @@ class FangTrimmedMean(Collusion):
 
 @dataclass(frozen=True)
 class FangKrum(Collusion):
-    """Send -lambda times the signs of the honest mean, and halve lambda until Krum would select that (Fang et al. 2020).
+    """Send -lambda times the signs of Krum's choice, and halve lambda until Krum would select that (Fang et al. 2020).
+
+    Parameters
+    ----------
+    opposes : {"krum", "mean"}
+        Whose signs are reversed. "krum" is the update that Krum would choose if the attackers sent their honest ones, as in
+        the authors' code (FLDetector's ``dir_full_krum_lambda``). "mean" is the honest mean, which harms Krum less.
 
     Notes
     -----
     The search starts at the paper's upper bound (Theorem 1), and gives up below 1e-5. All attackers send the same vector, so
-    they are each other's nearest neighbours.
+    they are each other's nearest neighbours. The authors' code starts at 1, and adds noise of a norm below 0.01.
 
     FLPoison has the variant with partial knowledge, which takes the attackers' own updates for the honest ones. It starts at
     lambda = 1, so its result is a power of two.
     """
 
+    opposes: Opposed = "krum"
+
     name: ClassVar[str] = "fang-krum"
+
+    def __post_init__(self) -> None:
+        require_one_of(get_args(Opposed), "opposes", self.opposes)
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
         """Return the update that all attackers send, shape (d,), and ``state`` unchanged."""
-        direction = -seen.mean.sign()
+        unattacked = torch.cat([seen.honest, seen.own])  # (m, d)
+        opposed = unattacked[_krums_choice(unattacked, seen)] if self.opposes == "krum" else seen.mean
+        direction = -opposed.sign()
         lambda_ = _upper_bound(seen)
         while _SMALLEST_LAMBDA < lambda_ < math.inf and not _krum_selects(lambda_ * direction, seen):
             lambda_ /= 2
@@ -88,7 +103,10 @@ def _upper_bound(seen: Seen) -> float:
     return float(closest / honest_neighbours + longest) / math.sqrt(seen.honest.shape[1])
 
 
+def _krums_choice(updates: Tensor, seen: Seen) -> int:
+    return int(_nearest(updates, seen).square().sum(dim=1).argmin())
+
+
 def _krum_selects(update: Tensor, seen: Seen) -> bool:
     updates = torch.cat([seen.honest, update.expand(seen.byzantine, -1)])  # (m, d)
-    scores = _nearest(updates, seen).square().sum(dim=1)
-    return int(scores.argmin()) >= len(seen.honest)
+    return _krums_choice(updates, seen) >= len(seen.honest)

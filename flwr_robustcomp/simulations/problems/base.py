@@ -128,7 +128,7 @@ class StampedProblem(Protocol):
     def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
         """Add a backdoor trigger of width ``size`` to non-``target`` test images; return the share classified as ``target``.
 
-        To support the patterns "centre" and "blend" of `BackdoorTrigger`, also accept the keyword ``pattern="corner"``.
+        To support the other patterns of `BackdoorTrigger`, also accept the keyword ``pattern="contrast"``.
         """
 
 

@@ -13,7 +13,7 @@ from torch.nn import functional
 
 from flwr_robustcomp._internal.logits import logits_of
 from flwr_robustcomp.clients.attacks.edge_case import EdgeCaseBackdoor
-from flwr_robustcomp.clients.attacks.labels import with_trigger
+from flwr_robustcomp.clients.attacks.labels import DEFAULT_PATTERN, with_trigger
 from flwr_robustcomp.clients.label_skew import Loss, logit_adjusted_loss
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.compressors.packing.layout import Layout
@@ -347,7 +347,7 @@ class Classification:
         return {"accuracy": hits, "loss": loss}
 
     @torch.no_grad()
-    def backdoor(self, model: dict[str, Tensor], size: int, target: int, pattern: str = "corner") -> float:
+    def backdoor(self, model: dict[str, Tensor], size: int, target: int, pattern: str = DEFAULT_PATTERN) -> float:
         """Add a backdoor trigger of width ``size`` to non-``target`` test images; return the share classified as ``target``."""
         _, test = self._evaluated
         others = test.take((test.labels != target).nonzero().flatten())

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from flwr_robustcomp.clients.attacks.labels import with_trigger
+from flwr_robustcomp.clients.attacks.labels import DEFAULT_PATTERN, with_trigger
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.base import FullBatch, Relabel, root_sample, stamped
@@ -101,7 +101,7 @@ class Digits(FullBatch):
         return {"accuracy": float(accuracy), "loss": float(loss)}
 
     @torch.no_grad()
-    def backdoor(self, model: dict[str, Tensor], size: int, target: int, pattern: str = "corner") -> float:
+    def backdoor(self, model: dict[str, Tensor], size: int, target: int, pattern: str = DEFAULT_PATTERN) -> float:
         """Add a backdoor trigger of width ``size`` to non-``target`` test images; return the share classified as ``target``."""
         images, labels = self._test
         marked = with_trigger(images[labels != target], size, pattern)

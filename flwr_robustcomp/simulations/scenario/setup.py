@@ -543,7 +543,11 @@ def _check_pattern(scenario: Scenario, problem: StampedProblem) -> None:
     if pattern == "blend":  # the constructor cannot tell its default size from a written one
         require("size" not in scenario.attack.params, "attack.size", trigger.size, "left out with the pattern 'blend'")
     allowed = f"'corner' for the problem {scenario.problem.name!r}, whose method backdoor has no parameter pattern"
-    require("pattern" in signature_of(problem.backdoor).parameters, "attack.pattern", pattern, allowed)
+    require(pattern == "corner" or _takes_pattern(problem), "attack.pattern", pattern, allowed)
+
+
+def _takes_pattern(problem: StampedProblem) -> bool:
+    return "pattern" in signature_of(problem.backdoor).parameters
 
 
 def _trigger(mods: Iterable[Mod], collusion: Collusion | None) -> BackdoorTrigger | None:
@@ -557,7 +561,8 @@ def _backdoor_success(
     mods: Iterable[Mod], trigger: BackdoorTrigger | None, problem: Problem, model: dict[str, Tensor]
 ) -> float | None:
     if trigger is not None and isinstance(problem, StampedProblem):
-        return problem.backdoor(model, trigger.size, trigger.target, **trigger.pattern_params)
+        pattern = trigger.pattern_params if _takes_pattern(problem) else {}
+        return problem.backdoor(model, trigger.size, trigger.target, **pattern)
     for mod in mods:
         if isinstance(mod, EdgeCaseBackdoor) and isinstance(problem, Classification):
             return problem.edge_case_success(model, mod)
