@@ -30,6 +30,7 @@ __all__ = [
     "one_line",
     "parameters_of",
     "resolve",
+    "unaliased",
     "unflatten",
     "with_defaults",
 ]
@@ -193,6 +194,11 @@ def resolve(field: str, registry: Mapping[str, Callable[..., T]], name: str, *, 
             allowed = "small letters, digits and dashes, and none that is taken"
             raise ConfigurationError(f"{field} {name!r}: its class attribute name must be {allowed}, got {class_name!r}")
     return typing.cast("Callable[..., T]", target)
+
+
+def unaliased(name: str, aliases: Mapping[str, Collection[str]]) -> str:
+    """Return the key of ``aliases`` that lists a name, whatever its capitals; the name itself if none does."""
+    return next((key for key, others in aliases.items() if name.lower() in map(str.lower, others)), name)
 
 
 def find_subclass(base: type[T], name: str) -> type[T] | None:

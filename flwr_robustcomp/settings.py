@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Self
 
-from pydantic import model_validator
+from pydantic import field_validator, model_validator
 
 from flwr_robustcomp.clients.mods.configured import TABLE, ClientSettings, configured_mod
 from flwr_robustcomp.component import Component, build, parameters_of
@@ -25,6 +25,8 @@ from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.roster import is_inline
 from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, Policy, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.defence.default import WITNESS
+from flwr_robustcomp.strategies.flower.by_share import SHARE
+from flwr_robustcomp.strategies.names import spelled_out
 from flwr_robustcomp.strategies.registry import (
     STEPS,
     STRATEGIES,
@@ -42,6 +44,9 @@ __all__ = ["STEPS", "STRATEGIES", "TABLE", "Settings", "build_strategy", "config
 _OPTIONAL = ("patience", "quarantine_after", "stop_after")
 """The policy's settings for which a 0 in the run config is read as None ("never"), since TOML has no null."""
 
+_UNTRIMMED = ("byzfl", "norm-threshold")
+"""The strategies whose classes expect no attacker by default."""
+
 
 class Settings(ClientSettings):
     """The ``robustcomp`` table of the run config, from which the server builds its strategy and the clients their mod.
@@ -54,7 +59,7 @@ class Settings(ClientSettings):
     compressor : Component
         The uplink compressor; "sign" by default with ``majority-vote``.
     strategy : Component
-        The server's strategy.
+        The server's strategy. A rule that is not told how many nodes may attack expects a fifth of them.
     error_feedback : bool, optional
         Whether clients keep a residual. By default they do for biased contractions, except with ``arraywise``, and with
         ``drive`` when a round samples at most a quarter of the nodes.
@@ -92,6 +97,11 @@ class Settings(ClientSettings):
     >>> settings.make_compressor(), settings.make_strategy().trim
     (Arraywise(bits=2, seed=0), 0.1)
     """
+
+    @field_validator("strategy")
+    @classmethod
+    def _by_its_own_name(cls, strategy: Component) -> Component:
+        return spelled_out(strategy)
 
     @model_validator(mode="after")
     def _buildable(self) -> Self:
@@ -161,6 +171,8 @@ class Settings(ClientSettings):
                 LOG.warning("%s.step takes the place of the argument step=%s", TABLE, options["step"])
             options["step"] = build(f"{TABLE}.step", STEPS, self.step)
         strategy = self._without_idle_trim()
+        if strategy.name in _UNTRIMMED and "trim" not in options:
+            strategy = Component(name=strategy.name, **{"trim": SHARE} | strategy.params)
         if "stages" in options and "stages" in strategy.params:
             strategy = _with_more_stages(strategy, options.pop("stages") or {})
         return build_strategy(

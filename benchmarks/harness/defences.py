@@ -33,8 +33,8 @@ PERSISTENT_SEARCHES = {
 SEARCHES: dict[str, dict[str, Any]] = {"search": {"name": "search"}, **VARIED_SEARCHES, **PERSISTENT_SEARCHES}
 
 BYZFL: dict[str, dict[str, Any]] = {
-    "byzfl": {"name": "byzfl", "pre": "ARC+NNM"},
-    "byzfl-momentum": {"name": "benchmarks.harness.defences:ByzFLWithMomentum", "pre": "ARC+NNM"},
+    "byzfl": {"name": "byzfl", "pre": "ARC+NNM", "length_screen": 0},
+    "byzfl-momentum": {"name": "benchmarks.harness.defences:ByzFLWithMomentum", "pre": "ARC+NNM", "length_screen": 0},
 }
 """The strategy's settings for ByzFL's trimmed mean, apart from the trim."""
 

@@ -15,9 +15,10 @@ from flwr_robustcomp.cli import console
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS
 from flwr_robustcomp.errors import require_one_of
 from flwr_robustcomp.filters import FILTERS
-from flwr_robustcomp.simulations.attacks import ATTACKS
+from flwr_robustcomp.simulations.attacks import ATTACK_ALIASES, ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES
+from flwr_robustcomp.strategies.names import ALIASES, FILTER_RULES
 from flwr_robustcomp.strategies.registry import find_strategy
 
 __all__ = ["KINDS", "list_command"]
@@ -25,13 +26,19 @@ __all__ = ["KINDS", "list_command"]
 KINDS: dict[str, Mapping[str, object]] = {
     "attacks": ATTACKS,
     "compressors": {**COMPRESSORS, **CHOICES},
-    "defences": {name: find_strategy("strategy", name) for name in SCENARIO_STRATEGIES},
+    "defences": {
+        **{name: find_strategy("strategy", name) for name in SCENARIO_STRATEGIES},
+        **{name: FILTERS[name] for name in FILTER_RULES},
+    },
     "filters": FILTERS,
     "problems": PROBLEMS,
 }
 """The components that `robustcomp list` shows, by kind and name. Filters are stages of the ``robust-compressed`` defence."""
 
-_ALSO = {"strategies": "defences"}
+_ALIASES = {"attacks": ATTACK_ALIASES, "defences": ALIASES}
+"""The further names under which these kinds of component are known."""
+
+_ALSO = {"rules": "defences", "strategies": "defences"}
 """Alternative names that `robustcomp list` accepts for a kind of component, as {alias: kind}."""
 
 
@@ -44,5 +51,7 @@ def list_command(
     table = Table(box=box.SIMPLE, show_header=False, padding=(0, 2, 0, 0))
     table.add_column(no_wrap=True)
     for name, component in sorted(KINDS[kind].items()):
-        table.add_row(name, Text((inspect.getdoc(component) or "").partition("\n")[0]))
+        summary = (inspect.getdoc(component) or "").partition("\n")[0]
+        aliases = ", ".join(_ALIASES.get(kind, {}).get(name, ()))
+        table.add_row(name, Text(f"{summary} Also: {aliases}." if aliases else summary))
     console.out.print(table)

@@ -22,6 +22,21 @@ _SCREENED = ("robust-compressed", "byz-ef21", "fed-nl", "node-momentum")
 _BRANCHES = ("matrices", "vectors", "large", "small", "matching", "others")
 _CHOICES = ("by-name", "by-shape", "by-size")
 
+_UNTOLD: dict[str, dict[str, Any]] = {
+    **{name: {"trim": 0.2, "length_screen": "auto"} for name in _SCREENED},
+    **{name: {"num_malicious_nodes": 0} for name in ("bulyan", "krum", "multi-krum")},
+    "byzfl": {"trim": 0, "length_screen": 100.0},
+    "fed-trimmed-avg": {"beta": 0.2},
+    "norm-threshold": {"trim": 0},
+}
+"""The defaults of the rules in a scenario up to 0.10.0, which the first releases did not store."""
+
+_UNNAMED: dict[str, dict[str, Any]] = {
+    **{name: {"pattern": "corner"} for name in ("backdoor", "boxed-backdoor", "faint-backdoor")},
+    "fang-krum": {"opposes": "mean"},
+}
+"""What attacks did before they had these parameters."""
+
 _DENSE_FILTERS = "loose-clipping+directions+spectral"
 _ARRAYWISE_FILTERS = "loose-clipping+profile+opposition+groups+array-clipping+coordinate-clipping"  # of 0.3.0
 _ROOTED_FILTERS = "fl-trust"  # up to 0.4.0
@@ -36,6 +51,9 @@ def scenario_settings(stored: Mapping[str, Any] | Release, scenario: Mapping[str
 def _as_they_acted(settings: Mapping[str, Any], scenario: Mapping[str, Any]) -> dict[str, Any]:
     """Return a run's stored settings with those that its release left out, or stored wrongly."""
     upgraded = _with_former_filters(settings, scenario)
+    for field, former in (("strategy", _UNTOLD), ("attack", _UNNAMED)):
+        if isinstance(table := upgraded.get(field), dict):
+            upgraded[field] = former.get(str(table.get("name")), {}) | table
     attack = upgraded.get("attack")
     if isinstance(attack, dict) and attack.get("name") == "sign-flip" and "factor" in attack:
         upgraded["attack"] = attack | {"factor": -1.0}  # 0.5.0 stored the default of the attack "scaling"

@@ -23,7 +23,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-__all__ = ["implied_events", "inferred_problem", "upgraded_cell", "upgraded_notes", "upgraded_start"]
+__all__ = ["implied_events", "inferred_problem", "upgraded_cell", "upgraded_notes", "upgraded_start", "upgraded_suite"]
 
 _NO_FILES = hashlib.sha256().hexdigest()[:16]
 """The digest that format 5 has for data that lie in a folder of records, whatever they are."""
@@ -92,6 +92,11 @@ def upgraded_start(line: Mapping[str, Any]) -> dict[str, Any]:
     if start and _HIDDEN not in command:
         command = command[: start.end()] + _HIDDEN
     return {**line, "command": command}
+
+
+def upgraded_suite(suite: Any) -> Any:
+    """Return a recorded suite. Before it had ``expected_attackers``, its runs without attack expected none."""
+    return {"expected_attackers": 0, **suite} if isinstance(suite, dict) else suite
 
 
 def upgraded_notes(notes: Mapping[str, Any]) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.decompressed import Decompressed
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES, TREE_NAMES, TREES_REFUSED, check_named
+from flwr_robustcomp.strategies.flower.by_share import BY_SHARE
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.server_step import Adam, DampedNewton, Momentum, Nesterov, Plain, ServerStep
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
@@ -109,7 +110,8 @@ def build_strategy(
     component : Component
         One of `STRATEGIES`, or the import path of a `CompressedStrategy` or of a subclass of Flower's `FedAvg`, with its
         parameters. Flower's strategies also take ``step_size``, which goes to `Decompressed`. ``fed-prox`` needs
-        ``proximal_mu``, and ``q-fed-avg`` needs ``client_learning_rate`` and a training loss from the clients.
+        ``proximal_mu``, and ``q-fed-avg`` needs ``client_learning_rate`` and a training loss from the clients. Without
+        ``num_malicious_nodes``, Flower's rules expect a fifth of each round's replies to attack.
     packing : Packing
         Must match the clients'.
     on_round, policy, downlink, arrivals
@@ -126,6 +128,8 @@ def build_strategy(
     common |= {"downlink": downlink, "arrivals": arrivals}
     check_named(field, component.name, component.params)
     factory = find_strategy(field, component.name)
+    if "num_malicious_nodes" not in component.params:
+        factory = BY_SHARE.get(component.name, factory)
     _check_root(component.name, factory, fedavg_options)
     if "roster" in fedavg_options and all(parameter.name != "roster" for parameter in parameters_of(factory)):
         raise ConfigurationError(f"roster must be left out with the strategy {component.name!r}: robust-compressed takes one")

@@ -9,6 +9,7 @@ from flwr_robustcomp.observers.records.record import RoundRecord
 from flwr_robustcomp.observers.records.schema import CellLine
 from flwr_robustcomp.simulations.records.attacked import was_never_attacked
 from flwr_robustcomp.simulations.scenario import Scenario
+from flwr_robustcomp.simulations.scenario.baselines import was_screened
 from flwr_robustcomp.simulations.scenario.suite import SuiteCell
 from flwr_robustcomp.strategies.report import Reason, listed
 
@@ -25,6 +26,8 @@ def caveats_of(scenario: Scenario, line: CellLine | None, records: Sequence[Roun
     caveats = [] if line is None else [printable(warning, 500) for warning in line.warnings]
     if was_never_attacked(scenario, records):
         caveats.append("nobody attacked, because no attacker sent an update in a round of the attack's schedule")
+    if line is not None and not scenario.app and was_screened(scenario.strategy, line.settings.get("strategy", {})):
+        caveats.append("it ran behind the length screen, as baselines did in the release that began this folder")
     rejected = {(int(node), reason) for record in records for node, reason in record.get("rejected", {}).items()}
     attackers = scenario.byzantine_partitions if rejected else frozenset()
     for is_attacker, reason in sorted({(node in attackers, reason) for node, reason in rejected}):

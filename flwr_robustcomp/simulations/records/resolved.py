@@ -25,8 +25,10 @@ from flwr_robustcomp.migrations.defaults import scenario_settings
 from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
+from flwr_robustcomp.simulations.scenario.baselines import expects_attackers, runs_alone, trim_word
 from flwr_robustcomp.strategies.defence.default import RECIPE, ROOT_FILTER, limited_recipe
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
+from flwr_robustcomp.strategies.flower.by_share import SHARE
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
 from flwr_robustcomp.strategies.robust_compressed import default_filters
 from flwr_robustcomp.wire.downlink import DOWNLINKS
@@ -51,10 +53,20 @@ Tables = dict[str, dict[str, Any]]
 def resolved(scenario: Scenario) -> Tables:
     """Return the name and parameters of a scenario's strategy, compressor and other components, defaults included."""
     tables = {field: json.loads(_resolved(field, text)) for field, text in _written(scenario.model_dump())}
+    tables["strategy"] |= _implied(scenario)
     if tables["strategy"].get("filters", "") is None:
         rooted = bool(scenario.root_samples) or scenario.root_partition is not None
         tables["strategy"]["filters"] = _default_filters(tables, rooted=rooted)
     return tables
+
+
+def _implied(scenario: Scenario) -> dict[str, Any]:
+    """Return the defaults that a scenario gives a built-in rule in place of its class's. None stands for Flower's counts."""
+    implied: dict[str, Any] = {"length_screen": 0} if runs_alone(scenario.strategy) and not scenario.app else {}
+    word = trim_word(scenario.strategy.name)
+    if word and expects_attackers(scenario.strategy):
+        implied[word] = None if word != "trim" else SHARE if scenario.app else "byzantine"
+    return implied
 
 
 def _default_filters(tables: Tables, *, rooted: bool) -> str:

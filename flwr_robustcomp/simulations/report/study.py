@@ -15,7 +15,7 @@ from pydantic import ValidationError
 
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.migrations.records import inferred_problem, upgraded_start
+from flwr_robustcomp.migrations.records import inferred_problem, upgraded_start, upgraded_suite
 from flwr_robustcomp.observers.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.observers.records.record import LONGEST, SkippedLine, decoded, read_records
 from flwr_robustcomp.observers.records.schema import CellLine, CostLine, ProblemFacts, StartLine
@@ -197,7 +197,7 @@ def _suites(folder: Path, starts: Sequence[Mapping[str, Any]], skip: Callable[[S
     suites, left = {}, _MOST_RUNS
     for name, (file, dump) in dumps.items():
         try:
-            suite = Suite.model_validate(dump)
+            suite = Suite.model_validate(upgraded_suite(dump))
             if suite.size > _MOST_RUNS:
                 raise ConfigurationError(f"it has {suite.size:,} runs, more than the {_MOST_RUNS:,} that a report shows")
             if suite.size > left:

@@ -8,8 +8,9 @@ from typing import Any
 from flwr_robustcomp.clients.mods.configured import TABLE, ClientSettings
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.errors import require
+from flwr_robustcomp.simulations.scenario.baselines import as_in_an_app
 
-__all__ = ["with_app_table"]
+__all__ = ["default_transport", "with_app_table"]
 
 _OF_THE_APPS_CODE = ("reply", "key", "partial", "uncompressed")
 
@@ -34,6 +35,12 @@ def with_app_table(fields: Any) -> Any:
     return others | from_table
 
 
+def default_transport() -> dict[str, Any]:
+    """Return the fields of a scenario that compress as an app does by default."""
+    fields = _fields_of(ClientSettings())
+    return {field: fields[field] for field in ("compressor", "downlink", "error_feedback")}
+
+
 def _fields_of(settings: ClientSettings) -> dict[str, Any]:
     for name in _OF_THE_APPS_CODE:
         value = getattr(settings, name)
@@ -47,7 +54,7 @@ def _fields_of(settings: ClientSettings) -> dict[str, Any]:
         "error_feedback": "auto" if settings.chosen_feedback is None else settings.chosen_feedback,
         "granularity": settings.granularity,
         "downlink": downlink,
-        "strategy": settings.strategy.model_dump(),
+        "strategy": as_in_an_app(settings.strategy).model_dump(),
         "step": "plain" if settings.step is None else settings.step.model_dump(),
         "policy": settings.policy,
         "arrivals": settings.arrivals,

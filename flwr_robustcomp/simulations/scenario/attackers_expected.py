@@ -12,7 +12,7 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.strategies.registry import find_strategy
 
-__all__ = ["expected_by", "in_own_words"]
+__all__ = ["expected_by", "in_own_words", "is_told"]
 
 
 def _settings_of(strategy: Component) -> dict[str, Any]:
@@ -29,6 +29,11 @@ def _own_word(strategy: Component) -> str | None:
     if isinstance(factory, type) and issubclass(factory, FedTrimmedAvg):
         words.append("beta")
     return next((word for word in words if word in settings), None)
+
+
+def is_told(strategy: Component) -> bool:
+    """Whether a strategy's settings say how many attackers to expect, in the words of its class."""
+    return _own_word(strategy) in strategy.params
 
 
 def in_own_words(strategy: Component, nodes: int, *, optional: bool) -> Component:

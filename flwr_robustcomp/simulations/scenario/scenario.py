@@ -25,17 +25,20 @@ from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp._internal.shell import shell_command
 from flwr_robustcomp._internal.user_files import decode_text, parse_toml, user_path
 from flwr_robustcomp.clients.mods.configured import TABLE
-from flwr_robustcomp.component import Component, flatten, one_line, unflatten
+from flwr_robustcomp.component import Component, flatten, one_line, unaliased, unflatten
 from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.simulations.scenario.app_table import with_app_table
+from flwr_robustcomp.simulations.attacks import ATTACK_ALIASES
+from flwr_robustcomp.simulations.scenario.app_table import default_transport, with_app_table
+from flwr_robustcomp.simulations.scenario.baselines import expects_attackers, is_default
 from flwr_robustcomp.simulations.scenario.changes import changed
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 from flwr_robustcomp.simulations.scenario.location import located
+from flwr_robustcomp.strategies.names import spelled_out
 from flwr_robustcomp.strategies.registry import with_own_compressor
 
-__all__ = ["RunConfig", "Scenario", "check_keys", "load_toml"]
+__all__ = ["RunConfig", "Scenario", "check_keys", "load_toml", "names_the_default"]
 
 RunConfig = dict[str, str | int | float | bool]
 """Flower's run config: flat, with dots for nesting."""
@@ -55,7 +58,7 @@ class Scenario(BaseModel):
     Most components also take the import path of a custom class, ``"package.module:Name"``; see docs/reference/extending.md.
 
     The defaults are the paper's. With a table ``robustcomp``, even an empty one, the fields that an app would set there come
-    from that table, with an app's defaults.
+    from that table, with an app's defaults. The default defence without a ``compressor`` also compresses as in an app.
 
     Creating or reading a scenario only validates its fields. Nothing is imported, built or downloaded, so it is safe to read
     one from another person's records. Every runner first calls `setup.check_components` to verify that the components can be
@@ -71,6 +74,8 @@ class Scenario(BaseModel):
         The number of nodes.
     byzantine : int
         The number of Byzantine nodes, 0 by default. They are the first of ``attack.partitions``, or else chosen by the seed.
+    expected_attackers : int
+        The number of Byzantine nodes that the rule is told of; 0, the default, for the true one.
     attack : Component
         One of `ATTACKS`, with ``start``, ``stop`` and ``fraction`` of its `Schedule`. With ``claimed_examples``,
         the attackers report that number of examples.
@@ -78,7 +83,7 @@ class Scenario(BaseModel):
         Whether attacks change the update before it is compressed ("restricted", the default and the paper's section 4), or
         the packed reply ("arbitrary", its section 5).
     compressor : Component
-        One of `COMPRESSORS`; by default "l1-sign", and "sign" with the strategy ``majority-vote``.
+        One of `COMPRESSORS`; by default "l1-sign", "sign" with ``majority-vote``, and "arraywise" with the default defence.
     error_feedback : bool or "auto"
         Whether clients add the compression error to their next update. "auto", an app's default, enables it where it helps; a
         server that samples few nodes may choose the unbiased scale instead.
@@ -103,10 +108,11 @@ class Scenario(BaseModel):
         The number of nodes sampled in each round; 0, the default, for all. On the simulation engines the seed fixes the
         samples. Under `flwr run` they vary between runs, because node ids do.
     strategy : Component
-        One of `SCENARIO_STRATEGIES`. ``trim`` tells any rule how many of a round's replies may attack, and may be written
-        ``"byzantine+2"``. With sampling, ``"byzantine"`` is the expected count, rounded up. ``roster = true`` declares the
-        nodes' true sizes and site names, and ``trusted`` lists the partitions that this roster trusts. With an app,
-        ``root_partition`` names an honest partition on which the server trains too, as its root.
+        One of `SCENARIO_STRATEGIES`, or a published rule. ``trim`` tells any rule how many of a round's replies may attack, and
+        may be written ``"byzantine+2"``. It is ``"byzantine"`` by default, but a fifth for the default defence and in an app.
+        With sampling, ``"byzantine"`` is the expected count, rounded up. ``roster = true`` declares the nodes' true sizes and
+        site names, and ``trusted`` lists the partitions that this roster trusts. With an app, ``root_partition`` names an
+        honest partition on which the server trains too, as its root.
     step : Component
         The server optimiser, one of `STEPS`. A strategy with its own ``step_size`` allows only "plain", the default.
     policy, arrivals : dict
@@ -143,6 +149,7 @@ class Scenario(BaseModel):
     app: FlowerApp | None = None
     nodes: int = Field(default=200, ge=1)
     byzantine: int = Field(default=0, ge=0)
+    expected_attackers: int = Field(default=0, ge=0)
     attack: Component = Component(name="gaussian-noise")
     adversary: Literal["restricted", "arbitrary"] = "restricted"
     compressor: Component = Component(name="l1-sign")
@@ -169,7 +176,20 @@ class Scenario(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _with_implied_fields(cls, fields: Any) -> Any:
-        return with_own_compressor(with_app_table(fields))
+        fields = with_own_compressor(with_app_table(fields))
+        if isinstance(fields, Mapping) and "compressor" not in fields and names_the_default(fields.get("strategy")):
+            return default_transport() | dict(fields)
+        return fields
+
+    @field_validator("strategy")
+    @classmethod
+    def _strategy_by_its_own_name(cls, strategy: Component) -> Component:
+        return spelled_out(strategy)
+
+    @field_validator("attack")
+    @classmethod
+    def _attack_by_its_own_name(cls, attack: Component) -> Component:
+        return Component(name=unaliased(attack.name, ATTACK_ALIASES), **attack.params)
 
     @field_validator("error_feedback", mode="before")
     @classmethod
@@ -189,6 +209,8 @@ class Scenario(BaseModel):
     def _without_idle_fields(self, dump: SerializerFunctionWrapHandler) -> Any:
         fields = dump(self)
         fields.pop("problem" if self.app else "app", None)
+        if not self.expected_attackers:  # so that it changes no other run's hash
+            fields.pop("expected_attackers", None)
         return {name: value for name, value in fields.items() if value != {}}
 
     @model_validator(mode="after")
@@ -201,10 +223,8 @@ class Scenario(BaseModel):
                 require(len(amounts) <= self.nodes, field, amounts, f"a number, or a list of at most nodes = {self.nodes}")
         is_twice = self.asynchronous and "asynchronous" in self.arrivals
         require(not is_twice, "asynchronous", self.asynchronous, "left out beside arrivals.asynchronous")
-        if self.byzantine > self.nodes:
-            raise ConfigurationError(f"byzantine must be in [0, nodes = {self.nodes}], got {self.byzantine}")
-        if self.sampled > self.nodes:
-            raise ConfigurationError(f"sampled must be in [0, nodes = {self.nodes}], got {self.sampled}")
+        for field in ("byzantine", "expected_attackers", "sampled"):
+            require(getattr(self, field) <= self.nodes, field, getattr(self, field), f"in [0, nodes = {self.nodes}]")
         if "partitions" in self.attack.params:
             attackers = self.partition_ids("attack.partitions", self.attack.params["partitions"])
             require(
@@ -228,6 +248,11 @@ class Scenario(BaseModel):
             return frozenset(self.attack.params["partitions"][: self.byzantine])
         order = generator(self.seed, "byzantine").permutation(self.nodes)
         return frozenset(order[: self.byzantine].tolist())
+
+    @property
+    def tells_of_attackers(self) -> bool:
+        """Whether the strategy's ``trim`` follows the number of Byzantine nodes."""
+        return isinstance(self.strategy.params.get("trim"), str) or (not self.app and expects_attackers(self.strategy))
 
     @property
     def root_partition(self) -> int | None:
@@ -299,6 +324,14 @@ class Scenario(BaseModel):
     def varied(self, **changes: Any) -> Self:
         """Return a validated copy with some fields replaced."""
         return self.parse({**self.model_dump(), **changes})
+
+
+def names_the_default(strategy: Any) -> bool:
+    """Whether a strategy's entry, which is not validated yet, is the default defence."""
+    try:
+        return is_default(Component.model_validate(strategy))
+    except ValidationError:
+        return False
 
 
 def check_keys(data: Mapping[str, Any], known: Collection[str], what: str) -> None:

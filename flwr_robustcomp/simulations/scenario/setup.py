@@ -56,11 +56,13 @@ from flwr_robustcomp.simulations.attacks.server_copy import ServerCopy
 from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
 from flwr_robustcomp.simulations.problems import PROBLEMS, Classification, Problem, hub, sources, tables
 from flwr_robustcomp.simulations.problems.base import RootedProblem, StampedProblem
-from flwr_robustcomp.simulations.scenario.attackers_expected import expected_by, in_own_words
+from flwr_robustcomp.simulations.scenario.attackers_expected import expected_by, in_own_words, is_told
+from flwr_robustcomp.simulations.scenario.baselines import expects_attackers, runs_alone
 from flwr_robustcomp.simulations.scenario.flower_app import PEER, UNCHANGED, FlowerApp
 from flwr_robustcomp.simulations.scenario.scenario import RunConfig, Scenario
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.flower.builtin import NEED_CLIENTS
+from flwr_robustcomp.strategies.flower.by_share import SHARE
 from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, build_strategy, find_strategy, reported_norm
 from flwr_robustcomp.wire.downlink import DOWNLINKS
 
@@ -249,6 +251,8 @@ def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
         raise ConfigurationError(f"strategy must be {allowed}, got {scenario.strategy.name!r}")
     rooted: dict[str, Any] = {"root": _root(scenario)} if scenario.root_samples else {}
     component, roster = _with_roster(scenario, _with_trim(scenario))
+    if runs_alone(component):
+        component = Component(name=component.name, length_screen=0, **component.params)
     arrivals = {"asynchronous": scenario.asynchronous} | scenario.arrivals
     rounds = Settings.model_construct(policy=scenario.policy, arrivals=arrivals)
     strategy = build_strategy(
@@ -325,17 +329,21 @@ def _check_filtering(scenario: Scenario, field: str, allowed: str, why: str, val
 def _with_trim(scenario: Scenario) -> Component:
     """Return the strategy's settings with ``trim``, the number of replies to drop, validated and resolved to a number.
 
-    ``"byzantine+2"`` becomes the expected number of Byzantine nodes per round, plus two.
+    ``"byzantine+2"`` becomes the expected number of Byzantine nodes per round, plus two. A rule without a ``trim`` expects that
+    number, as far as it leaves an honest majority.
     """
     params = scenario.strategy.params
+    nodes, attackers = scenario.asked, scenario.expected_attackers or scenario.byzantine
+    expected = -(-attackers * nodes // scenario.nodes)  # rounded up; a sample may hold more
     trim = typed = params.get("trim")
+    if trim is None and scenario.tells_of_attackers and not is_told(scenario.strategy):
+        params["trim"] = min(expected, (nodes - 1) // 2)
+        return in_own_words(Component(name=scenario.strategy.name, **params), nodes, optional=True)
     if isinstance(trim, str):
         match = re.fullmatch(r"byzantine\s*(?:\+\s*(\d+))?", trim.strip())
         if match is None:
             raise ConfigurationError(f'strategy.trim must be a count, a fraction in [0, 0.5) or "byzantine+K", got {trim!r}')
-        expected = -(-scenario.byzantine * scenario.asked // scenario.nodes)  # rounded up; a sample may hold more
         trim = params["trim"] = expected + int(match[1] or 0)
-    nodes = scenario.asked
     below = isinstance(trim, int | float) and 0 <= trim < math.inf and trim_of(trim, nodes) < nodes
     if scenario.root_samples and below:
         return Component(name=scenario.strategy.name, **params)  # a root needs no honest majority; filters check their limits
@@ -343,8 +351,8 @@ def _with_trim(scenario: Scenario) -> Component:
         allowed = f"below half of the {nodes} {'sampled ' if scenario.sampled else ''}nodes"
         if not isinstance(typed, str):
             raise ConfigurationError(f"strategy.trim must be {allowed}, got {trim!r}")
-        if 2 * scenario.byzantine >= scenario.nodes:
-            raise ConfigurationError(f"byzantine must be {allowed} for strategy.trim = {typed!r}, got {scenario.byzantine}")
+        if 2 * attackers >= scenario.nodes:
+            raise ConfigurationError(f"byzantine must be {allowed} for strategy.trim = {typed!r}, got {attackers}")
         raise ConfigurationError(f"strategy.trim must be {allowed}, got {trim}, which {typed!r} comes to")
     return in_own_words(Component(name=scenario.strategy.name, **params), nodes, optional=isinstance(typed, str))
 
@@ -629,10 +637,12 @@ def too_small_a_trim(scenario: Scenario) -> str | None:
     if scenario.strategy.name == UNCHANGED or has_root:
         return None
     strategy = _with_trim(scenario)
+    if scenario.app and expects_attackers(strategy) and strategy.name in STRATEGIES:
+        strategy = in_own_words(Component(name=strategy.name, trim=SHARE, **strategy.params), scenario.asked, optional=True)
     attackers = -(-scenario.byzantine * scenario.asked // scenario.nodes)
     setting, expected = expected_by(strategy, scenario.asked) or ("", attackers)
     if expected < attackers:
-        remedy = 'set trim = "byzantine"'
+        remedy = 'set trim = "byzantine"' if 2 * attackers < scenario.asked else "it needs an honest majority"
         return f"{setting} is for {expected} Byzantine nodes of a round, and {attackers} are to be expected; {remedy}"
     if strategy.name == "multi-krum" and "num_nodes_to_select" not in strategy.params:
         return 'strategy.num_nodes_to_select is 1 by default, which makes it Krum; set it, or trim = "byzantine"'

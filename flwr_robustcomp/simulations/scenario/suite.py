@@ -27,12 +27,13 @@ from flwr_robustcomp.component import Component, flatten, one_line
 from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.simulations.scenario import Scenario, load_toml
-from flwr_robustcomp.simulations.scenario.app_table import with_app_table
+from flwr_robustcomp.simulations.scenario.app_table import default_transport, with_app_table
+from flwr_robustcomp.simulations.scenario.baselines import own_parts, runs_alone
 from flwr_robustcomp.simulations.scenario.changes import changed
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.location import located
 from flwr_robustcomp.simulations.scenario.reach import check_reach
-from flwr_robustcomp.simulations.scenario.scenario import check_keys
+from flwr_robustcomp.simulations.scenario.scenario import check_keys, names_the_default
 from flwr_robustcomp.simulations.scenario.swept import checked_sweep, shown, with_value
 from flwr_robustcomp.simulations.scenario.unused import unused_settings
 from flwr_robustcomp.strategies.registry import OWN_COMPRESSOR
@@ -92,7 +93,7 @@ class SuiteStrategy(Component):
     Attributes
     ----------
     label : str, optional
-        Its name in tables and plots; by default the strategy's name.
+        Its name in tables and plots; by default the strategy's name. Parts of our defence that run with a baseline are added.
     compressor : Component, optional
         The only compressor to run it with; by default each of the suite's.
     error_feedback, granularity, client_momentum, double_momentum, page_probability
@@ -152,11 +153,13 @@ class Suite(BaseModel):
     strategies : list of SuiteStrategy
         The strategies to compare, at least one.
     compressors : list of Component
-        Used by the strategies that specify no compressor.
+        Used by the strategies that specify no compressor. Without this list, the default defence compresses as in an app.
     attacks : list of Component
         Each is run with every positive Byzantine count.
     byzantine : list of int
         The numbers of Byzantine nodes; 0 is run once, without attack.
+    expected_attackers : int, optional
+        The number of Byzantine nodes that the rules expect in the runs without attack; by default the largest of the others.
     seeds : list of int
         Each gives one run of every combination.
     sweep : dict
@@ -176,6 +179,7 @@ class Suite(BaseModel):
     compressors: list[Component] = Field(default=[Component(name="l1-sign")], min_length=1)
     attacks: list[Component] = Field(default=[Component(name="gaussian-noise")], min_length=1)
     byzantine: list[StrictInt] = Field(default=[0], min_length=1)
+    expected_attackers: StrictInt | None = Field(default=None, ge=0)
     seeds: list[StrictInt] = Field(default=[0], min_length=1)
     sweep: dict[str, list[Any]] = Field(default_factory=dict)
 
@@ -187,7 +191,7 @@ class Suite(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _axes_of_the_base(cls, data: Any) -> Any:
-        return _with_axes(data)
+        return _with_default_transport(_with_axes(data))
 
     @classmethod
     def from_toml(cls, path: str | Path, changes: Mapping[str, Any] = MappingProxyType({})) -> Self:
@@ -263,7 +267,7 @@ class Suite(BaseModel):
         points = []
         for values in itertools.product(*self.sweep.values()):
             sweep = {key: [value] for key, value in zip(self.sweep, values, strict=True)}
-            points.append(self.model_copy(update={"sweep": sweep}))
+            points.append(self.model_copy(update={"sweep": sweep, "expected_attackers": self._expected}))
         return points
 
     @property
@@ -284,6 +288,12 @@ class Suite(BaseModel):
     @property
     def _counts(self) -> list[int]:
         return self.sweep.get("byzantine", self.byzantine)
+
+    @property
+    def _expected(self) -> int:
+        if self.expected_attackers is None:
+            return max((count for count in self._counts if isinstance(count, int)), default=0)
+        return self.expected_attackers
 
     @property
     def size(self) -> int:
@@ -375,14 +385,17 @@ class Suite(BaseModel):
             if varied is not None:
                 fields = varied
                 used.append(key)
+        scenario = Scenario.parse(fields)
+        if self._expected and not (byzantine or scenario.expected_attackers) and scenario.tells_of_attackers:
+            scenario = Scenario.parse(fields | {"expected_attackers": self._expected})
         strategies, compressors, attacks = names
         group = Group(
             byzantine,
             _label(attack, attacks) if byzantine else NO_ATTACK,
             _label(compressor, compressors),
-            strategy.label or _label(strategy, strategies),
+            _with_own_parts(strategy.label or _label(strategy, strategies), strategy, scenario),
         )
-        return SuiteCell(group, Scenario.parse(fields), self.point, tuple(used))
+        return SuiteCell(group, scenario, self.point, tuple(used))
 
 
 def _with_axes(data: Any) -> Any:
@@ -403,6 +416,28 @@ def _with_axes(data: Any) -> Any:
             if isinstance(values, list) and base[field] in values:
                 del base[field]
     return {**suite, "base": base}
+
+
+def _with_default_transport(data: Any) -> Any:
+    """Let the default defence compress as in an app, if a comparison's raw settings name no compressor for it."""
+    if not isinstance(data, Mapping) or "compressors" in data or not isinstance(data.get("strategies"), list):
+        return data
+    shared = {key for table in (data.get("base"), data.get("sweep")) if isinstance(table, Mapping) for key in table}
+    transport = {field: value for field, value in default_transport().items() if field not in shared}
+    strategies = []
+    for entry in data["strategies"]:
+        table = {"name": entry} if isinstance(entry, str) else entry
+        is_bare = isinstance(table, dict) and "compressor" not in table and names_the_default(table)
+        strategies.append(transport | table if is_bare else entry)
+    return {**data, "strategies": strategies}
+
+
+def _with_own_parts(label: str, strategy: SuiteStrategy, scenario: Scenario) -> str:
+    """Add to a baseline's label what runs with it of our defence. The label of a recipe for an app stays as it is given."""
+    parts = own_parts(scenario.strategy)
+    if scenario.app:
+        parts = None if strategy.label else "length screen" if runs_alone(scenario.strategy) else parts
+    return label if parts is None or parts in label else f"{label} + {parts}"
 
 
 def _label(component: Component, names: Counter[str]) -> str:

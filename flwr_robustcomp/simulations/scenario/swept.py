@@ -10,9 +10,11 @@ from typing import Any
 from flwr_robustcomp.component import Component, flatten, parameters_of
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
+from flwr_robustcomp.simulations.scenario.baselines import trim_word
 from flwr_robustcomp.simulations.scenario.changes import changed
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.scenario import Scenario
+from flwr_robustcomp.strategies.names import spelled_out
 from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, settable
 from flwr_robustcomp.wire.downlink import DOWNLINKS
 
@@ -64,11 +66,8 @@ def _takes(field: str, name: str, parameter: str) -> bool:
         return True
     if (field, name) in (("strategy", UNCHANGED), ("privacy", "none")):
         return False
-    if field == "strategy" and name in STRATEGIES:
-        names = {known.name for known in settable(name)}
-        if "num_malicious_nodes" in names or name == "fed-trimmed-avg":
-            names.add("trim")
-        return parameter in names
+    if field == "strategy" and (name := spelled_out(Component(name=name)).name) in STRATEGIES:
+        return any(known.name == parameter for known in settable(name)) or (parameter == "trim" and bool(trim_word(name)))
     registries: dict[str, Mapping[str, Any]] = {
         "compressor": {**COMPRESSORS, **CHOICES},
         "downlink": DOWNLINKS,

@@ -59,6 +59,8 @@ def _conditional_settings(scenario: Scenario) -> Iterator[tuple[str, str, bool]]
         parts = scenario.attack.params.get("parts")
         if isinstance(parts, int):
             yield f"the last of attack.parts = {parts}", f"byzantine is at least {parts}", scenario.byzantine >= parts
+    if scenario.expected_attackers:
+        yield "expected_attackers", "the rule's trim follows the number of attackers", scenario.tells_of_attackers
     if scenario.root_epochs != 1:
         yield "root_epochs", "root_samples is at least 1", scenario.root_samples > 0
     if scenario.asynchronous:
