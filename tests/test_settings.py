@@ -276,7 +276,7 @@ BAD: dict[str, tuple[dict[str, Any], list[str]]] = {
     ),
     "unknown setting": ({"trimm": 1}, ["robustcomp.trimm", "robustcomp.strategy"]),
     "unknown compressor": ({"compressor": "l2-sign"}, ["robustcomp.compressor", "qsgd, random-k", "'l2-sign'"]),
-    "unknown strategy": ({"strategy__name": "fedavg"}, ["robustcomp.strategy", "fed-avg", "'fedavg'"]),
+    "unknown strategy": ({"strategy__name": "fed-av"}, ["robustcomp.strategy", "fed-avg", "'fed-av'"]),
     "unknown parameter": ({"strategy__beta": 0.1}, ["robustcomp.strategy.beta", "'norm-threshold'", "trim"]),
     "trim too large": ({"strategy__trim": 0.5}, ["robustcomp.strategy", "trim", "[0, 0.5)", "0.5"]),
     "trim of another type": ({"strategy__trim": "two"}, ["robustcomp.strategy.trim", "'two'"]),

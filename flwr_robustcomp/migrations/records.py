@@ -95,8 +95,8 @@ def upgraded_start(line: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def upgraded_suite(suite: Any) -> Any:
-    """Return a recorded suite. Before it had ``expected_attackers``, its runs without attack expected none."""
-    return {"expected_attackers": 0, **suite} if isinstance(suite, dict) else suite
+    """Return a recorded suite. Before it had ``expected_without_attack``, those runs expected none."""
+    return {"expected_without_attack": 0, **suite} if isinstance(suite, dict) else suite
 
 
 def upgraded_notes(notes: Mapping[str, Any]) -> dict[str, Any]:

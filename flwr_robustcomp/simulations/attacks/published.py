@@ -25,12 +25,14 @@ class LittleIsEnough(Collusion):
     ----------
     z : float, optional
         The number of standard deviations; by default `largest_z` for the round's node counts. That can be zero with few
-        attackers, so set it then.
+        attackers, so set it then. A negative one adds them, as ByzFL does.
 
     Notes
     -----
     The attack targets medians and trimmed means: the colluders and the honest nodes beyond the crafted value form a majority.
     It also passes norm thresholds for moderate z, because ||mean - z std|| stays near the honest norms.
+
+    ByzFL takes the sample's deviation, so its tau is -z sqrt((h - 1) / h) for h honest nodes.
     """
 
     z: float | None = None
@@ -38,7 +40,7 @@ class LittleIsEnough(Collusion):
     name: ClassVar[str] = "little-is-enough"
 
     def __post_init__(self) -> None:
-        require(self.z is None or (self.z >= 0 and math.isfinite(self.z)), "z", self.z, "non-negative and finite")
+        require(self.z is None or math.isfinite(self.z), "z", self.z, "finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
         """Return the honest mean minus z standard deviations per coordinate, shape (d,), and ``state`` unchanged."""

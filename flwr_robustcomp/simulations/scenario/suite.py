@@ -158,7 +158,7 @@ class Suite(BaseModel):
         Each is run with every positive Byzantine count.
     byzantine : list of int
         The numbers of Byzantine nodes; 0 is run once, without attack.
-    expected_attackers : int, optional
+    expected_without_attack : int, optional
         The number of Byzantine nodes that the rules expect in the runs without attack; by default the largest of the others.
     seeds : list of int
         Each gives one run of every combination.
@@ -179,7 +179,7 @@ class Suite(BaseModel):
     compressors: list[Component] = Field(default=[Component(name="l1-sign")], min_length=1)
     attacks: list[Component] = Field(default=[Component(name="gaussian-noise")], min_length=1)
     byzantine: list[StrictInt] = Field(default=[0], min_length=1)
-    expected_attackers: StrictInt | None = Field(default=None, ge=0)
+    expected_without_attack: StrictInt | None = Field(default=None, ge=0)
     seeds: list[StrictInt] = Field(default=[0], min_length=1)
     sweep: dict[str, list[Any]] = Field(default_factory=dict)
 
@@ -267,7 +267,7 @@ class Suite(BaseModel):
         points = []
         for values in itertools.product(*self.sweep.values()):
             sweep = {key: [value] for key, value in zip(self.sweep, values, strict=True)}
-            points.append(self.model_copy(update={"sweep": sweep, "expected_attackers": self._expected}))
+            points.append(self.model_copy(update={"sweep": sweep, "expected_without_attack": self._expected}))
         return points
 
     @property
@@ -291,9 +291,9 @@ class Suite(BaseModel):
 
     @property
     def _expected(self) -> int:
-        if self.expected_attackers is None:
+        if self.expected_without_attack is None:
             return max((count for count in self._counts if isinstance(count, int)), default=0)
-        return self.expected_attackers
+        return self.expected_without_attack
 
     @property
     def size(self) -> int:

@@ -179,7 +179,7 @@ def test_the_longest_multiple_is_found_where_the_norm_is_not_homogeneous(limit: 
 @pytest.mark.parametrize(
     ("make", "named"),
     [
-        (lambda: LittleIsEnough(z=-1.0), "z must be non-negative and finite, got -1.0"),
+        (lambda: LittleIsEnough(z=math.inf), "z must be finite, got inf"),
         (lambda: InnerProduct(epsilon=0.0), "epsilon must be positive and finite, got 0.0"),
         (lambda: MinMax(direction="up"), "direction must be one of unit, sign, std, got 'up'"),  # type: ignore[arg-type]
         (lambda: Mimic(warmup=0), "warmup must be at least 1, got 0"),

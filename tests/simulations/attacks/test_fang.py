@@ -20,17 +20,22 @@ def test_values_lie_beyond_the_honest_ones_by_at_most_the_factor(seed, mean):
     assert not torch.equal(*rows)
 
 
-def krum_selects(update, seen):
-    rows = np.vstack([seen.honest, *[update] * seen.byzantine])
+def krums_choice(rows, seen):
     squares = np.sort(((rows[:, None] - rows) ** 2).sum(axis=2), axis=1)
-    return squares[:, : seen.m - seen.byzantine - 1].sum(axis=1).argmin() >= len(seen.honest)
+    return squares[:, : seen.m - seen.byzantine - 1].sum(axis=1).argmin()
+
+
+def krum_selects(update, seen):
+    return krums_choice(np.vstack([seen.honest, *[update] * seen.byzantine]), seen) >= len(seen.honest)
 
 
 @pytest.mark.parametrize("seed", range(10))
 def test_krum_selects_the_reversed_signs_but_not_twice_as_much(seed):
     seen = seen_of(gaussian(8 + seed, 100, seed), 2 + seed % 3)
     update, _ = FangKrum().craft(seen, None)
-    assert torch.equal(update.sign(), -seen.mean.sign())
+    unattacked = np.vstack([seen.honest, seen.own])
+    assert np.array_equal(update.sign(), -np.sign(unattacked[krums_choice(unattacked, seen)]))
+    assert torch.equal(FangKrum("mean").craft(seen, None)[0].sign(), -seen.mean.sign())
     assert krum_selects(update, seen) and not krum_selects(2 * update, seen)
 
 

@@ -40,6 +40,15 @@ def test_the_centre_is_replaced_by_fixed_noise(shape, columns):
     assert not images.any()
 
 
+@pytest.mark.parametrize("shape", [(16,), (4, 4), (3, 4, 4)])
+def test_the_default_trigger_shows_on_every_ground_and_is_white_on_a_dark_one(shape):
+    grounds = torch.linspace(0, 1, 21)
+    images = torch.stack([torch.full(shape, ground) for ground in grounds])
+    marked = BackdoorTrigger(share=1.0).stamp(images)
+    assert (marked - images).abs().flatten(1).amax(dim=1).min() >= 0.25 - 1e-6
+    assert torch.equal(marked[grounds < 0.7], BackdoorTrigger(share=1.0, pattern="corner").stamp(images)[grounds < 0.7])
+
+
 def test_a_blend_is_a_fifth_of_fixed_noise():
     assert BackdoorTrigger(pattern="blend").stamp(torch.full((1, 1, 2, 2), 0.5)).allclose(0.4 + NOISE / 5)
 
@@ -64,12 +73,13 @@ def test_training_and_success_use_the_same_pattern(monkeypatch, problem, name, p
 def test_classes_that_know_no_patterns_keep_working():
     assert Striped().params == {"target": 0, "size": 2, "share": 0.5}
     assert run(f"{__name__}:CornerOnly", f"{__name__}:Striped")["backdoor"] == 0.25
+    assert run(f"{__name__}:CornerOnly", pattern="corner")["backdoor"] == 0.25
 
 
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda: run(pattern="center"), "pattern must be one of corner, centre, blend, got 'center'"),
+        (lambda: run(pattern="center"), "pattern must be one of contrast, corner, centre, blend, got 'center'"),
         (lambda: run(pattern="blend", size=2), "attack.size must be left out with the pattern 'blend', got 2"),
         (lambda: BackdoorTrigger(pattern="blend", size=4), "size must be left out with the pattern 'blend', got 4"),
         (lambda: run(pattern="centre", size=9), "size must be at most 8 for images of 8 x 8 pixels, got 9"),

@@ -17,6 +17,7 @@ SETTINGS = {
     "problem": '{ name = "least-squares", samples = 48, dimension = 7 }',
     "nodes": "6",
     "byzantine": "2",
+    "expected_attackers": "3",
     "attack": '"sign-flip"',
     "adversary": '"arbitrary"',
     "compressor": '"drive"',
@@ -89,6 +90,7 @@ PREREQUISITES = {
     "policy": {"node_seconds": [6, 1], "arrivals": {"deadline": 3.0}},
     "asynchronous": {"node_seconds": [6, 1]},
     "double_momentum": {"client_momentum": 0.5},
+    "expected_attackers": {"strategy": "norm-threshold"},
     "granularity": {"problem": NETWORK},
     "page_probability": {"problem": {"name": "logistic-regression", "batch_size": 2}},
     "root_samples": ROOTED,
@@ -100,7 +102,7 @@ PREREQUISITES = {
 @pytest.mark.parametrize("field", sorted(Scenario.model_fields.keys() - {"app"}))  # see tests/simulations/trial
 def test_every_field_changes_the_run(field):
     small = {"name": "least-squares", "samples": 48, "dimension": 40}
-    base = Scenario(nodes=8, byzantine=1, rounds=2, problem=small, strategy="robust-compressed")
+    base = Scenario(nodes=8, byzantine=1, rounds=2, problem=small, strategy="robust-compressed", compressor="l1-sign")
     base = base.varied(**PREREQUISITES.get(field, {}))
     before, after = (
         [[record.get(name) for name in ("error", "loss", "norms", "virtual_seconds")] for record in run_scenario(scenario)]

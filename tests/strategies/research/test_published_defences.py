@@ -27,7 +27,13 @@ def step_of(kind, rows, w=None, **options):
 
 def test_the_mean_is_reversed_where_the_margin_of_signs_is_below_the_threshold():
     rows = torch.tensor([[1.0, 1, 1, -1, 8], [1, 1, 1, -1, 0], [1, 1, -1, -1, 0], [1, -1, -3, 7, 0]])
-    assert step_of(RobustLearningRate, rows, step_size=2.0).tolist() == [2, 1, 1, 2, -4]
+    assert step_of(RobustLearningRate, rows, threshold=0.5, step_size=2.0).tolist() == [2, 1, 1, 2, -4]
+    assert step_of(RobustLearningRate, rows, step_size=2.0).tolist() == [2, -1, 1, -2, -4]
+
+
+def test_the_default_margins_are_those_of_the_authors_experiments():
+    rule = RobustLearningRate(compressor=Identity())
+    assert [rule.least_margin(updates) for updates in (1, 10, 33, 40)] == [1, 4, 8, 8]
 
 
 @pytest.mark.parametrize("seed", range(5))
