@@ -6,10 +6,13 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from flwr_robustcomp import Identity, Settings
 from flwr_robustcomp.filters import (
+    CAF,
     AdaptiveClipping,
     Bucketing,
     CentredClipping,
@@ -24,6 +27,7 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.byzfl import classes_of
 from tests.filters.samples import of
 from tests.support.optional import needs_byzfl
+from tests.support.rounds import answers, moved
 
 pytestmark = needs_byzfl
 
@@ -126,6 +130,35 @@ def test_bucketing_with_the_same_lot(size: int, m: int, d: int, f: int, seed: in
         patch.setattr("numpy.random.permutation", lambda vectors: vectors[lot])
         wanted = theirs("Bucketing", x, s=size)
     assert np.allclose(Bucketing(size=size, seed=seed).combine(of(x), f) @ x, wanted)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_caf_where_one_step_of_the_power_method_is_exact(seed: int) -> None:
+    # ByzFL takes a single step from a random vector. That finds the eigenvector if all vectors lie on a line.
+    x = rows(12, 1, 3, seed) * np.array([1.0, -2.0, 0.5]) + 1.0
+    assert np.allclose(ours(x, CAF(3)), theirs("CAF", x, f=3))
+
+
+@pytest.mark.parametrize(
+    ("name", "parts"),
+    [
+        ("FedAvg", "Average"),
+        ("CWMed", "Median"),
+        ("CWTM", "TrMean"),
+        ("ARC", "ARC+Average"),
+        ("NNM+CWMed", "NNM+Median"),
+        ("ARC+NNM+CWTM", "ARC+NNM+TrMean"),
+    ],
+)
+def test_a_strategy_by_the_fields_name(name: str, parts: str) -> None:
+    x = rows(10, 20, 2, 0)
+    x[0] *= 1000  # a length screen would drop it
+    settings = Settings.from_run_config({"robustcomp.strategy": name, "robustcomp.compressor": "identity"})
+    strategy, model = settings.make_strategy(fraction_evaluate=0.0), {"w": torch.zeros(20, dtype=torch.float64)}
+    step = moved(strategy, answers(strategy, list(torch.from_numpy(x)), Identity(), model=model), model)
+    for part in parts.split("+"):
+        x = theirs(part, x, **({} if part in ("Average", "Median") else {"f": 2}))
+    assert np.allclose(step, x, atol=1e-5)
 
 
 @sizes

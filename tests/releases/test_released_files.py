@@ -28,7 +28,7 @@ def edit(path, old, new):
 @for_every("release")
 def test_checkpoints_resume_on_their_curve_even_after_a_second_stop(release, tmp_path):
     for name, case in release.scenarios.items():
-        scenario, folder, seen = Scenario.parse(case["fields"]), tmp_path / "checkpoints" / name, []
+        scenario, folder, seen = Scenario.parse(stored.upgraded(case["fields"])), tmp_path / "checkpoints" / name, []
         tolerance = 0.3 if lost_by_checkpoint(scenario, folder) else 1e-5
         stored.run_until(scenario, folder, 3)
         records = run_scenario(scenario, checkpoint=folder, observe=seen.append)

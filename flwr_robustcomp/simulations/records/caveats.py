@@ -27,7 +27,7 @@ def caveats_of(scenario: Scenario, line: CellLine | None, records: Sequence[Roun
     if was_never_attacked(scenario, records):
         caveats.append("nobody attacked, because no attacker sent an update in a round of the attack's schedule")
     if line is not None and not scenario.app and was_screened(scenario.strategy, line.settings.get("strategy", {})):
-        caveats.append("it ran behind the length screen, as baselines did in the release that began this folder")
+        caveats.append("it ran behind the length screen, as baselines did in earlier releases")
     rejected = {(int(node), reason) for record in records for node, reason in record.get("rejected", {}).items()}
     attackers = scenario.byzantine_partitions if rejected else frozenset()
     for is_attacker, reason in sorted({(node in attackers, reason) for node, reason in rejected}):

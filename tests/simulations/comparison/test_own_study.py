@@ -357,7 +357,7 @@ def test_every_rule_is_told_of_the_attackers_by_trim(name):
         counts = [getattr(rule, "trim", 0), getattr(rule, "num_malicious_nodes", 0), int(getattr(rule, "beta", 0) * nodes)]
         assert max(counts) == attackers and too_small_a_trim(told) is None
         assert name != "multi-krum" or rule.num_nodes_to_select == nodes - attackers
-    assert too_small_a_trim(told.varied(strategy=name))
+    assert too_small_a_trim(told.varied(strategy={"name": name, "trim": 1}))
 
 
 def test_a_rule_without_such_a_number_takes_only_the_runs_own():

@@ -1,0 +1,21 @@
+"""In an app, Flower's rules that are named without a count expect a fifth of the replies to attack."""
+
+import pytest
+import torch
+
+from flwr_robustcomp import Identity, Settings
+from tests.support.rounds import answers, moved
+
+
+@pytest.mark.parametrize("name", ["krum", "multi-krum", "bulyan"])
+@pytest.mark.parametrize("nodes", [7, 11, 15])
+def test_a_fifth_of_the_nodes_cannot_move_the_model(name, nodes):
+    settings = Settings.from_run_config({"robustcomp.strategy": name, "robustcomp.compressor": "identity"})
+    strategy = settings.make_strategy(fraction_evaluate=0.0)
+    rows = torch.linspace(1, 2, nodes)[:, None].repeat(1, 3)
+    rows[: nodes // 5] = 1e6
+    model = {"w": torch.zeros(3)}
+    step = moved(strategy, answers(strategy, list(rows), Identity(), model=model), model)
+    assert 1 <= step.min() and step.max() <= 2
+    if name == "multi-krum" and nodes == 15:
+        assert step.tolist() == pytest.approx(rows[3:].mean(dim=0).tolist())
