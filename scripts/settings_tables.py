@@ -22,12 +22,13 @@ from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Choice, Compressor
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.settings import Settings
 from flwr_robustcomp.simulations import Scenario, attacks, problems
-from flwr_robustcomp.simulations.attacks import ATTACKS
+from flwr_robustcomp.simulations.attacks import ATTACK_ALIASES, ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.strategies import Arrivals, Policy, RobustCompressed
 from flwr_robustcomp.strategies.defence.default import STAGES
 from flwr_robustcomp.strategies.flower.builtin import _RANGES, FLOWER_STRATEGIES, NEED_CLIENTS
+from flwr_robustcomp.strategies.names import ALIASES
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
 from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 from flwr_robustcomp.wire.downlink import DOWNLINKS
@@ -100,6 +101,11 @@ def _index(registry: Mapping[str, Callable[..., Any]], *hidden: str) -> Rows:
         yield _linked(name, factory), _cell(inspect.getdoc(factory).partition("\n")[0]), ", ".join(defaults)
 
 
+def _aliases(aliases: Mapping[str, Iterable[str]]) -> Rows:
+    for name, others in aliases.items():
+        yield ", ".join(f"`{other}`" for other in others), f"`{name}`"
+
+
 def _flower_strategies() -> Rows:
     for name, cls in FLOWER_STRATEGIES.items():
         rows = [
@@ -153,6 +159,8 @@ TABLES: dict[str, tuple[tuple[str, ...], Callable[[], Rows]]] = {
     "suite": (_FIELD, partial(_fields, Suite)),
     "problems": (_INDEX, partial(_index, PROBLEMS, "nodes", "seed")),
     "attacks": (_INDEX, partial(_index, ATTACKS, "partitions", "schedule", "seed", "reply", "uncompressed", "key")),
+    "rule-names": (("in the field", "here"), partial(_aliases, ALIASES)),
+    "attack-names": (("in the field", "here"), partial(_aliases, ATTACK_ALIASES)),
     "policy": (_PARAMETER, partial(_parameters, Policy)),
     "arrivals": (_PARAMETER, partial(_parameters, Arrivals)),
 }

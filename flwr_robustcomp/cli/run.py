@@ -70,7 +70,7 @@ def run(
     from flwr_robustcomp.simulations.records.first_round import Probe
     from flwr_robustcomp.simulations.records.inputs import RunFiles
     from flwr_robustcomp.simulations.records.provenance import note_start
-    from flwr_robustcomp.simulations.records.resolved import as_checkpointed, lost_by_checkpoint
+    from flwr_robustcomp.simulations.records.resolved import as_begun, as_checkpointed, lost_by_checkpoint
     from flwr_robustcomp.simulations.records.run_index import Evidence, RunIndex
     from flwr_robustcomp.simulations.runs.run import Engine, run_scenario
     from flwr_robustcomp.simulations.scenario import Scenario
@@ -89,7 +89,7 @@ def run(
     )
     values = assignments("set", changes or [])
     scenario = or_example(scenario)
-    config = Scenario.from_toml(scenario, values)
+    config = as_begun(Scenario.from_toml(scenario, values), checkpoint)
     with checking(), located(scenario, values):
         check_components(config)
         check_reach(values, lambda chosen: [("", Scenario.from_toml(scenario, chosen))])

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import itertools
+from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
-__all__ = ["Release", "scenario_settings", "with_former_defaults"]
+__all__ = ["Release", "former_readings", "scenario_settings", "with_former_defaults"]
 
 Release = Literal["0.1.0", "0.2.0"]
 
@@ -37,9 +38,25 @@ _UNNAMED: dict[str, dict[str, Any]] = {
 }
 """What attacks did before they had these parameters."""
 
+_WRITTEN_OUT = [("trim", 0.2), ("length_screen", "auto"), ("length_screen", 100.0)]
+
 _DENSE_FILTERS = "loose-clipping+directions+spectral"
 _ARRAYWISE_FILTERS = "loose-clipping+profile+opposition+groups+array-clipping+coordinate-clipping"  # of 0.3.0
 _ROOTED_FILTERS = "fl-trust"  # up to 0.4.0
+
+
+def former_readings(scenario: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the scenarios that releases up to 0.10.0 may have made of a file that gives these fields today.
+
+    They did not write out an app's defaults, neither for the default defence nor for a rule in the table ``robustcomp``.
+    """
+    strategy = scenario["strategy"]
+    if strategy["name"] == "robust-compressed" and scenario["compressor"] == {"name": "arraywise"}:
+        for written in itertools.product(("dense", scenario["downlink"]), (False, scenario["error_feedback"])):
+            yield {**scenario, "compressor": "l1-sign", "downlink": written[0], "error_feedback": written[1]}
+    added = [key for key, value in strategy.items() if (key, value) in _WRITTEN_OUT]
+    for keys in (added, *([key] for key in added)) if added else ():
+        yield {**scenario, "strategy": {key: value for key, value in strategy.items() if key not in keys}}
 
 
 def scenario_settings(stored: Mapping[str, Any] | Release, scenario: Mapping[str, Any]) -> dict[str, Any]:

@@ -71,11 +71,13 @@ class ByzFL(CompressedStrategy):
     pre : str, mapping, or sequence of them
         Pre-aggregators, applied one after the other. Names can be joined, as in ``"ARC+NNM"``.
     trim : int or float
-        ByzFL's f, for every rule that has one: a count, or a fraction in [0, 0.5) of the accepted replies, rounded up.
+        ByzFL's f, for every rule that has one: a count, or a fraction in [0, 0.5) of the accepted replies, rounded up. In a
+        run config it is a fifth by default.
     step_size : float
         The server learning rate.
     length_screen : float or None
-        First drop updates whose norm exceeds this multiple of the median (`filters.Length`). 0 or None disables it.
+        First drop updates whose norm exceeds this multiple of the median (`filters.Length`). 0 or None disables it, as a
+        scenario does by default.
     seed : int, optional
         Seeds randomised rules. Secret and checkpointed by default.
     **options

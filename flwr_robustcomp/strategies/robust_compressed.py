@@ -92,8 +92,8 @@ class RobustCompressed(CompressedStrategy):
         declared sizes; a Byzantine node that passes the filters can then take all the weight.
     filters : str or Filter or Stage or sequence of them
         Replaces the whole defence (docs/reference/aggregation.md#filters); to change one part, use ``stages``. Give filters and
-        then stages in their order, as names or import paths joined by "+", or as objects. "" is no defence. Each inherits
-        ``trim`` unless it sets its own.
+        then stages in their order, as names or import paths joined by "+", or as objects. "" is none. Each inherits ``trim``
+        unless it sets its own. They run behind the ``length_screen``, except as a scenario's baseline.
     stages : mapping, optional
         Changes to single stages of the defence, by name (docs/reference/aggregation.md#change-a-stage). False removes a stage,
         and a mapping sets its parameters, as in ``{"catch-up": False, "reputation": {"memory": 0.9}}``. Your own `Stage`, or

@@ -132,11 +132,12 @@ def test_bucketing_with_the_same_lot(size: int, m: int, d: int, f: int, seed: in
     assert np.allclose(Bucketing(size=size, seed=seed).combine(of(x), f) @ x, wanted)
 
 
-@pytest.mark.parametrize("seed", range(5))
-def test_caf_where_one_step_of_the_power_method_is_exact(seed: int) -> None:
-    # ByzFL takes a single step from a random vector. That finds the eigenvector if all vectors lie on a line.
-    x = rows(12, 1, 3, seed) * np.array([1.0, -2.0, 0.5]) + 1.0
-    assert np.allclose(ours(x, CAF(3)), theirs("CAF", x, f=3))
+@pytest.mark.parametrize("outlier", [1.4, 1.5, 1.6])
+def test_caf_for_two_steps_in_one_dimension(outlier: float) -> None:
+    # ByzFL takes one step of the power method, which is exact only in one dimension. It also takes the largest score among the
+    # vectors that have lost all weight, so later steps differ.
+    x = np.append(np.linspace(-1, 1, 11), outlier)[:, None]
+    assert np.allclose(ours(x, CAF(2)), theirs("CAF", x, f=2)) and not np.allclose(ours(x, CAF(2)), x.mean())
 
 
 @pytest.mark.parametrize(

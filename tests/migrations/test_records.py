@@ -13,7 +13,7 @@ from flwr_robustcomp.observers.records.curves import cell_line, read_cells, read
 from flwr_robustcomp.observers.watch.watched import Watched
 from flwr_robustcomp.simulations import Scenario
 from flwr_robustcomp.simulations.records.digests import PACKAGE, of_files
-from flwr_robustcomp.simulations.records.resolved import lost_by_checkpoint, resolved
+from flwr_robustcomp.simulations.records.resolved import as_begun, lost_by_checkpoint, resolved
 from flwr_robustcomp.simulations.records.run_index import EARLIER_FOLDER
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.runs.sweep import run_cells
@@ -86,7 +86,8 @@ def test_a_report_has_every_stored_run_cost_command_and_suite(release, tmp_path)
 def test_a_scenarios_checkpoint_loses_no_default_but_its_stages_and_draws(release, tmp_path):
     unpack(release, "stored", tmp_path)
     for name, case in json.loads((tmp_path / "expected.json").read_text())["scenarios"].items():
-        scenario, folder = Scenario.parse(stored.upgraded(case["fields"])), tmp_path / "checkpoints" / name
+        folder = tmp_path / "checkpoints" / name
+        scenario = as_begun(Scenario.parse(case["fields"]), folder)
         assert scenario_settings(read_settings(folder / CHECKPOINT_FILE, scenario.key), scenario.model_dump()), name
         lost = lost_by_checkpoint(scenario, folder)
         assert lost.keys() <= {"strategy.filters", "compressor.legacy_draws"}, name

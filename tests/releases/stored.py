@@ -111,11 +111,6 @@ class Stop(BaseException):
     pass
 
 
-def upgraded(fields):
-    """Return a stored scenario's fields with the compressor that they stood for, which the default defence must be told."""
-    return {"compressor": "l1-sign"} | fields
-
-
 def run_config(table, prefix="robustcomp."):
     config = {}
     for key, value in (tomllib.loads(table) if isinstance(table, str) else table).items():

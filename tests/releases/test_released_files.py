@@ -8,7 +8,7 @@ from flwr_robustcomp.observers import Recorder
 from flwr_robustcomp.observers.records.curves import read_cells, read_curves
 from flwr_robustcomp.observers.records.schema import FORMAT
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.simulations.records.resolved import lost_by_checkpoint
+from flwr_robustcomp.simulations.records.resolved import as_begun, lost_by_checkpoint
 from flwr_robustcomp.simulations.records.run_index import EARLIER_FOLDER
 from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.simulations.runs.sweep import run_cells
@@ -28,8 +28,8 @@ def edit(path, old, new):
 @for_every("release")
 def test_checkpoints_resume_on_their_curve_even_after_a_second_stop(release, tmp_path):
     for name, case in release.scenarios.items():
-        scenario, folder, seen = Scenario.parse(stored.upgraded(case["fields"])), tmp_path / "checkpoints" / name, []
-        tolerance = 0.3 if lost_by_checkpoint(scenario, folder) else 1e-5
+        scenario, folder, seen = Scenario.parse(case["fields"]), tmp_path / "checkpoints" / name, []
+        tolerance = 0.3 if lost_by_checkpoint(as_begun(scenario, folder), folder) else 1e-5
         stored.run_until(scenario, folder, 3)
         records = run_scenario(scenario, checkpoint=folder, observe=seen.append)
         assert [record["round"] for record in seen] == [4], name

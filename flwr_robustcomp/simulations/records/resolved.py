@@ -21,7 +21,7 @@ from flwr_robustcomp.component import Component, flatten, with_defaults
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Compressor, Identity
 from flwr_robustcomp.compressors.packing import Packing, build_compressor
 from flwr_robustcomp.errors import printable, require
-from flwr_robustcomp.migrations.defaults import scenario_settings
+from flwr_robustcomp.migrations.defaults import former_readings, scenario_settings
 from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
@@ -33,7 +33,7 @@ from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
 from flwr_robustcomp.strategies.robust_compressed import default_filters
 from flwr_robustcomp.wire.downlink import DOWNLINKS
 
-__all__ = ["as_checkpointed", "lost_by_checkpoint", "resolved"]
+__all__ = ["as_begun", "as_checkpointed", "lost_by_checkpoint", "resolved"]
 
 _LOG = logging.getLogger(__name__)  # not Flower's, which the command line silences
 
@@ -107,6 +107,16 @@ def _resolved(field: str, text: str) -> str:
 
 def _written(fields: Mapping[str, Any]) -> list[tuple[str, str]]:
     return [(field, json.dumps(fields[field], sort_keys=True)) for field in _REGISTRIES if fields.get(field)]
+
+
+def as_begun(scenario: Scenario, folder: str | Path | None) -> Scenario:
+    """Return the scenario that a checkpoint in ``folder`` is of, if an earlier release read the same fields as that one."""
+    if folder is not None:
+        for former in former_readings(scenario.model_dump()):
+            if _of_checkpoint(begun := Scenario.parse(former), folder):
+                _log_changes(folder, begun, scenario)
+                return begun
+    return scenario
 
 
 def as_checkpointed(scenario: Scenario, folder: str | Path | None, *, log: bool = False) -> Scenario:

@@ -19,7 +19,7 @@ from flwr_robustcomp.simulations.engines.ray_grid import RayGrid
 from flwr_robustcomp.simulations.engines.ray_session import is_cluster, ray_session
 from flwr_robustcomp.simulations.engines.ray_workers import check_workers, may_use_gpu
 from flwr_robustcomp.simulations.records.first_round import Probe
-from flwr_robustcomp.simulations.records.resolved import as_checkpointed
+from flwr_robustcomp.simulations.records.resolved import as_begun, as_checkpointed
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components
 from flwr_robustcomp.wire.flower import server_context
@@ -78,6 +78,7 @@ def run_scenario(
         If a Ray worker fails. The checkpoint stays whole.
     """
     require(engine in get_args(Engine), "engine", engine, f"one of {', '.join(get_args(Engine))}")
+    scenario = as_begun(scenario, checkpoint)
     key, scenario = scenario.key, as_checkpointed(scenario, checkpoint, log=True)
     check_components(scenario)
     if scenario.app:

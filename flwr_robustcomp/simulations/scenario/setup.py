@@ -57,12 +57,11 @@ from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
 from flwr_robustcomp.simulations.problems import PROBLEMS, Classification, Problem, hub, sources, tables
 from flwr_robustcomp.simulations.problems.base import RootedProblem, StampedProblem
 from flwr_robustcomp.simulations.scenario.attackers_expected import expected_by, in_own_words, is_told
-from flwr_robustcomp.simulations.scenario.baselines import expects_attackers, runs_alone
+from flwr_robustcomp.simulations.scenario.baselines import as_in_an_app, expects_attackers, runs_alone
 from flwr_robustcomp.simulations.scenario.flower_app import PEER, UNCHANGED, FlowerApp
 from flwr_robustcomp.simulations.scenario.scenario import RunConfig, Scenario
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.flower.builtin import NEED_CLIENTS
-from flwr_robustcomp.strategies.flower.by_share import SHARE
 from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, build_strategy, find_strategy, reported_norm
 from flwr_robustcomp.wire.downlink import DOWNLINKS
 
@@ -252,7 +251,7 @@ def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
     rooted: dict[str, Any] = {"root": _root(scenario)} if scenario.root_samples else {}
     component, roster = _with_roster(scenario, _with_trim(scenario))
     if runs_alone(component):
-        component = Component(name=component.name, length_screen=0, **component.params)
+        component = Component(name=component.name, **component.params | {"length_screen": 0})
     arrivals = {"asynchronous": scenario.asynchronous} | scenario.arrivals
     rounds = Settings.model_construct(policy=scenario.policy, arrivals=arrivals)
     strategy = build_strategy(
@@ -638,7 +637,7 @@ def too_small_a_trim(scenario: Scenario) -> str | None:
         return None
     strategy = _with_trim(scenario)
     if scenario.app and expects_attackers(strategy) and strategy.name in STRATEGIES:
-        strategy = in_own_words(Component(name=strategy.name, trim=SHARE, **strategy.params), scenario.asked, optional=True)
+        strategy = in_own_words(as_in_an_app(strategy), scenario.asked, optional=True)
     attackers = -(-scenario.byzantine * scenario.asked // scenario.nodes)
     setting, expected = expected_by(strategy, scenario.asked) or ("", attackers)
     if expected < attackers:

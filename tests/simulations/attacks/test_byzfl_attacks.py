@@ -38,7 +38,7 @@ def test_mimic_if_byzfl_is_told_the_outlying_node(seed):
 
 def test_sign_flipping_of_a_nodes_own_update(seed):
     update = gaussian(1, 30, seed)
-    assert np.allclose(SignFlip().transform(update[0], np.random.default_rng(0)), theirs("SignFlipping", update))
+    assert np.allclose(SignFlip().transform(update[0].clone(), np.random.default_rng(0)), theirs("SignFlipping", update))
 
 
 def test_gaussian_noise_on_a_zero_update(seed):

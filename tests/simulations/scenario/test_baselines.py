@@ -11,7 +11,7 @@ from flwr_robustcomp.observers.records.schema import CellLine
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.attacks import ATTACK_ALIASES, ATTACKS
 from flwr_robustcomp.simulations.records.caveats import caveats_of
-from flwr_robustcomp.simulations.records.resolved import _pinned, resolved
+from flwr_robustcomp.simulations.records.resolved import _pinned, as_begun, resolved
 from flwr_robustcomp.simulations.scenario.setup import client_mods, make_collusion, make_strategy, too_small_a_trim
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.strategies import CompressedStrategy
@@ -180,6 +180,13 @@ def test_a_checkpoint_of_an_earlier_release_goes_on_as_it_began():
     for attack in ("backdoor", "model-replacement"):
         mods = client_mods(resumed({"attack": attack, "problem": "digits"}, "attack", pattern="corner"))
         assert mods[-1].pattern_params == {"pattern": "corner"}
+
+
+def test_a_checkpoint_of_a_rule_in_an_apps_table_is_found_under_its_former_fields(tmp_path):
+    today = Scenario.parse(SMALL | {"robustcomp": {"strategy": FILTERED, "compressor": "identity"}})
+    former = today.varied(strategy=FILTERED)
+    run_scenario(former, checkpoint=tmp_path)
+    assert as_begun(today, tmp_path) == former != today == as_begun(today, tmp_path / "new")
 
 
 def test_a_recorded_baseline_that_ran_behind_the_screen_is_marked():
