@@ -22,8 +22,9 @@ from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Choice, Compressor
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.settings import Settings
 from flwr_robustcomp.simulations import Scenario, attacks, problems
-from flwr_robustcomp.simulations.attacks import ATTACK_ALIASES, ATTACKS
+from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
+from flwr_robustcomp.simulations.scenario.attack_names import ATTACK_ALIASES
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.strategies import Arrivals, Policy, RobustCompressed
 from flwr_robustcomp.strategies.defence.default import STAGES

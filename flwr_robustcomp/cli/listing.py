@@ -15,8 +15,9 @@ from flwr_robustcomp.cli import console
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS
 from flwr_robustcomp.errors import require_one_of
 from flwr_robustcomp.filters import FILTERS
-from flwr_robustcomp.simulations.attacks import ATTACK_ALIASES, ATTACKS
+from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
+from flwr_robustcomp.simulations.scenario.attack_names import ATTACK_ALIASES
 from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES
 from flwr_robustcomp.strategies.names import ALIASES, FILTER_RULES
 from flwr_robustcomp.strategies.registry import find_strategy

@@ -47,7 +47,8 @@ class NormThreshold(CompressedStrategy):
     Parameters
     ----------
     trim : int or float
-        How many updates to drop: a count, or a fraction in [0, 0.5), rounded up.
+        How many updates to drop: a count, or a fraction in [0, 0.5), rounded up. By default it is a fifth in a run config, and
+        the number of attackers in a scenario.
     norm : {"compressed", "reported"}
         Whether to sort by the norm of the compressed update, or by the larger of that and the one that clients report with
         ``CompressionMod(report_norm=norm_order)``.

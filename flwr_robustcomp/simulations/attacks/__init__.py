@@ -102,19 +102,3 @@ COLLUSIONS: dict[str, type[Collusion]] = {
 
 ATTACKS: dict[str, type[UpdateAttack] | type[LabelAttack] | type[Collusion]] = {**ATTACK_MODS, **COLLUSIONS}
 """Every attack by the name that scenarios use."""
-
-ATTACK_ALIASES: dict[str, tuple[str, ...]] = {
-    "backdoor": ("BadNets",),
-    "distributed-backdoor": ("DBA",),
-    "gaussian-noise": ("Gaussian",),
-    "inner-product": ("IPM", "FoE", "InnerProductManipulation"),
-    "little-is-enough": ("ALIE", "LIE", "ALittleIsEnough"),
-    "mimic": ("Mimic",),
-    "min-max": ("MinMax",),
-    "min-sum": ("MinSum",),
-    "neurotoxin": ("Neurotoxin",),
-    "poisoned-fl": ("PoisonedFL",),
-    "shifted-labels": ("LF", "LabelFlipping"),
-    "sign-flip": ("SF", "BF", "SignFlipping"),
-}
-"""What papers and other libraries call an attack. Capitals do not matter."""

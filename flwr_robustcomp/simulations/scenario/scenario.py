@@ -29,8 +29,8 @@ from flwr_robustcomp.component import Component, flatten, one_line, unaliased, u
 from flwr_robustcomp.compressors.packing import Granularity
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.simulations.attacks import ATTACK_ALIASES
 from flwr_robustcomp.simulations.scenario.app_table import default_transport, with_app_table
+from flwr_robustcomp.simulations.scenario.attack_names import ATTACK_ALIASES
 from flwr_robustcomp.simulations.scenario.baselines import expects_attackers, is_default
 from flwr_robustcomp.simulations.scenario.changes import changed
 from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
