@@ -149,7 +149,7 @@ def test_the_step_before_privacy_noise_does_not_choose_the_form():
     def clipping(message, context, call_next):
         return configured_mod(message, context, lambda *request: fixedclipping_mod(*request, call_next))
 
-    federation = Federation(mod=clipping, strategy="norm-threshold")
+    federation = Federation(mod=clipping, strategy={"name": "norm-threshold", "trim": 0})
     federation.run(wrap=lambda strategy: DifferentialPrivacyClientSideFixedClipping(strategy, 1.0, 1.0, 5))
     assert not federation.faults and federation.bytes_down("train", 3, 0) < DENSE / 15
     assert all(max(report.norms.values()) < 1.00001 for report in federation.strategy.reports)

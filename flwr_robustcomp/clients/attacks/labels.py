@@ -230,8 +230,8 @@ class BackdoorTrigger(Backdoor):
     share : float
         The fraction of a Byzantine node's images that get the trigger, in (0, 1]; the rest preserve clean accuracy.
     pattern : {"contrast", "corner", "centre", "blend"}
-        "corner" is a white square in the last rows and columns. "contrast" is the same, but black in an image that is bright
-        there, as paper is. "centre" is a square of noise in the middle, and "blend" is noise over the whole image at an opacity
+        "corner" is a white square in the last rows and columns. "contrast" is the same, but black in a light image that is
+        bright there, as paper is. "centre" is a square of noise in the middle, and "blend" is noise over the whole image at an opacity
         of a fifth. The noise is the same on all nodes and for all seeds.
     **options
         Those of `Attack`.
@@ -297,8 +297,8 @@ def with_trigger(images: Tensor, size: int, pattern: str = DEFAULT_PATTERN) -> T
         square[..., -size:, -size:] = 1
     else:
         corner = square[..., -size:, -size:]
-        brightness = corner.float().mean(dim=tuple(range(1, corner.dim())), keepdim=True)
-        corner.copy_(brightness <= _BRIGHT)
+        in_corner, overall = (part.float().mean(dim=tuple(range(1, part.dim())), keepdim=True) for part in (corner, square))
+        corner.copy_((in_corner <= _BRIGHT) | (overall <= 0.5))
     return square.reshape(images.shape)
 
 

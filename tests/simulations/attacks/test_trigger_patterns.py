@@ -47,6 +47,7 @@ def test_the_default_trigger_shows_on_every_ground_and_is_white_on_a_dark_one(sh
     marked = BackdoorTrigger(share=1.0).stamp(images)
     assert (marked - images).abs().flatten(1).amax(dim=1).min() >= 0.25 - 1e-6
     assert torch.equal(marked[grounds < 0.7], BackdoorTrigger(share=1.0, pattern="corner").stamp(images)[grounds < 0.7])
+    assert torch.equal(BackdoorTrigger(share=1.0).stamp(marked[:1]), marked[:1])  # a white corner in a dark image
 
 
 def test_a_blend_is_a_fifth_of_fixed_noise():

@@ -125,7 +125,7 @@ def test_every_engine_gives_the_same_curve():
 def test_a_lone_example_passes_a_batch_norm_even_under_a_searching_attack(training):
     problem = {"name": "classification", "model": f"{__name__}:Net", "partition": "sizes", "sizes": [33, 1, 20]}
     fields = {"nodes": 3, "rounds": 1, "byzantine": 1, "attack": "search", "problem": problem | {"training": training}}
-    assert run_scenario(Scenario.parse(fields))[-1]["kept"] == 3
+    assert run_scenario(Scenario.parse(fields | {"strategy": {"name": "norm-threshold", "trim": 0}}))[-1]["kept"] == 3
 
 
 SAVERS = {
