@@ -58,7 +58,7 @@ def main() -> None:
     parser.add_argument("data", type=Path, help="a folder with MNIST's four IDX files")
     parser.add_argument("--out", type=Path, default=RESULTS / "beside-byzfl.jsonl")
     options = parser.parse_args()
-    sys.path.insert(0, str(SUITE.parent))  # for its model
+    sys.path.insert(0, str(SUITE.parent))  # for its protocol.py
     accuracies: dict[tuple[str, str], dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     for cell in Suite.from_toml(SUITE, {"problem.data_dir": str(options.data)}).cells():
         loops = {"suite": functools.partial(ours, cell.scenario), "ByzFL": functools.partial(theirs, cell, options.data)}

@@ -231,8 +231,8 @@ class BackdoorTrigger(Backdoor):
         The fraction of a Byzantine node's images that get the trigger, in (0, 1]; the rest preserve clean accuracy.
     pattern : {"contrast", "corner", "centre", "blend"}
         "corner" is a white square in the last rows and columns. "contrast" is the same, but black in a light image that is
-        bright there, as paper is. "centre" is a square of noise in the middle, and "blend" is noise over the whole image at an opacity
-        of a fifth. The noise is the same on all nodes and for all seeds.
+        bright there, as paper is. "centre" is a square of noise in the middle, and "blend" is noise over the whole image at an
+        opacity of a fifth. The noise is the same on all nodes and for all seeds.
     **options
         Those of `Attack`.
 

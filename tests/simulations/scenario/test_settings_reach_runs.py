@@ -31,7 +31,7 @@ SETTINGS = {
     "granularity": '"array"',
     "downlink": '"quantised"',
     "sampled": "5",
-    "strategy": '"fed-median"',
+    "strategy": '"fed-trimmed-avg"',
     "step": '"adam"',
     "policy": "{ quorum = 1.0 }",
     "arrivals": "{ deadline = 3.0 }",
