@@ -24,7 +24,7 @@ def rows_of(markdown: str) -> dict[str, dict[str, list[str]]]:
     components: dict[str, dict[str, list[str]]] = {}
     for table, text in re.findall(r"<!-- settings: (\S+) -->\n(.*?)<!-- /settings -->", markdown, re.DOTALL):
         name = "robust-compressed" if table == "default-strategy" else table
-        for line in text.splitlines()[2:]:
+        for line in text.splitlines()[2:] if table != "rule-names" else ():
             *first, parameter, default, meaning = (cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1])
             name = first[0].split("`")[1] if any(first) else name
             components.setdefault(name, {})[parameter.strip("`")] = [default, meaning]

@@ -6,63 +6,54 @@ from collections.abc import Iterable
 from typing import Any
 
 from flwr.app import ArrayRecord, Message, MetricRecord
-from flwr.serverapp import strategy as flower
+from flwr.serverapp.strategy import Bulyan, FedAvg
 
 from flwr_robustcomp.filters.base import trim_of
+from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 
 __all__ = ["BY_SHARE", "SHARE"]
 
 SHARE = 0.2
 """The share of Byzantine nodes that an app's rule expects, unless it is told another."""
 
-Aggregated = tuple[ArrayRecord | None, MetricRecord | None]
 
-
-def _attackers(replies: int) -> int:
-    return min(trim_of(SHARE, replies), max(0, (replies - 1) // 2))
-
-
-class Krum(flower.Krum):
-    """Flower's Krum."""
-
-    def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Aggregated:
-        """Count the attackers, and aggregate."""
-        replies = list(replies)
-        self.num_malicious_nodes = _attackers(len(replies))
-        return super().aggregate_train(server_round, replies)
-
-
-class MultiKrum(flower.MultiKrum):
-    """Flower's MultiKrum. Without ``num_nodes_to_select``, it averages as many updates as it expects honest nodes."""
+class _ByShare(FedAvg):
+    """A base that counts the attackers anew in each round. Between rounds it expects one, which sets the fewest nodes."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self._selects_the_honest = "num_nodes_to_select" not in options
+        self.num_malicious_nodes = 1
 
-    def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Aggregated:
-        """Count the attackers, and aggregate."""
+    def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
+        """Aggregate as Flower does, against as many attackers as the share and the replies allow."""
         replies = list(replies)
-        self.num_malicious_nodes = _attackers(len(replies))
-        if self._selects_the_honest:
-            self.num_nodes_to_select = len(replies) - self.num_malicious_nodes
-        return super().aggregate_train(server_round, replies)
-
-
-class Bulyan(flower.Bulyan):
-    """Flower's Bulyan. It needs 4 f + 3 replies for f attackers, so it expects no more than these allow, but at least one."""
-
-    def __init__(self, **options: Any) -> None:
-        super().__init__(num_malicious_nodes=1, **options)
-
-    def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Aggregated:
-        """Count the attackers, and aggregate."""
-        replies = list(replies)
-        self.num_malicious_nodes = max(1, min(_attackers(len(replies)), (len(replies) - 3) // 4))
+        most = max(1, (len(replies) - 3) // 4) if isinstance(self, Bulyan) else max(0, len(replies) - 1) // 2
+        self.num_malicious_nodes = min(trim_of(SHARE, len(replies)), most)
+        self._select(len(replies) - self.num_malicious_nodes)
         try:
             return super().aggregate_train(server_round, replies)
         finally:
-            self.num_malicious_nodes = 1  # or the next round would need as many nodes
+            self.num_malicious_nodes = 1
+
+    def _select(self, honest: int) -> None:
+        """Take note of the number of honest replies."""
 
 
-BY_SHARE: dict[str, type[flower.FedAvg]] = {"bulyan": Bulyan, "krum": Krum, "multi-krum": MultiKrum}
-"""These classes by their names in a run config."""
+class _SelectingTheHonest(_ByShare):
+    """A base for MultiKrum. Without ``num_nodes_to_select``, it averages as many updates as it expects honest ones."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self._has_own_number = "num_nodes_to_select" in options
+
+    def _select(self, honest: int) -> None:
+        if not self._has_own_number:
+            self.num_nodes_to_select = honest
+
+
+BY_SHARE: dict[str, type[FedAvg]] = {
+    # Logs and checkpoints know a rule by the name of Flower's class.
+    name: type(FLOWER_STRATEGIES[name].__name__, (base, FLOWER_STRATEGIES[name]), {"__module__": __name__})
+    for name, base in (("bulyan", _ByShare), ("krum", _ByShare), ("multi-krum", _SelectingTheHonest))
+}
+"""These rules by their names in a run config."""

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from flwr_robustcomp import Identity, Settings
+from flwr_robustcomp import ConfigurationError, Identity, Settings
 from tests.support.rounds import answers, moved
 
 
@@ -19,3 +19,9 @@ def test_a_fifth_of_the_nodes_cannot_move_the_model(name, nodes):
     assert 1 <= step.min() and step.max() <= 2
     if name == "multi-krum" and nodes == 15:
         assert step.tolist() == pytest.approx(rows[3:].mean(dim=0).tolist())
+
+
+def test_bulyan_refuses_too_few_nodes_for_one_attacker():
+    strategy = Settings.from_run_config({"robustcomp.strategy": "bulyan"}).make_strategy()
+    with pytest.raises(ConfigurationError, match="at least 7"):
+        strategy.check_nodes(6)
