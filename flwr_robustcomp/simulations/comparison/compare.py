@@ -16,6 +16,7 @@ from flwr_robustcomp.observers.records.schema import CellLine
 from flwr_robustcomp.simulations.apps.survey import resolve
 from flwr_robustcomp.simulations.apps.versions import with_recorded_app
 from flwr_robustcomp.simulations.comparison.summary import Row, headline, summarize, worst_cases
+from flwr_robustcomp.simulations.records.attacked import was_never_attacked
 from flwr_robustcomp.simulations.records.caveats import MARK, caveats_of
 from flwr_robustcomp.simulations.runs.reuse import Reuse
 from flwr_robustcomp.simulations.runs.sweep import Finished, SweepError, run_cells
@@ -139,5 +140,7 @@ def _finding(suite: Suite, curves: Curves, lines: Mapping[str, CellLine]) -> Fin
         return Finding(suite, [], f"{suite.heading}: no result.", first.nodes, (), caveats, list(failed))
     marked = {cell.group for cell in cells if caveats[cell]}
     rows = [replace(row, mark=MARK) if row.group in marked else row for row in summarize(cells, curves)]
-    worst = [] if failed else worst_cases(rows, (first.app or make_problem(first)).better)
+    unattacked = {cell.group for cell in cells if was_never_attacked(cell.scenario, curves[cell.scenario.key])}
+    attacked = [row for row in rows if row.group not in unattacked]
+    worst = [] if failed or not attacked else worst_cases(attacked, (first.app or make_problem(first)).better)
     return Finding(suite, rows, headline(suite.heading, first.nodes, rows), first.nodes, worst, caveats, list(failed))

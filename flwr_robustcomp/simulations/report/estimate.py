@@ -11,6 +11,9 @@ __all__ = ["Estimate", "aligned", "decimals_of", "legend", "quantity", "tabulate
 
 _PERCENT = "\u202f%"
 
+_SHARES = {"accuracy": "accuracy in %", "backdoor": "backdoor success in %"}
+"""The metrics that a table gives in percent, with their names in a caption."""
+
 
 @dataclass(frozen=True)
 class Estimate:
@@ -49,12 +52,12 @@ class Estimate:
 def aligned(finals: Sequence[Estimate], *, with_unit: bool = False, with_spread: bool = False) -> list[str]:
     """Format the means with a common number of decimals, for a table, or ``with_unit`` for a text that quotes the table.
 
-    Accuracies are in percent, and have a decimal only if there are several seeds. Other metrics use scientific notation if any
+    Shares are in percent, and have a decimal only if there are several seeds. Other metrics use scientific notation if any
     mean lies outside 0.001 to 100,000. ``with_spread`` adds the spread of each that has several seeds, in the same form.
     """
     means = [abs(final.mean) for final in finals if math.isfinite(final.mean) and final.mean]
     scale, form, unit = 1, ".1e", ""
-    if any(final.metric == "accuracy" for final in finals):
+    if any(final.metric in _SHARES for final in finals):
         scale, form, unit = 100, f".{any(len(final.values) > 1 for final in finals):d}f", _PERCENT * with_unit
     elif means and min(means) >= 1e-3 and max(means) < 1e5:
         form = f",.{max(0, 1 - math.floor(math.log10(min(means))))}f"
@@ -83,7 +86,7 @@ def legend(metric: str, finals: Iterable[str | Estimate]) -> str:
     'accuracy in %, mean ± standard deviation over 3 seeds'
     """
     counts = {len(final.values) for final in finals if isinstance(final, Estimate) and final.values}
-    name = "accuracy in %" if metric == "accuracy" else metric
+    name = _SHARES.get(metric, metric)
     if counts <= {1}:
         return name
     seeds = f"{min(counts)} to {max(counts)}" if len(counts) > 1 else max(counts)

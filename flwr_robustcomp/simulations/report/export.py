@@ -32,8 +32,8 @@ Format = Literal["svg", "pdf", "png"]
 _LONGEST_NAME = 200
 """The most characters in a file name's stem; common file systems allow 255 bytes."""
 
-_CHART_WIDTH = 340
-"""The width of a chart's plot area in pixels, at which its text stays legible in one column of a paper."""
+_CHART_WIDTH = 440
+"""The width of a chart in pixels, at which its text stays legible in one column of a paper."""
 
 _WRITTEN = ".written"
 """Lists the files that the last export wrote to a folder, so that the next one removes none of the user's."""

@@ -61,16 +61,16 @@ def heat_map(section: Section, verdicts: Verdicts) -> HeatMap:
     best = _best(section, verdicts)
     partial = {cell.group for cell in section.unfinished}
 
-    notes = {place: verdicts.backdoor_note(*place) for place in verdicts.finals}
+    notes = {}
     for (defence, setting), final in verdicts.finals.items():
         if final.values and Group(*setting, defence.compressor, defence.strategy) in partial:
-            notes[defence, setting] += partial_note(section, [defence], [setting])
+            notes[defence, setting] = partial_note(section, [defence], [setting])
 
     def cell(defence: Defence, setting: Setting) -> Heat | None:
         place = (defence, setting)
         if place not in verdicts.finals:
             return None
-        note = notes[place]
+        note = verdicts.backdoor_note(*place) + notes.get(place, "")
         return Heat(*place, texts[place] + note, str(verdicts.finals[place]) + note, verdicts.grade(*place), place in best)
 
     groups = [

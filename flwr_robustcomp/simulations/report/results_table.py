@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
 
-from flwr_robustcomp.simulations.report.estimate import aligned, legend
+from flwr_robustcomp.simulations.report.estimate import Estimate, aligned, legend
 from flwr_robustcomp.simulations.report.section import Section, Setting
 from flwr_robustcomp.simulations.report.tables import BEATEN, MISSING, Table
 from flwr_robustcomp.simulations.report.verdicts import Defence, Verdicts
@@ -16,48 +18,57 @@ _Place = tuple[Defence, Setting]
 _LABELS = ("defence", "compressor")
 
 
+class _Column(NamedTuple):
+    """A column's heading, its text for each defence that has one, and the defences with the best result."""
+
+    heading: str
+    texts: Mapping[Defence, str]
+    best: Collection[Defence] = ()
+
+
 def results_table(section: Section, verdicts: Verdicts, notes: Mapping[_Place, str]) -> Table:
-    """Return the final results, each followed by its text in ``notes``. Several attacks add the worst of each row."""
-    defences = [Defence(compressor, name) for compressor in section.compressors for name in section.strategies_of(compressor)]
-    figures = dict(zip(verdicts.finals, aligned([*verdicts.finals.values()], with_spread=True), strict=True))
-    columns = [{defence: setting for defence in defences if (defence, setting) in figures} for setting in section.settings]
-    header = [*_LABELS, *map(section.name_of, section.settings)]
-    attacks = verdicts.attacks
-    worst = {defence: setting for defence, setting in verdicts.worst(attacks).items() if verdicts.faced(defence, attacks)}
-    has_worst = len(attacks) > 1 and bool(worst)
-    if has_worst:
-        columns.append(worst)
-        header += ["worst case", "worst attack"]
-
-    def text(defence: Defence, setting: Setting | None) -> str:
-        if setting is None:
-            return MISSING
-        place = defence, setting
-        return figures[place] + notes[place] + BEATEN * (verdicts.grade(*place) == "beaten")
-
-    rows = []
-    for defence in defences:
-        cause = section.name_of(worst[defence]) if defence in worst else MISSING
-        texts = [text(defence, column.get(defence)) for column in columns]
-        rows.append([defence.strategy, defence.compressor, *texts, *[cause] * has_worst])
-    bold = {
-        (defences.index(defence), len(_LABELS) + number)
-        for number, column in enumerate(columns)
-        for defence in _best(verdicts, [*column.items()])
+    """Return the final results, some followed by ``notes``. A backdoor adds its success, and several attacks the worst."""
+    texts = {
+        place: figure + notes.get(place, "") + BEATEN * (verdicts.grade(*place) == "beaten")
+        for place, figure in _figures(verdicts.finals, with_spread=True).items()
     }
+    successes = _figures(verdicts.backdoors, with_spread=True)
+    means = _figures(verdicts.finals)
+
+    def results(heading: str, places: Sequence[_Place]) -> _Column:
+        return _Column(heading, {place[0]: texts[place] for place in places}, _best(verdicts, means, places))
+
+    columns = []
+    for setting in section.settings:
+        columns.append(results(section.name_of(setting), [place for place in texts if place[1] == setting]))
+        if backdoors := {defence: text for (defence, attack), text in successes.items() if attack == setting}:
+            columns.append(_Column(f"{section.name_of(setting)}, success in %", backdoors))
+    attacks = verdicts.attacks
+    worst = [place for place in verdicts.worst(attacks).items() if verdicts.faced(place[0], attacks)]
+    if len(attacks) > 1 and worst:
+        columns.append(results("worst case", worst))
+        columns.append(_Column("worst attack", {defence: section.name_of(setting) for defence, setting in worst}))
+
+    defences = [Defence(compressor, name) for compressor in section.compressors for name in section.strategies_of(compressor)]
+    rows = [[one.strategy, one.compressor, *(column.texts.get(one, MISSING) for column in columns)] for one in defences]
+    row_of = {defence: row for row, defence in enumerate(defences)}
+    bold = {(row_of[defence], number) for number, column in enumerate(columns, len(_LABELS)) for defence in column.best}
     caption = f"{section.title}: final {legend(section.metric, verdicts.finals.values())}"
-    if any(verdicts.grade(*place) == "beaten" for place in figures):
+    if any(text.endswith(BEATEN) for text in texts.values()):
         caption += f";{BEATEN} the attack beats the defence"
-    return Table("heat-map", caption, header, rows, labels=len(_LABELS), bold=bold)
+    return Table("heat-map", caption, [*_LABELS, *(column.heading for column in columns)], rows, len(_LABELS), bold)
 
 
-def _best(verdicts: Verdicts, column: Sequence[_Place]) -> Iterator[Defence]:
-    """Yield the defences that share the first rank, as the table rounds them; none unless at least two compete."""
+def _figures(finals: Mapping[_Place, Estimate], *, with_spread: bool = False) -> dict[_Place, str]:
+    """Format results with the same decimals: in full, or else only their means."""
+    shown = [final if with_spread else replace(final, mark="") for final in finals.values()]
+    return dict(zip(finals, aligned(shown, with_spread=with_spread), strict=True))
+
+
+def _best(verdicts: Verdicts, means: Mapping[_Place, str], column: Sequence[_Place]) -> list[Defence]:
+    """Return the defences that share the first rank, by their rounded ``means``; none unless at least two compete."""
     ranked = sorted((place for place in column if verdicts.counts(*place)), key=verdicts.rank)
     if len(ranked) < 2 or verdicts.finals[ranked[0]].diverged:
-        return
+        return []
     top = ranked[0]
-    for place in ranked:
-        is_tied = verdicts.figures[place].split(" ")[0] == verdicts.figures[top].split(" ")[0]  # without its mark
-        if is_tied and verdicts.rank(place)[1] == verdicts.rank(top)[1]:
-            yield place[0]
+    return [place[0] for place in ranked if means[place] == means[top] and verdicts.rank(place)[1] == verdicts.rank(top)[1]]

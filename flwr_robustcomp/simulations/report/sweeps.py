@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from flwr_robustcomp._internal.metric_names import SIGNS
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.observers.charts.series import Axis, Chart, Series, axis_of
+from flwr_robustcomp.simulations.records.attacked import was_never_attacked
 from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.curves import metric_axis
 from flwr_robustcomp.simulations.report.estimate import Estimate, aligned, legend, tabulated
@@ -20,6 +21,9 @@ from flwr_robustcomp.simulations.scenario.swept import shown
 from flwr_robustcomp.simulations.scenario.unused import is_idle
 
 __all__ = ["Sweep", "sweeps"]
+
+_LABELS = 3
+"""The columns of a table before its figures."""
 
 
 @dataclass(frozen=True)
@@ -56,12 +60,14 @@ def _block(points: Sequence[Section], others: str) -> Block[Chart]:
         points = sorted(points, key=lambda point: point.swept[field])
     x = _axis(field, [point.swept[field] for point in points])
     finals: dict[tuple[str, str, str], dict[float, Estimate]] = {}
-    varied = set()
+    varied, unattacked = set(), set()
     for (place, _), point in zip(x.ticks, points, strict=True):
         for group in dict.fromkeys(run.cell.group for run in point.runs if point.owns(run.cell)):
             seeds = point.of(**vars(group))
             for attack in _panels_of(group, point, points, field):
                 finals.setdefault((attack, group.strategy, group.compressor), {})[place] = point.final(seeds)
+                if any(was_never_attacked(run.cell.scenario, run.records) for run in seeds):
+                    unattacked.add(((attack, group.strategy, group.compressor), place))
                 if field in seeds[0].cell.swept and not is_idle(seeds[0].cell.scenario, field):
                     varied.add((attack, group.strategy, group.compressor))
 
@@ -83,17 +89,23 @@ def _block(points: Sequence[Section], others: str) -> Block[Chart]:
     figures = legend(points[0].metric, (cell for row in rows for cell in row))
     caption = f"{points[0].configuration['title']}, against {field}{others}: final {figures}"
     header = ["attack", "defence", "compressor", *(text for _, text in x.ticks)]
-    table = Table(name, caption, header, tabulated(rows), labels=3, bold=_best(rows, points[0].better))
+    ranked = {
+        (row, column): by_place[place]
+        for row, (key, by_place) in enumerate(finals.items())
+        for column, (place, _) in enumerate(x.ticks, _LABELS)
+        if place in by_place and (key, place) not in unattacked
+    }
+    bold = _best(ranked, [attack for attack, _, _ in finals], points[0].better)
+    table = Table(name, caption, header, tabulated(rows), _LABELS, bold)
     return Block(title, [Chart(f"{name}-{attack}", attack, panel, x, y) for attack, panel in lines.items()], table)
 
 
-def _best(rows: Sequence[Sequence[str | Estimate]], better: str) -> set[tuple[int, int]]:
-    """Return the row and column of the best results under each attack and value, as the table rounds them."""
-    cells = {(i, j): cell for i, row in enumerate(rows) for j, cell in enumerate(row) if isinstance(cell, Estimate)}
+def _best(cells: Mapping[tuple[int, int], Estimate], attacks: Sequence[str], better: str) -> set[tuple[int, int]]:
+    """Return the row and column of the best results in each column, as the table rounds them, among the rows of each attack."""
     rounded = dict(zip(cells, aligned([replace(cell, mark="") for cell in cells.values()]), strict=True))
-    rivals: dict[tuple[object, int], list[tuple[int, int]]] = {}
+    rivals: dict[tuple[str, int], list[tuple[int, int]]] = {}
     for i, j in cells:
-        rivals.setdefault((rows[i][0], j), []).append((i, j))
+        rivals.setdefault((attacks[i], j), []).append((i, j))
     best = set()
     for places in rivals.values():
         finite = [place for place in places if not cells[place].diverged]

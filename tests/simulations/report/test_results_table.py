@@ -2,12 +2,16 @@
 
 import re
 import shutil
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from flwr_robustcomp.simulations.report import PAPER_FOLDER, report_for_paper
 from flwr_robustcomp.simulations.report.export import remove_outdated
 from flwr_robustcomp.simulations.report.heatmap import heat_map
+from flwr_robustcomp.simulations.report.section import Study
+from flwr_robustcomp.simulations.report.sweeps import sweeps
 from flwr_robustcomp.simulations.report.verdicts import judge
 from tests.simulations.report.sections import section_of
 
@@ -40,6 +44,28 @@ def test_errors_have_the_same_decimals_throughout_and_the_lowest_is_bold(scale):
     figures = [figure for row in table.rows for cell in row[2:] for figure in re.findall(r"\d[\d,]*(\.\d+)?(e)?[-+\d]*", cell)]
     assert len(figures) == 20 and len({(len(decimals), exponent) for decimals, exponent in figures}) == 1
     assert {(2, 2), (0, 3), (1, 4)} <= table.bold and (2, 3) not in table.bold
+
+
+def test_a_backdoor_has_a_column_for_its_success_and_spoils_the_best_result():
+    section = section_of(FINALS)
+    for run in section.of(attack="sign-flip"):
+        run.records[-1]["backdoor"] = 0.9 if run.cell.group.strategy == "a" else 0.02 * run.cell.scenario.seed
+    table = heat_map(section, judge(section)).table
+    assert [row[5] for row in table.rows] == ["90.0 ± 0.0", "1.0 ± 1.4", "\N{EN DASH}"]
+    assert {row for row, column in table.bold if column == 4} == {1}
+
+
+def test_a_sweep_has_the_best_of_each_attack_in_bold_unless_the_attack_never_happened():
+    points = [replace(section_of(FINALS), suite="t", swept={"nodes": n}, configuration={"title": "T"}) for n in (10, 20)]
+    for run in points[1].of(attack="sign-flip"):
+        run.records[-1]["unattacked"] = True
+    table = sweeps(Study(Path(), points, []))[0].blocks[0].table
+    bold = sorted((table.rows[row][0], table.rows[row][1][0], table.header[column]) for row, column in table.bold)
+    assert [entry for entry in bold if entry[0] != "no attack"] == [
+        ("gaussian-noise", "c", "10"),
+        ("gaussian-noise", "c", "20"),
+        ("sign-flip", "a", "10"),
+    ]
 
 
 @pytest.mark.slow
