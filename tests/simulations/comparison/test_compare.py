@@ -36,7 +36,7 @@ def test_suites_are_compared_together(tmp_path: Path) -> None:
     assert curves.keys() == {cell.scenario.key for cell in cells}
 
     for (name, suite), finding in zip(suites.items(), findings, strict=True):
-        assert (finding.suite, finding.nodes) == (suite, 10)
+        assert (finding.suite, finding.nodes) == (*suite.points(), 10)
         assert finding.sentence.startswith("A title, 2 of 10 nodes Byzantine (")
         record = json.loads((tmp_path / "out" / f"{name}.json").read_text())
         assert record.keys() == {"suite", "sentence", "cells"}
@@ -63,4 +63,4 @@ def test_a_second_comparison_takes_what_is_there(tmp_path: Path) -> None:
 def test_runs_that_diverge_are_told_as_such(tmp_path: Path) -> None:
     strategies = [{"name": "norm-threshold", "step_size": 1e38, "label": "bold"}]
     (finding,) = compare({"a": _suite({**SMALL, "rounds": 6}, strategies=strategies)}, tmp_path, jobs=1)
-    assert "bold ends at error diverged \N{DAGGER} (diverged when all are honest)" in finding.sentence
+    assert "bold ends at error diverged (diverged when all are honest)" in finding.sentence

@@ -77,6 +77,7 @@ def test_no_module_that_a_suite_names_is_imported(tmp_path: Path, marker: Path, 
         suite["base"]["problem"] = value
     else:
         suite |= {"strategies" if place == "strategy" else f"{place}s": [value]}
+    suite["expected_without_attack"] = 2
     cells = Suite.model_validate(suite).cells()
     if where == RUNS_FILE:
         _write(folder / RUNS_FILE, {**START, "suites": {"mine": suite}})
