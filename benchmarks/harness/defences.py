@@ -40,7 +40,7 @@ BYZFL: dict[str, dict[str, Any]] = {
 
 ROOT_EXAMPLES = 128
 
-ROOTED: dict[str, dict[str, Any]] = {"root": {}, "fl-trust": {"filters": "fl-trust"}}
+ROOTED: dict[str, dict[str, Any]] = {"root": {}, "fl-trust": {"filters": "fl-trust", "trim": 0.2}}
 """The strategy's settings for the servers that have clean examples."""
 
 
