@@ -28,6 +28,8 @@ CHANGED = (
     # Defaults
     r"call \.:Checkpointed the default of keep ",
     r"call \.filters:Spectral the default of resume_slack ",
+    r"call \S+ the default of pattern is 'contrast'",
+    r"call \.strategies:RobustLearningRate the default of threshold ",
 )
 """The breaks since the latest release. The changelog has a step for each that the manual showed."""
 

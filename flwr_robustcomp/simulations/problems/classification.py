@@ -289,9 +289,12 @@ class Classification:
         rng = generator(self._seed, "minibatches", round_=round_, partition=partition)
         with seeded_torch(self._seed, "local training", round_=round_, partition=partition):
             if self.minibatches:
-                images, labels = self._own(partition, relabel)
-                drawn = torch.from_numpy(rng.permutation(len(labels))[: self._sgd.batch_size]).to(labels.device)
-                return self._gradient(model, images, labels, drawn)
+                split = self._split_of(partition)
+                drawn = torch.from_numpy(rng.permutation(len(split))[: self._sgd.batch_size])
+                if relabel is true_labels and self._prior is None:  # then nothing reads the node's other examples
+                    batch = split.take(drawn)
+                    return self._gradient(model, self._pixels(batch.pixels), batch.labels.to(self._device))
+                return self._gradient(model, *self._own(partition, relabel), drawn.to(self._device))
             return self._trained(model, self._split_of(partition), relabel, rng, self._sgd, round_)
 
     def _trained(
