@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from pathlib import Path
 
@@ -100,3 +101,8 @@ def test_every_help_ends_with_an_example_that_works(main: Main, command: str) ->
     _, _, example = " ".join(main(command, "--help").stdout.split()).partition("Example: ")
     assert example.startswith(f"robustcomp {command}")
     check(shlex.split(example))
+
+
+@pytest.mark.parametrize(("kind", "names"), [("attacks", {"ALIE", "IPM"}), ("defences", {"RFA", "CWTM", "NNM", "dnc"})])
+def test_the_list_has_the_fields_names(main, kind, names):
+    assert names <= set(re.findall(r"\w+", main("list", kind).stdout))
