@@ -41,7 +41,7 @@ def test_a_node_that_is_gone_says_nothing_of_its_app(code: int) -> None:
 
 def test_who_missed_changes_is_said_in_one_line(caplog: pytest.LogCaptureFixture) -> None:
     encoder, party = _encoder(), Party(3)
-    caplog.set_level("INFO", logger="flwr")
+    caplog.set_level("DEBUG", logger="flwr")
     _round(encoder, party, 1, [1, 2, 3])
     _round(encoder, party, 2, [1, 2])
     assert "catch up" not in caplog.text
@@ -57,13 +57,13 @@ def test_a_rounding_for_a_failing_node_is_no_change_that_the_others_missed(caplo
             raise RuntimeError("this node fails")
         return configured_mod(message, context, call_next)
 
-    caplog.set_level("INFO", logger="flwr")
+    caplog.set_level("DEBUG", logger="flwr")
     Federation(nodes=8, mod=failing).run()
     assert "catch up" not in caplog.text
 
 
 def test_a_line_names_a_few_nodes(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level("INFO", logger="flwr")
+    caplog.set_level("DEBUG", logger="flwr")
     encoder, party = _encoder(), Party(21)
     for seed, nodes in enumerate([range(1, 22), [19, 21], [21], range(1, 22)]):
         _round(encoder, party, seed, nodes)
