@@ -14,4 +14,4 @@ def supernode_command(context: typer.Context) -> None:
     """
     from flwr_robustcomp.clients.supernode.node import run_supernode
 
-    raise SystemExit(run_supernode(context.args))
+    run_supernode(context.args)

@@ -6,6 +6,7 @@ import logging
 import os
 import sys
 import tempfile
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -29,6 +30,7 @@ def seen(monkeypatch, tmp_path):
     monkeypatch.setattr(node, "hook_supernode", lambda *_: setattr(seen, "hooked", True))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setenv("PATH", os.defpath)
+    monkeypatch.setattr(threading, "excepthook", threading.excepthook)
     return seen
 
 
@@ -73,8 +75,28 @@ def test_a_node_that_cannot_be_warm_is_flowers_with_one_line(main, seen, flags, 
     assert "cold" in line and reason in line and not seen.hooked
 
 
+def fail():
+    raise RuntimeError("status 500")
+
+
+def lose_heartbeat():
+    (heartbeat := threading.Thread(target=fail)).start()
+    heartbeat.join()
+    sys.exit(0)
+
+
+@pytest.mark.parametrize(("supernode", "reason"), [(lambda: None, "SuperLink"), (fail, "500"), (lose_heartbeat, "500")])
+def test_a_node_that_cannot_go_on_ends_with_one_line(main, seen, supernode, reason, tmp_path, monkeypatch, caplog):
+    statuses = []
+    monkeypatch.setattr(node, "load_command", lambda name: supernode)
+    monkeypatch.setattr(os, "_exit", statuses.append)
+    main("supernode", "--insecure")
+    (line,) = [record.message for record in caplog.records if record.levelno == logging.ERROR]
+    assert statuses == [1] and reason in line and not list(tmp_path.iterdir())
+
+
 def test_a_message_starts_when_it_is_downloaded_and_the_template_is_ready(monkeypatch, caplog):
-    """Flower's own state, under a main loop that only creates the task."""
+    """Flower's own state, under a main loop that only creates the task. One whose download is given up never starts."""
     state_class, loop = internal(commands._STATE), internal(commands._MAIN_LOOP)
     for owner, name in ((state_class, "create_task"), (state_class, "claim_task"), (loop, "time"), (loop, "pull_objects")):
         monkeypatch.setattr(owner, name, getattr(owner, name))
@@ -83,10 +105,12 @@ def test_a_message_starts_when_it_is_downloaded_and_the_template_is_ready(monkey
     monkeypatch.setattr(state, "get_fab", lambda fab_hash: SimpleNamespace(content=b"app"))
     state.store_run(loop.Run.create_empty(1))
 
-    def receive():
-        task = state.create_task(task_type=loop.TaskType.CLIENT_APP, run_id=1, fab_hash="hash")
-        assert state.claim_task(task) is None
-        return task
+    tasks = []
+
+    def receive(run_id):
+        tasks.append(state.create_task(task_type=loop.TaskType.CLIENT_APP, run_id=1, fab_hash="hash"))
+        assert state.claim_task(tasks[-1]) is None
+        return run_id
 
     monkeypatch.setattr(loop, commands._RECEIVE, receive)
     caplog.clear()
@@ -95,11 +119,12 @@ def test_a_message_starts_when_it_is_downloaded_and_the_template_is_ready(monkey
     assert not caplog.messages and os.environ[commands._TASK_POLL] == "7"
     assert loop.pull_objects.keywords["backoff_cap"] <= 1
 
-    task = getattr(loop, commands._RECEIVE)()
+    assert [getattr(loop, commands._RECEIVE)(run_id) for run_id in (None, 1)] == [None, 1]
+    given_up, task = tasks
     hooked.is_ready = False
-    assert apps == [("hash", b"app")] and state.claim_task(task) is None
+    assert apps == [("hash", b"app")] * 2 and state.claim_task(task) is None
     hooked.is_ready = True
-    assert state.claim_task(task)
+    assert state.claim_task(task) and state.claim_task(given_up) is None
 
 
 def test_polls_are_quick_after_a_message_and_return_to_flowers_pace(monkeypatch):

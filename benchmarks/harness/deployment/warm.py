@@ -98,7 +98,7 @@ def _serve(server: str) -> object:
         del sys.argv[0]
         return runpy.run_path(sys.argv[0], run_name="__main__")
     if sys.argv[:2] == ["robustcomp", "supernode"]:
-        return run_supernode(sys.argv[2:], python=str(Path(server, COMMANDS, _PYTHON)))
+        run_supernode(sys.argv[2:], python=str(Path(server, COMMANDS, _PYTHON)))
     return commands[sys.argv[0]]()
 
 

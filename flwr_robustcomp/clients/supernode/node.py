@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NoReturn
 
 from flwr_robustcomp.clients.supernode.launcher import COMMANDS, LOCK, SOCKET, write_command
 from flwr_robustcomp.clients.supernode.template import FAB, FAILURE
@@ -38,8 +39,12 @@ if __name__ == "__main__":
 """
 
 
-def run_supernode(arguments: Sequence[str], *, python: str = sys.executable) -> object:
-    """Run ``flower-supernode`` in this process, so that signals and the exit status are its own. ``python`` runs templates."""
+def run_supernode(arguments: Sequence[str], *, python: str = sys.executable) -> NoReturn:
+    """Run ``flower-supernode`` in this process, so that signals and the exit status are its own. ``python`` runs templates.
+
+    Flower leaves its main loop after an error that it does not retry, and a failed heartbeat ends only its thread. Either
+    would leave a process that is offline for good, which no supervisor restarts. So then the process ends with status 1.
+    """
     sys.argv = [SUPERNODE, *arguments]
     command = load_command(SUPERNODE)
     if (scripts := sysconfig.get_path("scripts")) not in os.get_exec_path():  # a service does not activate its environment
@@ -56,7 +61,19 @@ def run_supernode(arguments: Sequence[str], *, python: str = sys.executable) -> 
             hook_supernode(node.prepare, node.is_ready)
         else:
             _log_cold(reason)
-        return command()
+        threading.excepthook = lambda failure: _fail(f"a thread has failed with {failure.exc_value!r}")
+        try:
+            command()
+            why = "its connection to the SuperLink is lost"
+        except Exception as error:  # noqa: BLE001 (Flower's other threads would keep the process alive)
+            why = f"its main loop has failed with {error!r}"
+    _fail(why)
+
+
+def _fail(why: str) -> NoReturn:
+    """End the process without waiting for Flower's threads. The node's other processes notice that, and end too."""
+    LOG.error("robustcomp: the node ends, because %s. Start it again", printable(why, 300))
+    os._exit(1)
 
 
 def _log_cold(reason: str) -> None:

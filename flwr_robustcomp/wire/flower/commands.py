@@ -53,8 +53,9 @@ def load_command(name: str) -> Callable[[], object]:
 def reason_to_stay_cold() -> str | None:
     """Return why the SuperNode of `sys.argv` cannot use a template, or None. Exit as Flower does on ``-h`` or a wrong flag."""
     parser, state = internal(_PARSER), internal(_STATE)
-    hooks_fit = _takes(getattr(state, "create_task", None), "fab_hash") and hasattr(state, "claim_task")
-    if parser is None or not hooks_fit or not hasattr(state, "get_fab") or internal(_MAIN_LOOP + _RECEIVE) is None:
+    has_methods = all(hasattr(state, name) for name in ("claim_task", "finish_task", "get_fab"))
+    hooks_fit = has_methods and _takes(getattr(state, "create_task", None), "fab_hash")
+    if parser is None or not hooks_fit or internal(_MAIN_LOOP + _RECEIVE) is None:
         return f"Flower {flower_version()} has changed its SuperNode; upgrade flwr_robustcomp"
     options = parser().parse_args()
     if getattr(options, "isolation", None) != "subprocess":
@@ -78,6 +79,7 @@ def hook_supernode(prepare: Callable[[str, bytes], None], is_ready: Callable[[],
     -----
     A task also stays unclaimed until its message is downloaded. A process that started earlier would ask for the message after
     1, 2, 4 and 8 s. A quick one could also answer a message whose receipt then fails, and put every later reply off by one.
+    If the download is given up, as when its run ends, the task gets no process. That would wait for its message for hours.
     """
     main_loop = internal(_MAIN_LOOP)
     state_class = internal(_STATE)
@@ -85,20 +87,28 @@ def hook_supernode(prepare: Callable[[str, bytes], None], is_ready: Callable[[],
     create_task, claim_task = state_class.create_task, state_class.claim_task
     pauses = Pauses()
     downloading = threading.Event()
+    give_up: list[Callable[[], object]] = []  # ends the task of the message that is being downloaded
 
     def receive(*arguments: Any, **options: Any) -> Any:
         try:
-            return receive_message(*arguments, **options)
+            run_id = receive_message(*arguments, **options)
+            if run_id is None and give_up:
+                give_up[0]()
+            return run_id
         finally:
+            give_up.clear()
             downloading.clear()
 
     def create(state: Any, *arguments: Any, **options: Any) -> Any:
         fab_hash = options.get("fab_hash")
-        if fab_hash and threading.current_thread() is threading.main_thread() and (fab := state.get_fab(fab_hash)):
-            downloading.set()
-            pauses.reset()
-            prepare(fab_hash, fab.content)
-        return create_task(state, *arguments, **options)
+        if not (fab_hash and threading.current_thread() is threading.main_thread() and (fab := state.get_fab(fab_hash))):
+            return create_task(state, *arguments, **options)
+        downloading.set()
+        pauses.reset()
+        prepare(fab_hash, fab.content)
+        task = create_task(state, *arguments, **options)
+        give_up.append(functools.partial(state.finish_task, task, "failed", "Its message was not downloaded."))
+        return task
 
     def claim(*arguments: Any, **options: Any) -> Any:
         return claim_task(*arguments, **options) if not downloading.is_set() and is_ready() else None
