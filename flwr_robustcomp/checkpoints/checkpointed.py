@@ -41,7 +41,7 @@ from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.report import RolledBack, RunId
 from flwr_robustcomp.strategies.server.packed_strategy import PackedStrategy
 from flwr_robustcomp.wire.flower import LOG, start_options
-from flwr_robustcomp.wire.flower.grids import grids_in
+from flwr_robustcomp.wire.flower.grids import grids_in, has_superlink
 
 __all__ = ["Checkpointed", "KeepsNodeStates"]
 
@@ -169,7 +169,7 @@ class Checkpointed(Strategy):
         train_config = ConfigRecord() if train_config is None else train_config
         evaluate_config = ConfigRecord() if evaluate_config is None else evaluate_config
         configs = {"train_config": train_config, "evaluate_config": evaluate_config}
-        with locked(self.path.parent), self._opened_ledger(engine) as ledger:
+        with locked(self.path.parent, wait=has_superlink(grid)), self._opened_ledger(engine) as ledger:
             resumption = find_resumption(self.path, run=self.run, initial=initial_arrays, num_rounds=num_rounds)
             rollback = Rollback() if resumption is None else Rollback.of(resumption.snapshot, self.path)
             self._describe(initial_arrays, num_rounds, configs)

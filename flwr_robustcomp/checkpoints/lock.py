@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -21,16 +22,20 @@ __all__ = ["LOCK_FILE", "locked"]
 LOCK_FILE = "checkpoint.lock"
 """Name of the lock file in a checkpoint's folder. It holds the id of the locking process."""
 
+_ENDING = 60.0
+"""Seconds to wait for a stopped ServerApp. It may notice that only at its next heartbeat, which comes every half minute."""
+
 
 @contextmanager
-def locked(folder: Path) -> Iterator[None]:
+def locked(folder: Path, *, wait: bool = False) -> Iterator[None]:
     """Lock a folder for the duration of the block, creating it if needed. A lock file left by a killed run is harmless.
 
-    Raises `ConfigurationError` if another run, in any process, holds the lock, or the folder is not writable.
+    Raises `ConfigurationError` if another run, in any process, holds the lock, or the folder is not writable. With
+    ``wait``, a ServerApp that has been stopped first gets the time to notice that, and to end.
     """
     try:
         folder.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
-        file = _take(folder)
+        file = _take(folder, time.monotonic() + _ENDING * wait)
     except OSError as error:
         raise ConfigurationError(f"checkpoint must be a writable folder, got {str(folder)!r}: {error.strerror}") from error
     with file:
@@ -44,16 +49,18 @@ def locked(folder: Path) -> Iterator[None]:
                 (folder / LOCK_FILE).unlink()
 
 
-def _take(folder: Path) -> BinaryIO:
+def _take(folder: Path, deadline: float) -> BinaryIO:
     path = folder / LOCK_FILE
     while True:
         file = open_own(path, mode=PRIVATE_FILE)
         try:
             try:
-                if not _lock(file):
-                    raise ConfigurationError(
-                        f"checkpoint must be used by one run at a time, got {str(folder)!r} in use by {_owner(file)}"
-                    )
+                while not _lock(file):
+                    if time.monotonic() >= deadline:
+                        raise ConfigurationError(
+                            f"checkpoint must be used by one run at a time, got {str(folder)!r} in use by {_owner(file)}"
+                        )
+                    time.sleep(0.1)
             except OSError as error:
                 LOG.warning("This file system has no locks (%s): see to it that no other run uses %s", error.strerror, folder)
                 return file

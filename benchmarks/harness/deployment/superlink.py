@@ -144,10 +144,13 @@ class Deployment:
     warm : bool
         Whether the nodes are `robustcomp supernode`, and all processes are forks of one (`warm.py`), which no user has.
         Otherwise every command runs as installed.
+    database : str, optional
+        The name of the SuperLink's file. Without one, it forgets everything when it ends.
     """
 
-    def __init__(self, folder: Path, *, warm: bool = False) -> None:
+    def __init__(self, folder: Path, *, warm: bool = False, database: str | None = None) -> None:
         self.folder = folder
+        self.database = database
         self.home = folder / "home"
         self.home.mkdir(parents=True)
         self.certificates = make_certificates(folder)
@@ -178,9 +181,6 @@ class Deployment:
 
     def __enter__(self) -> Self:
         """Start the SuperLink and wait until it answers."""
-        own = self.certificates
-        tls = ["--ssl-ca-certfile", str(own.authority), "--ssl-certfile", str(own.certificate), "--ssl-keyfile", str(own.key)]
-        command = ["flower-superlink", *tls, "--enable-supernode-auth", "--host", "127.0.0.1", "--port", str(self.port)]
         try:
             # A socket's path must be short. A node that is killed leaves its folder here.
             scratch = tempfile.TemporaryDirectory(prefix="fl-", ignore_cleanup_errors=True)
@@ -188,8 +188,7 @@ class Deployment:
             self._environ["TMPDIR"] = str(self.scratch)
             if self._warm:
                 self._start_fork_server(self.scratch / "forks")
-            self.superlink = _Logged(*self._start("superlink", command))
-            wait_for(lambda: "Uvicorn running on" in self._living(self.superlink).log, "the SuperLink")
+            self.start_superlink()
         except BaseException:
             self._family.end(grace=3.0)
             self._stack.close()
@@ -204,11 +203,22 @@ class Deployment:
         with self._stack:
             self._family.end(grace=5.0)
 
+    def start_superlink(self) -> None:
+        """Start the SuperLink, also again once it has ended, and wait until it answers."""
+        own = self.certificates
+        tls = ["--ssl-ca-certfile", str(own.authority), "--ssl-certfile", str(own.certificate), "--ssl-keyfile", str(own.key)]
+        command = ["flower-superlink", *tls, "--enable-supernode-auth", "--host", "127.0.0.1", "--port", str(self.port)]
+        command += ["--database", self.database] if self.database else []
+        self.superlink = _Logged(*self._start("superlink", command))
+        wait_for(lambda: "Uvicorn running on" in self._living(self.superlink).log, "the SuperLink")
+
     def register(self, *names: str) -> dict[str, int]:
-        """Make a key for each name and register it; return the node ids."""
+        """Register the key of each name, which is made if there is none; return the node ids."""
         started = {}
         for name in names:
-            command = ["flwr", "supernode", "register", str(self.make_key(name)), "deployment", "--format", "json"]
+            key = self.folder / f"{name}.key.pub"
+            key = key if key.exists() else self.make_key(name)
+            command = ["flwr", "supernode", "register", str(key), "deployment", "--format", "json"]
             started[name] = _Logged(*self._start(f"register-{name}", command))
         ids = {}
         for name, one in started.items():
@@ -253,12 +263,16 @@ class Deployment:
         """Return the status of the latest run, as ``flwr ls`` says it."""
         return str(self._ask("ls")["runs"][0]["status"])
 
+    def stop_run(self) -> None:
+        """Stop the latest run, by ``flwr stop``."""
+        self._ask("stop", str(self._ask("ls")["runs"][0]["run-id"]))
+
     def is_online(self, node: int) -> bool:
         """Whether the SuperLink offers a node to the ServerApp."""
         return any(int(one["node-id"]) == node and one["status"] == "online" for one in self._ask("supernode", "list")["nodes"])
 
     def _ask(self, *command: str) -> dict[str, Any]:
-        asked = _Logged(*self._start(command[-1], ["flwr", *command, "deployment", "--format", "json"]))
+        asked = _Logged(*self._start(command[0], ["flwr", *command, "deployment", "--format", "json"]))
         asked.process.wait(timeout=480)
         return json.loads(asked.log[asked.log.index("{") :])
 

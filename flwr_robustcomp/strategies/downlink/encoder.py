@@ -334,9 +334,10 @@ class DownlinkEncoder:
     def answered(self, stream: Stream) -> Iterator[list[Message]]:
         """Yield batches of replies from the nodes that decoded the model. Resend the model to those that could not."""
         asked = {sent.message.metadata.message_id: node for node, sent in self._sent.items()}
-        first: dict[str, Metadata] = {}
+        resent: list[tuple[Metadata, Metadata]] = []
         try:
             for burst in stream.bursts():
+                first = {second.message_id: original for second, original in resent}  # an outage gives a message a new id
                 answered: list[Message] = []
                 asking: dict[int, tuple[Sent, str]] = {}  # a node that asks twice at once asks once
                 for reply in burst:
@@ -346,7 +347,7 @@ class DownlinkEncoder:
                     else:
                         asking[sent.node] = sent, why
                 if again := self._now(asking.values()):
-                    first |= self._send_again(stream, again)
+                    resent += self._send_again(stream, again)
                 yield answered
         finally:
             self._grid = None
@@ -515,8 +516,8 @@ class DownlinkEncoder:
             LOG.warning("\t> node %s gets the model again %s(%s): %s", self.label(sent.node), when, sent.kind, why)
         return now
 
-    def _send_again(self, stream: Stream, again: Sequence[Sent]) -> dict[str, Metadata]:
-        """Resend the model in a readable form; return the original messages' metadata by the new message ids."""
+    def _send_again(self, stream: Stream, again: Sequence[Sent]) -> list[tuple[Metadata, Metadata]]:
+        """Resend the model in a readable form; return the metadata of each new message and of its original."""
         firsts = [sent.message.metadata for sent in again]
         for sent in again:
             sent.message, sent.again, sent.bundled = sent_again(sent.message, self._second(sent)), sent.again + 1, False
@@ -529,7 +530,7 @@ class DownlinkEncoder:
             LOG.warning("\t> the model was not sent again to the end: %s", printable(str(error), 200))
         for sent, first in zip(again, firsts, strict=True):
             sent.message = addressed(sent.message.content, first)
-        return {message.metadata.message_id: first for message, first in zip(messages, firsts, strict=True)}
+        return [(message.metadata, first) for message, first in zip(messages, firsts, strict=True)]
 
     def _replies_to(self, messages: Sequence[Message]) -> Iterable[Message]:
         left = None if self._deadline is None else max(self._deadline - time.monotonic(), 0.0)

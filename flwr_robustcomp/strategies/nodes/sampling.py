@@ -19,8 +19,9 @@ from flwr_robustcomp.strategies.nodes.directory import Exclusion, NodeDirectory
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.report import listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+from flwr_robustcomp.strategies.streaming.outages import RESTART_TIME
 from flwr_robustcomp.wire.flower import LOG
-from flwr_robustcomp.wire.flower.grids import PassingGrid
+from flwr_robustcomp.wire.flower.grids import PassingGrid, has_superlink
 
 __all__ = [
     "MinimumNodes",
@@ -99,17 +100,21 @@ class Sample:
             asked = min(self.size, admitted)
         else:
             asked = self.size * admitted // max(len(connected), self.size, 1)
-        if not asked:
-            return "a round needs a node, and none remains"
-        for need in self.needs:
-            try:
-                if need.check_remaining is None:
-                    need.check(asked)
-                else:
-                    need.check_remaining(asked, exclusion.count)
-            except ConfigurationError as error:
-                return f"a round has {asked}, and {error}"
-        return None
+        return _shortage(self.needs, asked, exclusion.count)
+
+
+def _shortage(needs: Sequence[MinimumNodes], asked: int, left_out: int) -> str | None:
+    if not asked:
+        return "a round needs a node, and none remains"
+    for need in needs:
+        try:
+            if need.check_remaining is None:
+                need.check(asked)
+            else:
+                need.check_remaining(asked, left_out)
+        except ConfigurationError as error:
+            return f"a round has {asked}, and {error}"
+    return None
 
 
 class Sampling:
@@ -149,11 +154,20 @@ class Sampling:
             messages = ask_remaining(draw, needs, grid, exclusion)
         elif is_first:
             messages = ask_enough(draw, needs, view, sampler.options)
+        elif has_superlink(grid):
+            messages, _ = _ask_until_enough(draw, needs, grid, exclusion, int(RESTART_TIME / _PAUSE))
         else:
             messages = draw()
         if messages:
             self.last_sample = Sample(len(messages) + self.resting, needs)
         return messages
+
+    def fewest(self, asked: int) -> int:
+        """Return the fewest replies of ``asked`` nodes with which a round can move the model, and at least half of them."""
+        least = max((asked + 1) // 2, self._policy.needed(asked))
+        needs = () if self.last_sample is None else self.last_sample.needs
+        left_out = self._nodes.exclusion.count
+        return next((replies for replies in range(least, asked) if _shortage(needs, replies, left_out) is None), asked)
 
     def leaves_out_nodes(self, asked: int) -> bool:
         """Whether the latest sample, of ``asked`` nodes, lacks some that are neither offline nor in quarantine."""
@@ -238,21 +252,30 @@ def ask_remaining(
     sample: Callable[[], Iterable[Message]], needs: Sequence[MinimumNodes], grid: Grid, exclusion: Exclusion
 ) -> list[Message]:
     """Like `ask_enough`, for the first round after a start that leaves nodes out. The messages include those to such nodes."""
+    messages, why = _ask_until_enough(sample, needs, grid, exclusion, _LOOKS)
+    if why is not None:
+        keys = listed(exclusion.labels)
+        raise ConfigurationError(
+            f"enough nodes must remain without {keys}, but {why}. "
+            "Connect more nodes, change that setting, or let one in with robustcomp rollback --readmit"
+        )
+    return messages
+
+
+def _ask_until_enough(
+    sample: Callable[[], Iterable[Message]], needs: Sequence[MinimumNodes], grid: Grid, exclusion: Exclusion, looks: int
+) -> tuple[list[Message], str | None]:
+    """Sample again while the sample is too small and nodes join; return the last one, and why it is too small, if it is."""
     while True:
+        before = len(list(grid.get_node_ids()))
         messages = list(sample())
         if not messages:
-            return messages
+            return messages, None
         exclusion.resolve(grid)
         connected = list(grid.get_node_ids())
         why = Sample(len(messages), needs).shortage(exclusion, connected, at_best=True)
-        if why is None:
-            return messages
-        if not _somebody_joins(grid, len(connected), why, _LOOKS):
-            keys = listed(exclusion.labels)
-            raise ConfigurationError(
-                f"enough nodes must remain without {keys}, but {why}. "
-                "Connect more nodes, change that setting, or let one in with robustcomp rollback --readmit"
-            )
+        if why is None or not (len(connected) > before or _somebody_joins(grid, len(connected), why, looks)):
+            return messages, why
 
 
 def sample_size(sampling: FedAvg, nodes: int) -> int:

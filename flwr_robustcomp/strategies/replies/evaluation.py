@@ -93,6 +93,11 @@ class EvaluationReceiver:
         """The smallest number of replies among which the honest ones are a majority."""
         return 2 * self.attackers + 1
 
+    @property
+    def needed(self) -> int:
+        """The fewest replies that give metrics if others are late."""
+        return min(self.fewest, len(self.nodes) - self.attackers)
+
     def enough(self, arrivals: Arrivals) -> int | None:
         """Return the number of valid replies to wait for, or None for all."""
         first = arrivals.fewer(len(self.nodes))
@@ -134,8 +139,7 @@ class EvaluationReceiver:
             LOG.warning("aggregate_evaluate: no metrics, because every reply has %r = 0", self.weight_key)
             return []
         votes = sum(map(self.votes, accepted))
-        needed = min(self.fewest, len(requests) - self.attackers)
-        if late and 0 < votes < needed:
+        if late and 0 < votes < self.needed:
             why = f"{votes} replies came in time, and it takes {self.fewest} to outvote the attackers that trim expects"
             LOG.warning("aggregate_evaluate: no metrics, because %s", why)
             return []

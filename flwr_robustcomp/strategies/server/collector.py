@@ -23,7 +23,7 @@ from flwr_robustcomp.strategies.streaming.grid import GridStream, Link, kind_of
 from flwr_robustcomp.strategies.streaming.run_grid import RunGrid
 from flwr_robustcomp.wire.flower import LOG, Metadata
 from flwr_robustcomp.wire.flower.callers import callers
-from flwr_robustcomp.wire.flower.grids import grids_in, is_simulated
+from flwr_robustcomp.wire.flower.grids import grids_in, has_superlink, is_simulated
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.replies.stale_updates import StaleUpdates
@@ -54,6 +54,7 @@ class Collected:
     """The progress of a round's training or evaluation."""
 
     kind: str = ""
+    needed: int = 0  # on a SuperLink, the fewest answers with which the round counts
     unsent: set[int] = field(default_factory=set)  # the nodes whose message has not reached the run's Grid
     enough: int | None = None  # how many nodes must answer, if a surplus need not
     answered: set[int] = field(default_factory=set)
@@ -98,10 +99,12 @@ class Collector:
         """Whether a Grid is the run's, or wraps it."""
         return any(layer is self._grid() for layer in grids_in(grid))
 
-    def expect(self, kind: str) -> None:
-        """Prepare for a round's messages of type ``kind``."""
+    def expect(self, kind: str, needed: Callable[[], int]) -> None:
+        """Prepare for a round's messages of type ``kind``. ``needed`` returns the fewest answers with which it counts."""
         self.close()
         self._now = Collected(kind)
+        if (grid := self._grid()) is not None and has_superlink(grid):
+            self._now.needed = 1 if self._transport.arrivals.asynchronous else needed()  # late nodes have stand-ins
 
     def owns(self, message: Message) -> bool:
         """Whether a message is one of the current round's, and has not been sent."""
@@ -123,6 +126,9 @@ class Collector:
         if stream not in now.streams:
             now.streams.append(stream)
             stream.pace, stream.on_late = self._pace(), functools.partial(self._take_late, receiver.round_, now.behind)
+            if now.needed:
+                traffic = transport.downlink_encoder.traffic
+                stream.follow_outages(now.needed, lambda again: traffic.count([again], ()))
         now.unsent.difference_update(message.metadata.dst_node_id for message in messages)
         stream.push(messages)
 

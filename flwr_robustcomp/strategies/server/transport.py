@@ -150,7 +150,7 @@ class Transport:
             messages = self.history.nodes.exclusion.admitted(messages)
         messages = self.receiver.ask(plan.number, arrays, messages, plan, functools.partial(bits.offer, plan))
         self.history.monitor.enter_round(plan, lossy=is_lossy(self.receiver.expected, self.downlink_encoder.downlink))
-        self._expect("train")
+        self._expect("train", lambda: max(plan.quorum, self.history.sampling.fewest(len(messages))))
         if isinstance(grid, Grid) and not any(map(is_simulated, grids_in(grid))):  # the old API has no Grid
             self.history.releases.ask(messages, config_key, first=not self.history.reports)
         return self.pack(plan, bits, arrays, messages, grid)
@@ -180,7 +180,7 @@ class Transport:
         self.evaluation.names = self.history.ledger.names
         attackers = max(map(budget.expected, trims), default=0)
         asked = self.evaluation.ask(sampled, attackers, self.receiver.models_per_reply)
-        self._expect("evaluate")
+        self._expect("evaluate", lambda: max((len(asked) + 1) // 2, self.evaluation.needed))
         return asked
 
     def pack(
@@ -197,9 +197,9 @@ class Transport:
             folded=bits.downlink,
         )
 
-    def _expect(self, kind: str) -> None:
+    def _expect(self, kind: str, needed: Callable[[], int]) -> None:
         if self._collector is not None:
-            self._collector.expect(kind)
+            self._collector.expect(kind, needed)
 
     def receive(self, replies: Iterable[Message]) -> ValidatedReplies:
         """Validate the training replies as they come, and add any stand-ins. Nodes listed with zero examples are set aside."""

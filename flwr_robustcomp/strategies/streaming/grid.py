@@ -17,6 +17,7 @@ from flwr.serverapp import Grid
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals, Pace
+from flwr_robustcomp.strategies.streaming.outages import RESTART_TIME, Outages
 from flwr_robustcomp.strategies.streaming.stream import Stream
 from flwr_robustcomp.wire.bundle import has_bundles, unbundled
 from flwr_robustcomp.wire.flower import LOG, Metadata, envelope
@@ -221,6 +222,15 @@ class Downloads:
                 del self._slow[node]
                 yield [came]
 
+    def give_up(self, request: Metadata) -> bool:
+        """Stop waiting for a reply's upload; return False if it is uploaded and its download goes on."""
+        slow = self._slow.get(request.dst_node_id)
+        if slow is not None and slow.request is request:
+            if not slow.wait(0.0):
+                return False
+            self._slow.pop(request.dst_node_id).drop()
+        return True
+
     def _pull_unguarded(self, requests: Mapping[str, Metadata]) -> Iterator[list[Message]]:
         """Yield what the public Grid has. From Flower 1.43 on, also answer for offline nodes, as Flower's loop would."""
         offline = {}
@@ -339,6 +349,7 @@ class GridStream(Stream):
         self._link, self._clock, self._polled, arrivals = link, link.clock, polled, link.arrivals
         self.pace = Pace()
         self.on_late: OnLate | None = None
+        self._outages: Outages | None = None
         untimed = is_simulated(self._grid) and not hasattr(self._grid, "virtual_clock")  # slow only if the machine is busy
         self._factor = None if untimed else arrivals.straggler_factor
         self._retry_after = 0.0 if untimed and not arrivals.asynchronous else max(timeout or 0.0, _RETRY)
@@ -367,6 +378,10 @@ class GridStream(Stream):
         """Whether more than half of the round's nodes have replied, ignoring those to which the Grid failed to send."""
         return len(self._replied) - len(self._replied & self.unanswered) > len(self._waiting) + len(self.held)
 
+    def follow_outages(self, needed: int, on_resend: Callable[[Message], None]) -> None:
+        """Before the first `push`, have `Outages` send messages again. A node that stays away is late, and not rejected."""
+        self._outages = Outages(self._grid, self._clock, needed, on_resend)
+
     def push(self, messages: Sequence[Message]) -> None:
         """Send messages, or hold them while their nodes are busy. Messages that the Grid fails to send are not awaited."""
         if not self._pushed:
@@ -383,6 +398,9 @@ class GridStream(Stream):
 
     def _send_held(self) -> None:
         """Send to the nodes that have become free, but only to as many of the reserve as it takes to set the pace."""
+        if self._outages is not None and (again := self._outages.returned()):
+            LOG.info("\t> back online, and asked again: %s", self._listed(message.metadata for message in again))
+            self._send(again)
         self._send([message for message in self.held if self._is_free(message) and not self._is_reserve(message)])
         if self.pace.reserve and (lacking := self._lacking()):
             wanted = None if self._clock() >= self._stalls_at() else max(0, lacking - len(self._waiting))
@@ -407,6 +425,8 @@ class GridStream(Stream):
             messages = [by_id[key] for key in ids]
         sent = {key: message.metadata for key, message in zip(ids, messages, strict=True) if key}
         self._waiting.update(sent)
+        if self._outages is not None:
+            self._outages.follow(dict(zip(ids, messages, strict=True)))
         self.unanswered.update(request.dst_node_id for request in sent.values())
         self._sent_at.update(dict.fromkeys(sent, self._clock()))
 
@@ -449,6 +469,8 @@ class GridStream(Stream):
             self.pace_took = min(self.pace_took, took)
         if self._factor is not None and self._has_most:
             self._patience_ends = min(self._patience_ends, self._begun + max(_LEAST, self._factor * took))
+        is_short = self._outages is not None and self._outages.are_needed(self._answered, self._pending())
+        if not is_short or self._clock() >= self._patience_ends + RESTART_TIME:  # a killed node looks like a straggler
             self._end = min(self._end, self._patience_ends)
 
     def close(self) -> None:
@@ -467,6 +489,8 @@ class GridStream(Stream):
             LOG.info("\t> the round took %.0f s, and half of the nodes %.0f s: %s", took, self.pace_took, _ASYNCHRONOUS)
         if busy := [message.metadata for message in self.held if self._limit_of(message.metadata) == math.inf]:
             LOG.info("\t> sent nothing, still busy with an earlier round: %s", self._listed(busy))
+        if self._outages is not None and self._outages.away:
+            LOG.info("\t> offline: %s", self._listed(message.metadata for message in self._outages.away.values()))
         if slow := list(filter(self._is_lost, self._waiting.values())):
             LOG.info("\t> not waited for, late three times in a row: %s", self._listed(slow))
         for request in busy if self._wait_for_busy else ():
@@ -478,13 +502,30 @@ class GridStream(Stream):
         nodes = sorted({request.dst_node_id for request in requests})
         return listed([self._overdue.label(node) for node in nodes])
 
+    def _pull(self) -> Iterator[list[Message]]:
+        """Yield the replies that have come, and then an error for each request whose node has gone without a reply."""
+        if self._outages is not None and self._outages.refresh() and self.held:
+            self._overdue.free_restarted(self._grid)
+        gone = [] if self._outages is None else self._outages.interrupted(self._waiting)  # first, so that a last reply is found
+        yield from self._downloads.pull({**self._waiting, **self._overdue.requests()})
+        unanswered = [request for request in gone if request.message_id in self._waiting]
+        yield list(map(offline_reply, filter(self._downloads.give_up, unanswered)))
+
+    def _is_outage(self, reply: Message) -> bool:
+        """If a reply only reports an outage, stop waiting for its request and return True."""
+        key = reply.metadata.reply_to_message_id
+        if self._outages is None or key not in self._waiting or not self._outages.took(reply):
+            return False
+        self.unanswered.discard(self._waiting.pop(key).dst_node_id)
+        return True
+
     def _look(self) -> Iterator[list[Message]]:
-        for batch in self._downloads.pull({**self._waiting, **self._overdue.requests()}):
+        for batch in self._pull():
             for reply in batch:
                 with contextlib.suppress(Exception):  # a malformed bundle stays, for screening to reject
                     if has_bundles(reply.content):
                         reply.content = unbundled(reply.content, self._downloads.largest().besides)
-            came = [reply for reply in batch if not self._overdue.took(reply)]
+            came = [reply for reply in batch if not (self._overdue.took(reply) or self._is_outage(reply))]
             if came:
                 now = self._clock()
                 for reply in came:
@@ -507,6 +548,8 @@ class GridStream(Stream):
     def _awaited_until(self) -> float:
         """Return the clock time until which to wait for replies. Once most have come, habitually late nodes are ignored."""
         until, has_most = -math.inf, self._has_most
+        if self._outages is not None:
+            until = self._outages.awaited_until(self._answered, self._pending())
         for request in self._pending(busy=self._wait_for_busy or not has_most):
             if (limit := self._limit_of(request)) < math.inf:
                 until = max(until, limit)

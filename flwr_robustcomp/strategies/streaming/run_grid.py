@@ -8,13 +8,13 @@ from typing import Any, Protocol
 from flwr.app import Error, Message
 
 from flwr_robustcomp.strategies.streaming.grid import TICKET, GridStream, Link, ensure_id
-from flwr_robustcomp.wire.flower import answering, envelope, error_reply, sent_again, wanted_ids
+from flwr_robustcomp.wire.flower import REPLY_UNAVAILABLE, answering, envelope, error_reply, sent_again, wanted_ids
 from flwr_robustcomp.wire.flower.callers import loops_timeout
 from flwr_robustcomp.wire.flower.grids import PassingGrid, is_simulated
 
 __all__ = ["Rounds", "RunGrid"]
 
-_LATE = 4, "the round went on without this reply (robustcomp.arrivals)"
+_LATE = REPLY_UNAVAILABLE, "the round went on without this reply (robustcomp.arrivals)"
 """Flower's error code for an unavailable reply, and the reason that goes with it."""
 
 

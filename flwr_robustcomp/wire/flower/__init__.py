@@ -38,6 +38,7 @@ from flwr_robustcomp.wire.flower.versions import TESTED, flower_version, is_newe
 
 __all__ = [
     "LOG",
+    "REPLY_UNAVAILABLE",
     "SERVER_NODE_ID",
     "UNKNOWN_ERROR",
     "ClientManager",
@@ -109,6 +110,9 @@ SERVER_NODE_ID = 1
 
 UNKNOWN_ERROR = 0
 """Flower's error code for an error of unknown cause."""
+
+REPLY_UNAVAILABLE = 4
+"""Flower's error code for a reply that is not to be had."""
 
 _METADATA_FIELDS = tuple(name for name in signature_of(Metadata).parameters if hasattr(Metadata, name))
 

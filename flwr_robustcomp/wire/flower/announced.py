@@ -34,8 +34,8 @@ from flwr.serverapp import Grid
 from flwr_robustcomp.construction import copied
 from flwr_robustcomp.errors import in_words
 from flwr_robustcomp.randomness import secret_seed
-from flwr_robustcomp.wire.flower import LOG, SERVER_NODE_ID, error_reply, reply_to, warn_renamed
-from flwr_robustcomp.wire.flower.grids import is_local
+from flwr_robustcomp.wire.flower import LOG, REPLY_UNAVAILABLE, SERVER_NODE_ID, error_reply, reply_to, warn_renamed
+from flwr_robustcomp.wire.flower.grids import is_flowers, is_local
 
 __all__ = ["Announced", "DownloadLimit", "announced", "attributed", "make_id_secret", "offline_reply"]
 
@@ -47,8 +47,8 @@ _CALLS = ("PullMessages", "PullObject", "ConfirmMessageReceived")
 
 _UNGUARDED = "replies are downloaded without a size limit, and one stalled upload can hold up a round"
 
-_UNAVAILABLE, _OFFLINE = 4, 5
-"""Flower's error codes for an unavailable reply and an unavailable node."""
+_OFFLINE = 5
+"""Flower's error code for an unavailable node."""
 
 _AT_ONCE = 256
 """The most objects of a reply to download in one call. Flower creates a task for each, and a node can cheaply list many."""
@@ -198,7 +198,7 @@ def offline_reply(request: Metadata) -> Message:
 
 
 def _lost(error: Exception, request: Metadata) -> Message:
-    return _reply(Error(_UNAVAILABLE, f"the reply cannot be downloaded: {in_words(error)}"), request)
+    return _reply(Error(REPLY_UNAVAILABLE, f"the reply cannot be downloaded: {in_words(error)}"), request)
 
 
 class _Question:
@@ -222,7 +222,7 @@ def announced(grid: Grid, requests: Mapping[str, Metadata], most: DownloadLimit)
     """
     if is_local(grid):
         return None
-    if not any(cls.__module__.startswith("flwr.") and cls not in Grid.__mro__ for cls in type(grid).__mro__):
+    if not is_flowers(grid):
         LOG.warning("Download limits are off behind %s: %s. Wrap strategy.begin(grid) instead", type(grid).__name__, _UNGUARDED)
         return None
     if not requests:  # the Grid may not have connected yet

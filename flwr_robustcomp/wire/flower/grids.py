@@ -21,6 +21,8 @@ __all__ = [
     "PassingGrid",
     "aliases_on",
     "grids_in",
+    "has_superlink",
+    "is_flowers",
     "is_in_memory",
     "is_local",
     "is_simulated",
@@ -98,6 +100,16 @@ def is_in_memory(grid: Grid) -> bool:
 def is_local(grid: Grid) -> bool:
     """Whether a Grid is a simulation's or wraps one, so that no SuperNode writes its replies."""
     return any(is_simulated(layer) or is_in_memory(layer) for layer in grids_in(grid))
+
+
+def is_flowers(grid: Grid) -> bool:
+    """Whether a Grid is one of Flower's own, and no wrapper."""
+    return any(cls.__module__.startswith("flwr.") and cls not in Grid.__mro__ for cls in type(grid).__mro__)
+
+
+def has_superlink(grid: Grid) -> bool:
+    """Whether a Grid is a deployment's or wraps one, so that its nodes may restart."""
+    return isinstance(grid, Grid) and not is_local(grid) and is_flowers(grids_in(grid)[-1])
 
 
 def online_since(grid: Grid) -> dict[int, float]:
