@@ -54,9 +54,8 @@ def test_the_ledger_counts_every_rejection(outcome: Outcome) -> None:
 
 
 def test_a_dead_node_costs_its_reply_and_a_late_one_joins(outcome: Outcome) -> None:
-    # The SuperLink answers for a node whose heartbeats have stopped.
-    lost = re.findall(r"rejected node (\d+) \(error-reply\): Error: Node Unavailable", outcome.log)
-    assert lost == [str(outcome.ids["doomed"])]
+    late = [node for account in outcome.accounts.values() for node in account.get("robustcomp.late-nodes", [])]
+    assert late == [outcome.ids["doomed"]] and "error-reply" not in outcome.log
     kept = [outcome.accounts[round_]["robustcomp.kept"] for round_ in range(1, ROUNDS + 1)]
     assert kept[0] == 3  # first, second, doomed
     assert min(kept) >= 2  # doomed is dead, late perhaps not yet there

@@ -33,11 +33,8 @@ def test_the_run_ends(stories: Stories) -> None:
     assert sorted(stories.packed.accounts()) == list(range(1, ROUNDS + 1))
 
 
-def test_nobody_is_rejected_for_what_it_sent(stories: Stories) -> None:
-    rejected = re.findall(r"rejected node (\d+) \(([\w-]+)\)", stories.packed.log)
-    assert {reason for _, reason in rejected} <= {"error-reply"}
-    gone = {stories.ids[name] for name in ("restarted", "sleeper", "doomed")}
-    assert {int(node) for node, _ in rejected} <= gone
+def test_nobody_is_rejected(stories: Stories) -> None:
+    assert "rejected node" not in stories.packed.log
 
 
 def test_a_node_that_comes_back_empty_gets_the_model_in_the_same_round(stories: Stories) -> None:
@@ -66,8 +63,7 @@ def test_a_liar_costs_itself_a_second_message_and_nobody_else_anything(stories: 
 
 def test_a_node_that_dies_in_a_download_costs_its_reply(stories: Stories) -> None:
     assert stories.traffic["doomed"].cut > 0
-    (line,) = stories.packed.lines(stories.ids["doomed"], "rejected node")
-    assert "Node Unavailable" in line
+    assert len(stories.packed.lines(stories.ids["doomed"], "offline")) == 1
     assert not stories.packed.lines(stories.ids["doomed"], "gets the model again")
 
 

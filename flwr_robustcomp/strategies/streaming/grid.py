@@ -378,6 +378,11 @@ class GridStream(Stream):
         """Whether more than half of the round's nodes have replied, ignoring those to which the Grid failed to send."""
         return len(self._replied) - len(self._replied & self.unanswered) > len(self._waiting) + len(self.held)
 
+    @property
+    def _is_short(self) -> bool:
+        """Whether a round on a SuperLink would be lost without nodes that may yet answer."""
+        return self._outages is not None and self._outages.are_needed(self._answered, self._pending())
+
     def follow_outages(self, needed: int, on_resend: Callable[[Message], None]) -> None:
         """Before the first `push`, have `Outages` send messages again. A node that stays away is late, and not rejected."""
         self._outages = Outages(self._grid, self._clock, needed, on_resend)
@@ -469,8 +474,7 @@ class GridStream(Stream):
             self.pace_took = min(self.pace_took, took)
         if self._factor is not None and self._has_most:
             self._patience_ends = min(self._patience_ends, self._begun + max(_LEAST, self._factor * took))
-        is_short = self._outages is not None and self._outages.are_needed(self._answered, self._pending())
-        if not is_short or self._clock() >= self._patience_ends + RESTART_TIME:  # a killed node looks like a straggler
+        if not self._is_short or self._clock() >= self._patience_ends + RESTART_TIME:  # a killed node looks like a straggler
             self._end = min(self._end, self._patience_ends)
 
     def close(self) -> None:
@@ -550,7 +554,7 @@ class GridStream(Stream):
         until, has_most = -math.inf, self._has_most
         if self._outages is not None:
             until = self._outages.awaited_until(self._answered, self._pending())
-        for request in self._pending(busy=self._wait_for_busy or not has_most):
+        for request in self._pending(busy=self._wait_for_busy or not has_most or self._is_short):
             if (limit := self._limit_of(request)) < math.inf:
                 until = max(until, limit)
             elif not (has_most and self._is_lost(request)):
