@@ -55,6 +55,7 @@ def main(grid, context):
 
     folder = Path(context.run_config["folder"])
     recorder = Recorder(folder / "records", metric="loss")
-    strategy = configured_strategy(FedAvg(min_train_nodes=3, min_available_nodes=3), context.run_config, on_round=recorder)
-    rounds = context.run_config["num-server-rounds"]
+    fed_avg = FedAvg(fraction_evaluate=context.run_config["evaluates"], min_train_nodes=3, min_available_nodes=3)
+    strategy = configured_strategy(fed_avg, context.run_config, on_round=recorder)
+    rounds = context.run_config["rounds"]
     Checkpointed(strategy, folder / "checkpoints").start(grid, ArrayRecord([START]), rounds, evaluate_fn=measure)

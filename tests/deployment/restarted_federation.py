@@ -27,7 +27,8 @@ components = { serverapp = "restarted_app:server", clientapp = "restarted_app:cl
 [tool.flwr.app.config]
 folder = ""
 breaks = 0
-num-server-rounds = 0
+rounds = 0
+evaluates = 0.0
 robustcomp.strategy = { trim = 0, roster = "" }
 robustcomp.policy.quorum = 1.0  # so a round is lost with any of its replies
 """
@@ -36,18 +37,19 @@ robustcomp.policy.quorum = 1.0  # so a round is lost with any of its replies
 class Federation:
     """The first node's traffic passes a relay, which tells when it downloads or uploads."""
 
-    def __init__(self, deployment, relay, folder, *, rounds, breaks=0):
+    def __init__(self, deployment, relay, folder, config):
         self.deployment, self.folder, self._relay = deployment, folder, relay
         (folder / "app").mkdir(parents=True)
         (folder / "app/pyproject.toml").write_text(PROJECT)
         shutil.copy(Path(__file__).with_name("restarted_app.py"), folder / "app")
         self.ids = deployment.register(*SITES)
         keys = {site: (deployment.folder / f"{site}.key.pub").read_text().strip() for site in SITES}
-        (roster := folder / "roster.csv").write_text("node_id,name\n" + "".join(f"{key},{site}\n" for site, key in keys.items()))
-        self._config = {"folder": str(folder), "num-server-rounds": rounds, "breaks": breaks}
-        self._config["robustcomp.strategy.roster"] = str(roster)
+        (roster := folder / "roster.csv").write_text(
+            "node_id,name\n" + "".join(f"{key},{site}\n" for site, key in keys.items())
+        )
+        self._config = config | {"folder": str(folder), "robustcomp.strategy.roster": str(roster)}
         self.nodes = {site: self._start_node(site) for site in SITES}
-        self.runs = []
+        self.run, self.logs = None, []
 
     def _start_node(self, site):
         return self.deployment.supernode(site, {"site": site}, port=self._relay.port if site == "first" else None, home=site)
@@ -57,17 +59,32 @@ class Federation:
 
         def look():
             self.nodes |= {site: self._start_node(site) for site, node in self.nodes.items() if node.process.poll() is not None}
-            over = self.runs[-1].process.poll() is not None
-            assert (done := condition()) or not over, f"the run is over before {what}:\n{self.runs[-1].log[-3000:]}"
+            over = self.run.process.poll() is not None
+            done = condition()
+            assert done or not over, f"the run is over before {what}:\n{self.run.log[-3000:]}"
             return done
 
         wait_for(look, what)
 
     def start(self):
-        self.runs.append(self.deployment.run(self.folder / "app", self._config))
+        """Run the app. The log of the last run is kept, and its stream is ended."""
+        if self.run is not None:
+            self.logs.append(self.run.log)
+            if self.run.process.poll() is None:
+                os.kill(self.run.process.pid, signal.SIGKILL)
+        self.run = self.deployment.run(self.folder / "app", self._config)
 
     def finish(self):
-        self.until(lambda: self.runs[-1].process.poll() is not None, "its end")
+        self.until(lambda: self.run.process.poll() is not None, "its end")
+
+    def register_again(self):
+        """Replace the SuperLink by one that has forgotten the nodes, so that their keys get new ids."""
+        for node in self.nodes.values():
+            node.stop()
+        self.end_superlink()
+        self.deployment.database = None
+        self.deployment.start_superlink()
+        self.ids = self.deployment.register(*SITES)
 
     def hold(self, moment, round_):
         """Have the run stand still at a moment. For a transfer, that is the moment before it."""

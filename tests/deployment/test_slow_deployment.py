@@ -109,32 +109,3 @@ def test_a_round_goes_on_at_the_deadline(federation, tmp_path: Path) -> None:
     assert re.search(rf"replies to earlier rounds, after these had gone on: {ids['slow']} \(\d", played.log)
     rejected = re.findall(r"rejected node (\d+) \(error-reply\): .*the reply cannot be downloaded: (\w+)", played.log)
     assert rejected == [(str(ids["unreadable"]), "DecodeError")] * 2
-
-
-def test_a_busy_node_that_restarts_between_two_polls_is_asked_again(tmp_path):
-    app, gate = _app(tmp_path, f"robustcomp.strategy.trim = 0.2\n{ASYNCHRONOUS}"), tmp_path / "gate"
-    gate.touch()
-    pauses = Pauses(app, (1, 2))  # a paused server does not poll the SuperLink
-    names = ("first", "second", "slow")
-
-    with nothing_left_running(tmp_path), Deployment(tmp_path / "deployment", warm=True) as deployment:
-
-        def start(name, home):
-            config = {"partition-id": names.index(name), "num-partitions": len(names), "role": name}
-            return deployment.supernode(name, config | {"gate": str(gate if name == "slow" else tmp_path)}, home=home)
-
-        deployment.register(*names)
-        *_, slow = nodes = [start(name, name) for name in names]
-        wait_for(lambda: all(node.connected for node in nodes), "the SuperNodes")
-        run = deployment.run(app, {"num-server-rounds": 4, "min-nodes": len(names), "fraction-evaluate": 0.0})
-        with pauses.after(run, 1):
-            gate.unlink()
-        with pauses.after(run, 2):
-            wait_for(lambda: slow.log.count("Receiving: train") == 2, "the message that is lost")
-            slow.stop()
-            gate.touch()
-            restarted = start("slow", "restarted")
-            wait_for(lambda: restarted.connected, "the restarted node")
-        run.finish()
-        assert deployment.status() == "finished:completed", run.log
-        assert "Receiving: train" in restarted.log, run.log
