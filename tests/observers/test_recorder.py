@@ -78,9 +78,7 @@ def test_a_report_reads_it(tmp_path: Path, tape: Tape) -> None:
     assert section.runs[0].cell.scenario.nodes == NODES
     assert "ward 7" in section.title
     page, (words,), _ = report(tmp_path)
-    assert re.match(
-        rf"ward 7: ended after round {ROUNDS}, (no loss|loss \S+)\. Node partition-\d+ was left out most often", words
-    )
+    assert re.match(rf"ward 7: ended after round {ROUNDS}(, loss \S+)?\. Node partition-\d+ was left out most often", words)
     text = page.read_text(encoding="utf-8")
     assert "ward 7" in text and "Recorder wrote" in text and "no account of commands" not in text
     assert "gaussian-noise" not in text and "error_feedback" not in text, "settings that the record does not tell"

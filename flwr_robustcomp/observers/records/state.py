@@ -6,6 +6,7 @@ The live page, the terminal and the report all take it from here.
 from __future__ import annotations
 
 import itertools
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -13,11 +14,12 @@ from pathlib import Path
 from typing import Literal
 
 from flwr_robustcomp._internal.node_ids import with_ids
+from flwr_robustcomp.errors import printable
 from flwr_robustcomp.migrations.records import implied_events
 from flwr_robustcomp.observers.records.course import Milestone, milestones, rollback_milestone
 from flwr_robustcomp.observers.records.curves import Curves, read_cells, read_curves
 from flwr_robustcomp.observers.records.presence import SIMULATIONS, is_present
-from flwr_robustcomp.observers.records.record import RoundRecord, SkippedLine, measured, read_records
+from flwr_robustcomp.observers.records.record import RoundRecord, SkippedLine, format_metric, measured, read_records
 from flwr_robustcomp.observers.records.schema import CellLine, EventLine
 from flwr_robustcomp.strategies.observer import EVENTS_FILE
 
@@ -66,14 +68,15 @@ class RunState:
         return "accuracy" if self.line is None or self.line.problem is None else self.line.problem.metric
 
     @property
-    def position(self) -> str:
-        """The last round that counts, and the planned one: "round 4 of 10"."""
-        return f"round {self.round_}" + ("" if self.planned is None else f" of {self.planned}")
-
-    @property
-    def last_measured(self) -> RoundRecord | None:
-        """The record of the last round that counts and has the main metric."""
-        return next(reversed(measured(self.records, self.metric)), None)
+    def progress(self) -> str:
+        """The last round that counts, and the last measured metric: "round 7 of 10, accuracy 50.0% in round 5"."""
+        text = f"round {self.round_}" + ("" if self.planned is None else f" of {self.planned}")
+        for last in measured(self.records, self.metric)[-1:]:
+            value = math.nan if last[self.metric] is None else last[self.metric]
+            text += f", {printable(self.metric)} {format_metric(self.metric, value)}"
+            if last["round"] < self.round_:
+                text += f" in round {last['round']}"
+        return text
 
     @property
     def milestones(self) -> list[Milestone]:

@@ -10,10 +10,8 @@ from dataclasses import dataclass
 
 from rich import filesize
 
-from flwr_robustcomp.errors import printable
-from flwr_robustcomp.observers.charts.series import number
 from flwr_robustcomp.observers.records.findings import findings_in
-from flwr_robustcomp.observers.records.record import RoundRecord, format_metric, node_names
+from flwr_robustcomp.observers.records.record import RoundRecord, node_names
 from flwr_robustcomp.observers.records.traffic import is_saving, volume
 from flwr_robustcomp.observers.watch.accounts import WINDOW, Account, accounts_of
 from flwr_robustcomp.observers.watch.watched import WatchedRun
@@ -50,15 +48,6 @@ class View:
     accounts: Sequence[Account]
     answers: Sequence[Answer]
     warnings: Sequence[str]
-
-    @property
-    def progress(self) -> str:
-        """A status line with the current round and the metric's last measured value."""
-        run, last = self.run, self.run.last_measured
-        if last is None:
-            return run.position
-        when = "" if last["round"] == run.round_ else f" in round {last['round']}"
-        return f"{run.position}, {printable(run.metric)} {format_metric(run.metric, number(last[run.metric]))}{when}"
 
 
 def view_of(run: WatchedRun) -> View:

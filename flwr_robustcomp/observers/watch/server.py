@@ -62,7 +62,7 @@ def _shown(view: View) -> dict[str, Any]:
     panels = list(panels_of(view))
     return {
         "name": view.run.name,
-        "progress": view.progress,
+        "progress": view.run.progress,
         "status": view.run.status,
         "round": view.run.round_,
         "planned": view.run.planned,

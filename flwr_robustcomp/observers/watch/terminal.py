@@ -34,7 +34,7 @@ def screen(view: View) -> RenderableType:
     if view.warnings:
         parts.append(Text("\n".join(map(_shown, view.warnings)), style="yellow"))
     status = f" ({view.run.status})" if view.run.status else ""
-    title = Text(f"{_shown(view.run.name)}: {view.progress}{status}")
+    title = Text(f"{_shown(view.run.name)}: {view.run.progress}{status}")
     return Panel(Group(*parts), title=title, title_align="left")
 
 

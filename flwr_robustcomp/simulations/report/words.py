@@ -93,18 +93,13 @@ def _roster_warning(section: Section) -> list[str]:
 
 def _deployment_in_words(section: Section, run: Run, state: RunState) -> str:
     """Describe how a deployment stands, its last measured metric, and the node whose updates were excluded most often."""
-    final = section.final([run])
-    last = state.last_measured
-    reached = f"no {section.metric}" if last is None else f"{section.metric} {final}"
-    if last is not None and last["round"] < state.round_:
-        reached += f" in round {last['round']}"
     left_out = "No update was left out."
     if most := most_left_out(run):
         node, rounds = most[0]
         who = f"Node {node} was" if [row[1] for row in most].count(rounds) == 1 else f"Node {node} and others were"
         left_out = f"{who} left out most often, in {rounds} rounds; `robustcomp watch` says why."
     status = f"{state.status} " if state.status else ""
-    sentences = [f"{run.cell.scenario.problem.name}: {status}after {state.position}, {reached}."]
+    sentences = [f"{run.cell.scenario.problem.name}: {status}after {state.progress}."]
     if run.ends_collapsed(section.metric, SIGNS[section.better]):
         sentences.append("The model has collapsed.")
     sentences.append(left_out)

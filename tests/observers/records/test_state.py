@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import pickle
 import shutil
 
 import pytest
@@ -120,9 +121,12 @@ def test_a_loop_that_tells_no_plan_runs_until_its_recorder_is_gone(tmp_path):
     recorder = Recorder(tmp_path / "records")
     recorder(RoundReport(1))
     assert states(tmp_path) == [("running", 1, None, [])]
+    copy = pickle.loads(pickle.dumps(recorder))
     del recorder
     assert states(tmp_path) == [("ended", 1, None, [])]
     assert not list(tmp_path.rglob("*.lock"))
+    copy(RoundReport(2))
+    assert states(tmp_path) == [("running", 2, None, [])]
 
 
 def test_an_unfinished_simulation_runs_while_its_command_does(tmp_path):
@@ -143,4 +147,4 @@ def test_only_a_value_that_is_not_finite_is_divergence(tmp_path, diverges):
     recorder.evaluated(2, {"accuracy": math.nan} if diverges else {}, None)
     view = view_of(Watched(tmp_path).latest)
     notes = [note for panel in panels_of(view) for note in panel.notes if "diverges" in note]
-    assert (len(notes), "diverged" in view.progress, "50.0%" in view.progress) == (diverges, diverges, not diverges)
+    assert (len(notes), "diverged" in view.run.progress, "50.0%" in view.run.progress) == (diverges, diverges, not diverges)

@@ -63,7 +63,7 @@ def test_a_quiet_round_calls_nobody(tmp_path: Path) -> None:
 def test_a_simulation_knows_who_lies_and_a_terminal_shows_it(tmp_path: Path) -> None:
     run_cells([small(rounds=4)], tmp_path)
     view = _view(tmp_path)
-    assert view.progress.startswith("round 4 of 4, error ")
+    assert view.run.progress.startswith("round 4 of 4, error ")
     assert "came from honest nodes" in view.answers[1].text
     console = Console(width=160)
     with console.capture() as shown:

@@ -72,7 +72,7 @@ def test_a_damaged_finding_costs_only_its_line(run, tmp_path):
     for name in ("cells.jsonl", "rounds.jsonl"):
         (tmp_path / name).write_text((run[0] / name).read_text("utf-8").replace('"broken"', json.dumps(["broken"])), "utf-8")
     watched = Watched(tmp_path)
-    assert watched.skipped and view_of(watched.latest).progress.startswith("round 4")
+    assert watched.skipped and view_of(watched.latest).run.progress.startswith("round 4")
 
 
 @needs_browser

@@ -93,6 +93,8 @@ def _browser():
 @pytest.fixture
 def page(_browser):
     with _browser.new_page() as page:
+        # The page asks once a second, which would be most of a test's time.
+        page.add_init_script("(wait => window.setTimeout = (then, ms) => wait(then, ms === 1000 ? 100 : ms))(setTimeout)")
         yield page
 
 
