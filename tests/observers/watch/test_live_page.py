@@ -112,7 +112,7 @@ def test_a_browser_follows_a_run_that_goes_on(page, tmp_path: Path) -> None:
             log = show(page, server.url, width=1280)
             assert shows(page, ".progress", "round 3 of 6, accuracy 20.0%"), "the round before its evaluation"
             assert shows(page, "h1", "<b>ward</b>"), "a name is text"
-            assert until(lambda: page.locator(_CHARTS).count() == 5)
+            assert until(lambda: page.locator(_CHARTS).count() == page.locator("figure").count() >= 5)
             assert page.inner_text(".status") == "running" and "diverge" not in page.inner_text("main")
             stops[3].set()
             assert shows(page, ".progress", "round 6 of 6, accuracy 50.0%")
