@@ -105,7 +105,7 @@ TOPICS = (
         "weights",
         "Weights",
         "Each node's weight",
-        "Of one seed, before clipping. 1 is an equal share of the round, and grey means that no weight was recorded. Weights "
+        "Of one seed, after clipping. 1 is an equal share of the round, and grey means that no weight was recorded. Weights "
         "follow the nodes' sizes, and the server's clean examples take weight from the nodes that harm them.",
     ),
     Topic(
