@@ -35,7 +35,7 @@ robustcomp.policy.quorum = 1.0  # so a round is lost with any of its replies
 
 
 class Federation:
-    """The first node's traffic passes a relay, which tells when it downloads or uploads."""
+    """The first node's traffic may pass a relay, which tells when it downloads or uploads."""
 
     def __init__(self, deployment, relay, folder, config):
         self.deployment, self.folder, self._relay = deployment, folder, relay
@@ -52,7 +52,8 @@ class Federation:
         self.run, self.logs = None, []
 
     def _start_node(self, site):
-        return self.deployment.supernode(site, {"site": site}, port=self._relay.port if site == "first" else None, home=site)
+        port = self._relay.port if self._relay and site == "first" else None
+        return self.deployment.supernode(site, {"site": site}, port=port, home=site)
 
     def until(self, condition, what):
         """Wait, and meanwhile start each node that ends, as a supervisor does."""
@@ -67,12 +68,16 @@ class Federation:
         wait_for(look, what)
 
     def start(self):
-        """Run the app. The log of the last run is kept, and its stream is ended."""
+        """Run the app, and keep the log of the last run."""
         if self.run is not None:
+            self._end_stream()
             self.logs.append(self.run.log)
-            if self.run.process.poll() is None:
-                os.kill(self.run.process.pid, signal.SIGKILL)
         self.run = self.deployment.run(self.folder / "app", self._config)
+
+    def _end_stream(self):
+        if self.run.process.poll() is None:
+            os.kill(self.run.process.pid, signal.SIGKILL)
+            self.run.process.wait()
 
     def finish(self):
         self.until(lambda: self.run.process.poll() is not None, "its end")
@@ -116,5 +121,6 @@ class Federation:
             os.kill(int((self.folder / "checkpoints" / LOCK_FILE).read_text()), number)
 
     def end_superlink(self, number=signal.SIGTERM):
+        self._end_stream()  # or the SuperLink would wait a minute for it
         os.kill(self.deployment.superlink.process.pid, number)
         self.deployment.superlink.process.wait(60)

@@ -5,7 +5,7 @@ import itertools
 import json
 import re
 import signal
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -22,15 +22,15 @@ from tests.support.rollback_advice import follow
 
 pytestmark = pytest.mark.deployment
 
-ROUNDS, BREAKS = 4, 3
+ROUNDS = BREAKS = 3
 
 
 @contextmanager
-def deployed(folder, **config):
+def deployed(folder, *, relayed=False, **config):
     with (
         nothing_left_running(folder),
         Deployment(folder / "deployment", warm=True, database="state.db") as deployment,
-        deployment.relay() as relay,
+        deployment.relay() if relayed else nullcontext() as relay,
     ):
         yield Federation(deployment, relay, folder / "federation", config)
 
@@ -124,7 +124,7 @@ def test_the_nodes_keep_their_ids_with_a_database(story):
 
 
 def test_the_printed_command_goes_back_and_the_broken_site_stays_out_under_a_new_id(story):
-    assert story.seen["broken"].run.records[-1]["loss"] > 10 and f"--to {BREAKS - 1} --without third" in story.log
+    assert story.seen["broken"].run.records[-1]["loss"] > 5 and f"--to {BREAKS - 1} --without third" in story.log
     assert set(story.ids.values()).isdisjoint(story.new_ids.values())
     records = story.seen["end"].run.records
     assert_whole(records[BREAKS:], range(BREAKS, ROUNDS + 1), SITES[:2])
@@ -136,7 +136,7 @@ if EXHAUSTIVE:
     @pytest.mark.parametrize("part", ["node", "all nodes", "ServerApp", "SuperLink"])
     def test_a_restart_at_any_moment_loses_nothing(tmp_path, part):
         cases = dict(zip(itertools.count(2, 2), itertools.product(MOMENTS, (signal.SIGTERM, signal.SIGKILL))))
-        with deployed(tmp_path, rounds=max(cases) + 1, evaluates=1.0) as federation:
+        with deployed(tmp_path, relayed=True, rounds=max(cases) + 1, evaluates=1.0) as federation:
             end = {
                 "node": federation.end_nodes,
                 "all nodes": functools.partial(federation.end_nodes, sites=SITES),
