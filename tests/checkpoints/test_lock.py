@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -67,6 +68,14 @@ def test_a_killed_run_keeps_nobody_out(tmp_path: Path) -> None:
 
 
 @pytest.mark.posix("deletes an open file")
+def test_a_run_can_wait_for_the_one_that_is_ending(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with contextlib.ExitStack() as ending:
+        ending.enter_context(locked(tmp_path))
+        monkeypatch.setattr("time.sleep", lambda _: ending.close())
+        with locked(tmp_path, wait=True), pytest.raises(ConfigurationError, match="one run at a time"), locked(tmp_path):
+            pass
+
+
 def test_a_lock_file_that_vanishes_is_made_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from flwr_robustcomp.checkpoints import lock
 

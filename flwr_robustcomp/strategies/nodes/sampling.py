@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
@@ -121,6 +122,7 @@ class Sampling:
     """Lets a strategy sample among the nodes that are not in quarantine, and checks that a run has enough of them."""
 
     last_sample: Sample | None = None  # of the latest round that trained, since the last start from a checkpoint
+    _most_connected = 0
 
     def __init__(self, nodes: NodeDirectory, policy: Policy, arrivals: Arrivals) -> None:
         self._nodes = nodes
@@ -141,7 +143,10 @@ class Sampling:
         return self.connected - self._excluded
 
     def sample(self, server_round: int, grid: Grid, sampler: Sampler, *, is_first: bool) -> list[Message]:
-        """Return the round's messages. The first round raises `ConfigurationError` if it cannot get enough nodes."""
+        """Return the round's messages. The first round raises `ConfigurationError` if it cannot get enough nodes.
+
+        On a SuperLink, a later round that lacks nodes waits for those that may be restarting.
+        """
         exclusion = self._nodes.exclusion
         nodes = list(grid.get_node_ids())
         self.connected = len(nodes)
@@ -155,9 +160,11 @@ class Sampling:
         elif is_first:
             messages = ask_enough(draw, needs, view, sampler.options)
         elif has_superlink(grid):
-            messages, _ = _ask_until_enough(draw, needs, grid, exclusion, int(RESTART_TIME / _PAUSE))
+            everyone = self._most_connected if self.last_sample else math.inf  # after a resume, that is not known
+            messages, _ = _ask_until_enough(draw, needs, grid, exclusion, int(RESTART_TIME / _PAUSE), everyone)
         else:
             messages = draw()
+        self._most_connected = max(self._most_connected, self.connected)
         if messages:
             self.last_sample = Sample(len(messages) + self.resting, needs)
         return messages
@@ -263,9 +270,17 @@ def ask_remaining(
 
 
 def _ask_until_enough(
-    sample: Callable[[], Iterable[Message]], needs: Sequence[MinimumNodes], grid: Grid, exclusion: Exclusion, looks: int
+    sample: Callable[[], Iterable[Message]],
+    needs: Sequence[MinimumNodes],
+    grid: Grid,
+    exclusion: Exclusion,
+    looks: int,
+    everyone: float = math.inf,
 ) -> tuple[list[Message], str | None]:
-    """Sample again while the sample is too small and nodes join; return the last one, and why it is too small, if it is."""
+    """Sample again while the sample is too small and nodes join; return the last one, and why it is too small, if it is.
+
+    No more nodes are expected once ``everyone`` is connected.
+    """
     while True:
         before = len(list(grid.get_node_ids()))
         messages = list(sample())
@@ -274,7 +289,9 @@ def _ask_until_enough(
         exclusion.resolve(grid)
         connected = list(grid.get_node_ids())
         why = Sample(len(messages), needs).shortage(exclusion, connected, at_best=True)
-        if why is None or not (len(connected) > before or _somebody_joins(grid, len(connected), why, looks)):
+        if why is None or before == len(connected) >= everyone:
+            return messages, why
+        if len(connected) <= before and not _somebody_joins(grid, len(connected), why, looks):
             return messages, why
 
 

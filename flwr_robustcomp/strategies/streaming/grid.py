@@ -334,7 +334,7 @@ class GridStream(Stream):
 
     The wait for stragglers ends at `Arrivals.straggler_factor` times the time that a majority took. Any majority includes an
     honest node. So a Byzantine minority can neither prolong the round further, nor cut off a node that is within that factor of
-    the fastest honest one.
+    the fastest honest one. Only a round on a SuperLink that would otherwise be lost waits `RESTART_TIME` longer.
 
     Attributes
     ----------
@@ -493,8 +493,6 @@ class GridStream(Stream):
             LOG.info("\t> the round took %.0f s, and half of the nodes %.0f s: %s", took, self.pace_took, _ASYNCHRONOUS)
         if busy := [message.metadata for message in self.held if self._limit_of(message.metadata) == math.inf]:
             LOG.info("\t> sent nothing, still busy with an earlier round: %s", self._listed(busy))
-        if self._outages is not None and self._outages.away:
-            LOG.info("\t> offline: %s", self._listed(message.metadata for message in self._outages.away.values()))
         if slow := list(filter(self._is_lost, self._waiting.values())):
             LOG.info("\t> not waited for, late three times in a row: %s", self._listed(slow))
         for request in busy if self._wait_for_busy else ():
@@ -520,7 +518,9 @@ class GridStream(Stream):
         key = reply.metadata.reply_to_message_id
         if self._outages is None or key not in self._waiting or not self._outages.took(reply):
             return False
-        self.unanswered.discard(self._waiting.pop(key).dst_node_id)
+        self.unanswered.discard(node := self._waiting.pop(key).dst_node_id)
+        waits = f"; the round needs more replies, and waits up to {RESTART_TIME:g} s" if self._is_short else ""
+        LOG.info("\t> node %s has been offline, and has lost its message%s", self._overdue.label(node), waits)
         return True
 
     def _look(self) -> Iterator[list[Message]]:

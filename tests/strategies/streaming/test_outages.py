@@ -135,6 +135,14 @@ def test_a_round_that_needs_a_node_gives_it_up_in_the_end(clock):
     assert report.skipped and report.late == (11,) and RESTART_TIME < clock.now < 2 * RESTART_TIME
 
 
+def test_a_small_sample_waits_for_nobody_while_all_nodes_are_online(clock):
+    federation = Federation(clock, [], {"policy.quorum": 3})
+    federation.round()
+    federation.strategy.fraction_train = 0.5
+    report, _ = federation.round()
+    assert report.skipped and clock.now < RESTART_TIME
+
+
 def test_a_message_that_is_lost_again_is_sent_again(clock):
     """The second one is a resend of the model, for which the node asks because it has lost its replica."""
     federation = Federation(clock, outages := [], {"policy.quorum": 3})
