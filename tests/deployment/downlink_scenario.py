@@ -121,6 +121,8 @@ class Stories:
 def play(folder: Path) -> Stories:
     """Play it on free ports of the loopback interface, in an empty folder."""
     app = app_folder(folder / "app")
+    with (app / "quickstart" / "server_app.py").open("a", encoding="utf-8") as server:  # for the lines on catching up
+        server.write('\nfrom flwr.supercore.logger import console_handler\n\nconsole_handler.setLevel("DEBUG")\n')
     pauses = Pauses(app, (RESTART, KILL, KILL + ASLEEP))
     with ExitStack() as stack:
         deployment = stack.enter_context(Deployment(folder / "deployment", warm=True))
