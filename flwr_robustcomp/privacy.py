@@ -4,23 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import NamedTuple
 
 import torch
 
 from flwr_robustcomp.errors import require
 
-__all__ = ["Spent", "leaked", "noise_for", "privacy_spent"]
+__all__ = ["leaked", "noise_for", "privacy_spent"]
 
 _STEPS = 200
 """The maximum number of bisection steps, more than double precision needs."""
-
-
-class Spent(NamedTuple):
-    """The differential privacy that a node has spent so far."""
-
-    epsilon: float
-    delta: float
 
 
 def privacy_spent(noise_multiplier: float, replies: int, delta: float = 1e-5) -> float:

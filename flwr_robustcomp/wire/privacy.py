@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 from flwr.app import ConfigRecord, RecordDict
 
-from flwr_robustcomp.privacy import Spent
-
-__all__ = ["RECORD", "read", "write"]
+__all__ = ["RECORD", "Spent", "read", "write"]
 
 RECORD = "robustcomp.epsilon"
 """Name of the ConfigRecord of a training reply with the node's total ``epsilon`` so far, and its ``delta``."""
+
+
+class Spent(NamedTuple):
+    """The differential privacy that a node has spent so far."""
+
+    epsilon: float
+    delta: float
 
 
 def write(content: RecordDict, spent: Spent) -> None:

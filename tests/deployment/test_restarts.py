@@ -47,7 +47,7 @@ def assert_whole(records, rounds, sites):
         assert record["loss"] == pytest.approx(0.8 ** record["round"], rel=0.1)
         assert sorted(record["node_names"][str(node)] for node in record["kept_nodes"]) == list(sites)
         assert list(record["node_weights"].values()) == pytest.approx([1 / len(sites)] * len(sites), abs=0.02)
-        assert not any(record.get(field) for field in ("skipped", "rejected", "trimmed", "late", "findings", "alarm"))
+        assert not any(record.get(field) for field in ("skipped", "rejected", "trimmed", "late", "node_findings", "alarm"))
 
 
 @pytest.fixture(scope="module")

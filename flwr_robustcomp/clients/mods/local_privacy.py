@@ -20,9 +20,10 @@ from flwr_robustcomp.clients.state.privacy_ledger import ledgers_of, spend
 from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, with_update
 from flwr_robustcomp.compressors.packing.exact import statistics_of
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.privacy import Spent, noise_for, privacy_spent
+from flwr_robustcomp.privacy import noise_for, privacy_spent
 from flwr_robustcomp.randomness import generator, secret_gaussians
 from flwr_robustcomp.wire.flower.supernode import is_deployed
+from flwr_robustcomp.wire.privacy import Spent
 
 __all__ = ["LocalPrivacy"]
 

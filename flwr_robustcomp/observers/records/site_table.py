@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 from flwr_robustcomp.observers.records.record import RoundRecord, node_names
 from flwr_robustcomp.observers.records.state import RunState
-from flwr_robustcomp.privacy import Spent
 from flwr_robustcomp.strategies.report import Reason
+from flwr_robustcomp.wire.privacy import Spent
 
 __all__ = ["SiteAccount", "site_accounts"]
 

@@ -28,7 +28,6 @@ from flwr_robustcomp.compressors.packing.exact import keeps_non_finite, possible
 from flwr_robustcomp.compressors.packing.layout import Layout, to_floats
 from flwr_robustcomp.compressors.packing.packing import DELTA_METRIC, Span
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.privacy import Spent
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.checks import (
     Inbox,
@@ -49,6 +48,7 @@ from flwr_robustcomp.strategies.replies.checks import (
 )
 from flwr_robustcomp.strategies.report import Reason, Rejection
 from flwr_robustcomp.wire.flower import LOG, Metadata
+from flwr_robustcomp.wire.privacy import Spent
 
 __all__ = [
     "Group",

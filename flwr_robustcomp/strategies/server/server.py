@@ -13,7 +13,6 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.privacy import Spent
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.bits.controller import BitController, BitRate, Observed, Signals, Step
 from flwr_robustcomp.strategies.bits.savings import Savings
@@ -44,6 +43,7 @@ from flwr_robustcomp.strategies.server.phases import (
     skipping,
 )
 from flwr_robustcomp.strategies.server.transport import Transport
+from flwr_robustcomp.wire.privacy import Spent
 
 if TYPE_CHECKING:
     from flwr_robustcomp.strategies.defence.chain import Correction, Defence, States

@@ -12,7 +12,7 @@ from tests.simulations.report.sections import section_of
 
 
 def test_weights_are_recorded_by_partition_with_a_root_and_by_id_in_a_deployment():
-    report, partitions = RoundReport(1, weights={70: 2 / 3, 80: 1 / 3}), {70: 1, 80: 0}
+    report, partitions = RoundReport(1, shares={70: 2 / 3, 80: 1 / 3}), {70: 1, 80: 0}
     record = simulated_record(report, partitions, (), rooted=True)
     RoundLine.check({"cell": "a", "round": 1, **record})
     assert record["node_weights"] == {"0": 0.333, "1": 0.667}
