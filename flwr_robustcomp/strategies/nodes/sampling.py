@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
@@ -19,8 +20,9 @@ from flwr_robustcomp.strategies.nodes.directory import Exclusion, NodeDirectory
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.report import listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+from flwr_robustcomp.strategies.streaming.outages import RESTART_TIME
 from flwr_robustcomp.wire.flower import LOG
-from flwr_robustcomp.wire.flower.grids import PassingGrid
+from flwr_robustcomp.wire.flower.grids import PassingGrid, has_superlink
 
 __all__ = [
     "MinimumNodes",
@@ -99,23 +101,28 @@ class Sample:
             asked = min(self.size, admitted)
         else:
             asked = self.size * admitted // max(len(connected), self.size, 1)
-        if not asked:
-            return "a round needs a node, and none remains"
-        for need in self.needs:
-            try:
-                if need.check_remaining is None:
-                    need.check(asked)
-                else:
-                    need.check_remaining(asked, exclusion.count)
-            except ConfigurationError as error:
-                return f"a round has {asked}, and {error}"
-        return None
+        return _shortage(self.needs, asked, exclusion.count)
+
+
+def _shortage(needs: Sequence[MinimumNodes], asked: int, left_out: int) -> str | None:
+    if not asked:
+        return "a round needs a node, and none remains"
+    for need in needs:
+        try:
+            if need.check_remaining is None:
+                need.check(asked)
+            else:
+                need.check_remaining(asked, left_out)
+        except ConfigurationError as error:
+            return f"a round has {asked}, and {error}"
+    return None
 
 
 class Sampling:
     """Lets a strategy sample among the nodes that are not in quarantine, and checks that a run has enough of them."""
 
     last_sample: Sample | None = None  # of the latest round that trained, since the last start from a checkpoint
+    _most_connected = 0
 
     def __init__(self, nodes: NodeDirectory, policy: Policy, arrivals: Arrivals) -> None:
         self._nodes = nodes
@@ -136,7 +143,10 @@ class Sampling:
         return self.connected - self._excluded
 
     def sample(self, server_round: int, grid: Grid, sampler: Sampler, *, is_first: bool) -> list[Message]:
-        """Return the round's messages. The first round raises `ConfigurationError` if it cannot get enough nodes."""
+        """Return the round's messages. The first round raises `ConfigurationError` if it cannot get enough nodes.
+
+        On a SuperLink, a later round that lacks nodes waits for those that may be restarting.
+        """
         exclusion = self._nodes.exclusion
         nodes = list(grid.get_node_ids())
         self.connected = len(nodes)
@@ -149,11 +159,22 @@ class Sampling:
             messages = ask_remaining(draw, needs, grid, exclusion)
         elif is_first:
             messages = ask_enough(draw, needs, view, sampler.options)
+        elif has_superlink(grid):
+            everyone = self._most_connected if self.last_sample else math.inf  # after a resume, that is not known
+            messages, _ = _ask_until_enough(draw, needs, grid, exclusion, int(RESTART_TIME / _PAUSE), everyone)
         else:
             messages = draw()
+        self._most_connected = max(self._most_connected, self.connected)
         if messages:
             self.last_sample = Sample(len(messages) + self.resting, needs)
         return messages
+
+    def fewest(self, asked: int) -> int:
+        """Return the fewest replies of ``asked`` nodes with which a round can move the model, and at least half of them."""
+        least = max((asked + 1) // 2, self._policy.needed(asked))
+        needs = () if self.last_sample is None else self.last_sample.needs
+        left_out = self._nodes.exclusion.count
+        return next((replies for replies in range(least, asked) if _shortage(needs, replies, left_out) is None), asked)
 
     def leaves_out_nodes(self, asked: int) -> bool:
         """Whether the latest sample, of ``asked`` nodes, lacks some that are neither offline nor in quarantine."""
@@ -238,21 +259,40 @@ def ask_remaining(
     sample: Callable[[], Iterable[Message]], needs: Sequence[MinimumNodes], grid: Grid, exclusion: Exclusion
 ) -> list[Message]:
     """Like `ask_enough`, for the first round after a start that leaves nodes out. The messages include those to such nodes."""
+    messages, why = _ask_until_enough(sample, needs, grid, exclusion, _LOOKS)
+    if why is not None:
+        keys = listed(exclusion.labels)
+        raise ConfigurationError(
+            f"enough nodes must remain without {keys}, but {why}. "
+            "Connect more nodes, change that setting, or let one in with robustcomp rollback --readmit"
+        )
+    return messages
+
+
+def _ask_until_enough(
+    sample: Callable[[], Iterable[Message]],
+    needs: Sequence[MinimumNodes],
+    grid: Grid,
+    exclusion: Exclusion,
+    looks: int,
+    everyone: float = math.inf,
+) -> tuple[list[Message], str | None]:
+    """Sample again while the sample is too small and nodes join; return the last one, and why it is too small, if it is.
+
+    No more nodes are expected once ``everyone`` is connected.
+    """
     while True:
+        before = len(list(grid.get_node_ids()))
         messages = list(sample())
         if not messages:
-            return messages
+            return messages, None
         exclusion.resolve(grid)
         connected = list(grid.get_node_ids())
         why = Sample(len(messages), needs).shortage(exclusion, connected, at_best=True)
-        if why is None:
-            return messages
-        if not _somebody_joins(grid, len(connected), why, _LOOKS):
-            keys = listed(exclusion.labels)
-            raise ConfigurationError(
-                f"enough nodes must remain without {keys}, but {why}. "
-                "Connect more nodes, change that setting, or let one in with robustcomp rollback --readmit"
-            )
+        if why is None or before == len(connected) >= everyone:
+            return messages, why
+        if len(connected) <= before and not _somebody_joins(grid, len(connected), why, looks):
+            return messages, why
 
 
 def sample_size(sampling: FedAvg, nodes: int) -> int:

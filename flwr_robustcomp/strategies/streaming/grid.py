@@ -17,6 +17,7 @@ from flwr.serverapp import Grid
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals, Pace
+from flwr_robustcomp.strategies.streaming.outages import RESTART_TIME, Outages
 from flwr_robustcomp.strategies.streaming.stream import Stream
 from flwr_robustcomp.wire.bundle import has_bundles, unbundled
 from flwr_robustcomp.wire.flower import LOG, Metadata, envelope
@@ -221,6 +222,15 @@ class Downloads:
                 del self._slow[node]
                 yield [came]
 
+    def give_up(self, request: Metadata) -> bool:
+        """Stop waiting for a reply's upload; return False if it is uploaded and its download goes on."""
+        slow = self._slow.get(request.dst_node_id)
+        if slow is not None and slow.request is request:
+            if not slow.wait(0.0):
+                return False
+            self._slow.pop(request.dst_node_id).drop()
+        return True
+
     def _pull_unguarded(self, requests: Mapping[str, Metadata]) -> Iterator[list[Message]]:
         """Yield what the public Grid has. From Flower 1.43 on, also answer for offline nodes, as Flower's loop would."""
         offline = {}
@@ -324,7 +334,7 @@ class GridStream(Stream):
 
     The wait for stragglers ends at `Arrivals.straggler_factor` times the time that a majority took. Any majority includes an
     honest node. So a Byzantine minority can neither prolong the round further, nor cut off a node that is within that factor of
-    the fastest honest one.
+    the fastest honest one. Only a round on a SuperLink that would otherwise be lost waits `RESTART_TIME` longer.
 
     Attributes
     ----------
@@ -339,6 +349,7 @@ class GridStream(Stream):
         self._link, self._clock, self._polled, arrivals = link, link.clock, polled, link.arrivals
         self.pace = Pace()
         self.on_late: OnLate | None = None
+        self._outages: Outages | None = None
         untimed = is_simulated(self._grid) and not hasattr(self._grid, "virtual_clock")  # slow only if the machine is busy
         self._factor = None if untimed else arrivals.straggler_factor
         self._retry_after = 0.0 if untimed and not arrivals.asynchronous else max(timeout or 0.0, _RETRY)
@@ -367,6 +378,15 @@ class GridStream(Stream):
         """Whether more than half of the round's nodes have replied, ignoring those to which the Grid failed to send."""
         return len(self._replied) - len(self._replied & self.unanswered) > len(self._waiting) + len(self.held)
 
+    @property
+    def _is_short(self) -> bool:
+        """Whether a round on a SuperLink would be lost without nodes that may yet answer."""
+        return self._outages is not None and self._outages.are_needed(self._answered, self._pending())
+
+    def follow_outages(self, needed: int, on_resend: Callable[[Message], None]) -> None:
+        """Before the first `push`, have `Outages` send messages again. A node that stays away is late, and not rejected."""
+        self._outages = Outages(self._grid, self._clock, needed, on_resend)
+
     def push(self, messages: Sequence[Message]) -> None:
         """Send messages, or hold them while their nodes are busy. Messages that the Grid fails to send are not awaited."""
         if not self._pushed:
@@ -383,6 +403,9 @@ class GridStream(Stream):
 
     def _send_held(self) -> None:
         """Send to the nodes that have become free, but only to as many of the reserve as it takes to set the pace."""
+        if self._outages is not None and (again := self._outages.returned()):
+            LOG.info("\t> back online, and asked again: %s", self._listed(message.metadata for message in again))
+            self._send(again)
         self._send([message for message in self.held if self._is_free(message) and not self._is_reserve(message)])
         if self.pace.reserve and (lacking := self._lacking()):
             wanted = None if self._clock() >= self._stalls_at() else max(0, lacking - len(self._waiting))
@@ -407,6 +430,8 @@ class GridStream(Stream):
             messages = [by_id[key] for key in ids]
         sent = {key: message.metadata for key, message in zip(ids, messages, strict=True) if key}
         self._waiting.update(sent)
+        if self._outages is not None:
+            self._outages.follow(dict(zip(ids, messages, strict=True)))
         self.unanswered.update(request.dst_node_id for request in sent.values())
         self._sent_at.update(dict.fromkeys(sent, self._clock()))
 
@@ -449,6 +474,7 @@ class GridStream(Stream):
             self.pace_took = min(self.pace_took, took)
         if self._factor is not None and self._has_most:
             self._patience_ends = min(self._patience_ends, self._begun + max(_LEAST, self._factor * took))
+        if not self._is_short or self._clock() >= self._patience_ends + RESTART_TIME:  # a killed node looks like a straggler
             self._end = min(self._end, self._patience_ends)
 
     def close(self) -> None:
@@ -478,13 +504,32 @@ class GridStream(Stream):
         nodes = sorted({request.dst_node_id for request in requests})
         return listed([self._overdue.label(node) for node in nodes])
 
+    def _pull(self) -> Iterator[list[Message]]:
+        """Yield the replies that have come, and then an error for each request whose node has gone without a reply."""
+        if self._outages is not None and self._outages.refresh() and self.held:
+            self._overdue.free_restarted(self._grid)
+        gone = [] if self._outages is None else self._outages.interrupted(self._waiting)  # first, so that a last reply is found
+        yield from self._downloads.pull({**self._waiting, **self._overdue.requests()})
+        unanswered = [request for request in gone if request.message_id in self._waiting]
+        yield list(map(offline_reply, filter(self._downloads.give_up, unanswered)))
+
+    def _is_outage(self, reply: Message) -> bool:
+        """If a reply only reports an outage, stop waiting for its request and return True."""
+        key = reply.metadata.reply_to_message_id
+        if self._outages is None or key not in self._waiting or not self._outages.took(reply):
+            return False
+        self.unanswered.discard(node := self._waiting.pop(key).dst_node_id)
+        waits = f"; the round needs more replies, and waits up to {RESTART_TIME:g} s" if self._is_short else ""
+        LOG.info("\t> node %s has been offline, and has lost its message%s", self._overdue.label(node), waits)
+        return True
+
     def _look(self) -> Iterator[list[Message]]:
-        for batch in self._downloads.pull({**self._waiting, **self._overdue.requests()}):
+        for batch in self._pull():
             for reply in batch:
                 with contextlib.suppress(Exception):  # a malformed bundle stays, for screening to reject
                     if has_bundles(reply.content):
                         reply.content = unbundled(reply.content, self._downloads.largest().besides)
-            came = [reply for reply in batch if not self._overdue.took(reply)]
+            came = [reply for reply in batch if not (self._overdue.took(reply) or self._is_outage(reply))]
             if came:
                 now = self._clock()
                 for reply in came:
@@ -507,7 +552,9 @@ class GridStream(Stream):
     def _awaited_until(self) -> float:
         """Return the clock time until which to wait for replies. Once most have come, habitually late nodes are ignored."""
         until, has_most = -math.inf, self._has_most
-        for request in self._pending(busy=self._wait_for_busy or not has_most):
+        if self._outages is not None:
+            until = self._outages.awaited_until(self._answered, self._pending())
+        for request in self._pending(busy=self._wait_for_busy or not has_most or self._is_short):
             if (limit := self._limit_of(request)) < math.inf:
                 until = max(until, limit)
             elif not (has_most and self._is_lost(request)):
