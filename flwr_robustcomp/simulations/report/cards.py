@@ -38,7 +38,7 @@ def cards(section: Section, verdicts: Verdicts) -> list[Card]:
     """Return a comparison's summary cards: the best defence, the attacks that succeed, and the traffic saved."""
     attacks = verdicts.attacks
     best = _most_robust(section, verdicts, attacks)
-    findings = [] if best is None else [_use(section, verdicts, attacks, best)]
+    findings = [] if best is None or section.deployed else [_use(section, verdicts, attacks, best)]
     if verdicts.comparable:
         findings += [card for setting in attacks if (card := _beats(section, verdicts, setting))]
     return [*findings, *([_bytes(section, verdicts, best)] if best and section.runs else [])]
