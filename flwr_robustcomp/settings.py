@@ -24,7 +24,7 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.roster import is_inline
 from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, Policy, RobustCompressed, TrustedRoot
-from flwr_robustcomp.strategies.defence.default import WITNESS
+from flwr_robustcomp.strategies.defence.default import WITNESS, names_in
 from flwr_robustcomp.strategies.flower.by_share import SHARE
 from flwr_robustcomp.strategies.names import spelled_out
 from flwr_robustcomp.strategies.registry import (
@@ -115,7 +115,7 @@ class Settings(ClientSettings):
 
     def _asks_for_root(self) -> bool:
         """Whether a filter or a stage needs trusted data on the server (`TrustedRoot`), which no run config can supply."""
-        names = [name.strip() for name in str(self.strategy.params.get("filters", "")).split("+")]
+        names = names_in(self.strategy.params.get("filters") or "")
         stages = self.strategy.params.get("stages")
         if isinstance(stages, Mapping):
             names += [key.replace("_", "-") for key, change in stages.items() if change is not False]

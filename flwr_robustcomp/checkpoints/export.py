@@ -77,7 +77,7 @@ def _best(folder: Path, latest: Snapshot) -> Exported:
     for metric, sign in main_metrics({name for numbers in metrics.values() for name in numbers}).items():
         values = {round_: of[metric] for round_, of in metrics.items() if math.isfinite(of.get(metric, math.nan))}
         if values:
-            _, round_ = max((sign * value, round_) for round_, value in values.items())
+            _, round_ = min((-sign * value, round_) for round_, value in values.items())
             choice = f"the best of the kept rounds with {metric} {values[round_]:.4g}"
             return _of_round(folder, latest, round_)._replace(choice=choice)
     raise ConfigurationError(

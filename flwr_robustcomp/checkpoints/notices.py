@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from flwr_robustcomp._internal.files import open_own
@@ -22,9 +22,11 @@ def seen_from(folder: Path, record_folders: Iterable[Path]) -> tuple[str, ...]:
     return tuple(os.path.relpath(path, root) if path.drive == root.drive else str(path) for path in paths)
 
 
-def note_rollback(folder: Path, record_folders: Iterable[str], to: int, identity: str, branch: str) -> None:
-    """Add to each record that the run ``identity`` went back ``to`` a round, and goes on with the identity ``branch``."""
-    line = json.dumps({"event": "rollback", "round": to, "identity": identity, "branch": branch})
+def note_rollback(
+    folder: Path, record_folders: Iterable[str], to: int, identity: str, branch: str, without: Sequence[str]
+) -> None:
+    """Tell each record that the run ``identity`` went back ``to`` a round, to go on as ``branch`` ``without`` some sites."""
+    line = json.dumps({"event": "rollback", "round": to, "identity": identity, "branch": branch, "without": without})
     for name in record_folders:
         path = Path(os.path.normpath(root_of(folder) / name), EVENTS_FILE)
         try:

@@ -143,13 +143,13 @@ def roll_back(
         has_metrics = _has_metrics(earlier, before.origin, folder)
         if earlier is latest and is_whole and has_metrics:
             _write(path, latest, rollback)
-            note_rollback(folder, before.record_folders, to, before.identity, rollback.identity)
+            note_rollback(folder, before.record_folders, to, before.identity, rollback.identity, rollback.exclusion().labels)
             return _position(to, rollback, path)
         carry_spending(earlier, latest)
         last_round = latest.round_ if is_whole else latest.round_ + 1
         rollback = _branched(rollback, last_round)
         aside = _go_back(path, earlier if has_metrics else replace(earlier, history=Mark()), rollback)
-        note_rollback(folder, before.record_folders, to, before.identity, rollback.identity)
+        note_rollback(folder, before.record_folders, to, before.identity, rollback.identity, rollback.exclusion().labels)
         return _position(to, rollback, path)._replace(abandoned=aside, lost_metrics=not has_metrics)
 
 

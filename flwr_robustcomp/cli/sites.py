@@ -14,7 +14,7 @@ from rich.table import Column, Table
 from flwr_robustcomp._internal.csv_text import csv_text
 from flwr_robustcomp._internal.files import replace_file
 from flwr_robustcomp.cli.console import out, say
-from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
+from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.observers.records.site_table import SiteAccount, site_accounts
 from flwr_robustcomp.observers.records.state import RunState, read_runs
 
@@ -48,9 +48,9 @@ def _chosen_run(folder: Path, name: str | None) -> tuple[str, RunState]:
         if run.line is not None and run.line.deployment is not None and (run.round_ or run.abandoned)
     }
     if not runs:
-        raise ConfigurationError(f"{folder} must hold an app's rounds, got none: give the strategy on_round=Recorder(folder)")
+        raise ConfigurationError(f"folder must be that of an app's Recorder, with a round in it, got {str(folder)!r}")
     name = list(runs)[-1] if name is None else name
-    require_one_of(list(runs), "run", name)
+    require(name in runs, "--run", name, f"a name that watch shows ({', '.join(map(repr, runs))})")
     return name, runs[name]
 
 

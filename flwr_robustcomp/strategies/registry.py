@@ -41,6 +41,7 @@ OURS: dict[str, type[CompressedStrategy]] = Registry.of(
         "align-ins": "strategies.align_ins:AlignIns",
         "byz-ef21": "strategies.research.byz_ef21:ByzEF21",
         "byzfl": "strategies.byzfl:ByzFL",
+        "cclip": "strategies.research.cclip:CClip",
         "fed-nl": "strategies.research.fed_nl:FedNL",
         "fl-detector": "strategies.research.fl_detector:FLDetector",
         "flame": "strategies.research.noisy_means:NoisyFlame",

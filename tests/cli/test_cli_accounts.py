@@ -18,6 +18,8 @@ from flwr_robustcomp.checkpoints import roll_back
 from flwr_robustcomp.clients import LocalPrivacy
 from flwr_robustcomp.observers import Recorder
 from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.simulations.report.curves import against_rounds
+from flwr_robustcomp.simulations.report.study import read_study
 from flwr_robustcomp.theory import noise_for, privacy_spent
 from flwr_robustcomp.wire import privacy
 from tests.checkpoints.wards import Wards, needs_accountant
@@ -139,6 +141,23 @@ def test_a_kept_round_or_the_best_model_is_exported(keep_best, main, tmp_path):
         for file, read in (("m.npz", np.load), ("new/m.safetensors", load_file)):
             assert f"round {round_}" in main("export", "run", file, *options).stdout
             np.testing.assert_array_equal(dict(read(tmp_path / file))["w"], models[round_])
+
+
+@pytest.mark.slow
+def test_a_report_has_only_evaluated_rounds_and_counts_only_the_updates_that_came(main, tmp_path):
+    wards = Wards(6, sampled=3)
+    strategy = configured_strategy(wards.stock(), {}, on_round=Recorder(tmp_path / "records"))
+
+    def evaluate(round_, arrays):
+        return None if round_ % 3 else MetricRecord({"accuracy": round_ / 10})
+
+    strategy.start(wards.grid(), to_arrays({"w": torch.zeros(24)}), 8, evaluate_fn=evaluate)
+    (section,) = read_study(tmp_path / "records").sections
+    assert section.runs[0].updates == len(wards.trained)
+    (block,) = against_rounds(section)
+    assert dict(zip(block.table.header[3:], block.table.rows[0][3:], strict=True)) == {
+        f"round {round_}": f"{10 * round_}.0" for round_ in (0, 3, 6)
+    }
 
 
 def test_bad_input_gets_one_line_and_changes_no_file(main, tmp_path):

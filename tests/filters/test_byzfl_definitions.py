@@ -162,6 +162,19 @@ def test_a_strategy_by_the_fields_name(name: str, parts: str) -> None:
     assert np.allclose(step, x, atol=1e-5)
 
 
+@pytest.mark.parametrize(("tau", "iterations"), [(100.0, 1), (2.0, 1), (3.0, 3)])
+def test_cclip_goes_on_from_the_last_aggregate(tau: float, iterations: int) -> None:
+    given = {} if tau == 100 else {"robustcomp.strategy.tau": tau, "robustcomp.strategy.iterations": iterations}
+    settings = Settings.from_run_config({"robustcomp.strategy.name": "CClip", "robustcomp.compressor": "identity", **given})
+    strategy, model = settings.make_strategy(fraction_evaluate=0.0), {"w": torch.zeros(20, dtype=torch.float64)}
+    rule = classes_of("aggregators")["CenteredClipping"](**({"tau": tau, "L": iterations} if given else {}))
+    for seed in range(3):
+        x = rows(10, 20, 2, seed)
+        x[0] *= 1000
+        step = moved(strategy, answers(strategy, list(torch.from_numpy(x)), Identity(), model=model), model)
+        assert np.allclose(step, rule(x.copy()), atol=1e-5)
+
+
 @sizes
 def test_chains(m: int, d: int, f: int, seed: int) -> None:
     x = rows(m, d, f, seed)

@@ -187,6 +187,7 @@ class EventLine(_Line):
     former: str | None = None  # in the first start of a branch: the run whose rounds it has copied
     identity: str = ""  # a rollback knows its run only by this
     branch: str = ""  # the run's identity after a rollback
+    without: list[str] = []  # the sites that stay out from then on
 
 
 class CostLine(_Line):

@@ -48,6 +48,8 @@ class RunState:
         None if the record does not tell.
     planned : int or None
         The round in which it is to end, if that is known.
+    without : sequence of str
+        The sites that its last rollback has left out, until it goes on.
     """
 
     key: str
@@ -56,6 +58,7 @@ class RunState:
     abandoned: Sequence[Sequence[RoundRecord]] = ()
     status: Status | None = None
     planned: int | None = None
+    without: Sequence[str] = ()
 
     @property
     def round_(self) -> int:
@@ -84,7 +87,7 @@ class RunState:
         better = "higher" if self.line is None or self.line.problem is None else self.line.problem.better
         marks = milestones(self.records, self.metric, better)
         if self.abandoned and self.abandoned[-1][0]["round"] > self.round_:
-            marks.append(rollback_milestone(self.abandoned[-1][-1]["round"], self.round_))
+            marks.append(rollback_milestone(self.abandoned[-1][-1]["round"], self.round_, self.without))
         return marks
 
 
@@ -120,7 +123,7 @@ def run_states(
             abandoned = [*earlier.abandoned, *abandoned]
             line = line.model_copy(update={"deployment": (earlier.line or line).deployment})
         *abandoned, counted = _under_latest_ids([*abandoned, counted])
-        states[key] = RunState(key, line, counted, abandoned, status, life.planned)
+        states[key] = RunState(key, line, counted, abandoned, status, life.planned, life.without)
     return states
 
 
@@ -154,6 +157,7 @@ class _Life:
     last: str | None = None  # its last event that is no rollback
     planned: int | None = None
     cut: int | None = None  # the round after which its rounds are abandoned
+    without: Sequence[str] = ()  # the sites that this rollback leaves out
     former: str | None = None  # the run that it has branched from
     branch: str | None = None  # the run that has taken its place
     is_revived: bool = False  # whether it was resumed from its abandoned rounds, and so is a run of its own
@@ -173,7 +177,7 @@ def _lives(events: Iterable[EventLine], lines: Mapping[str, CellLine]) -> dict[s
     for event in events:
         if event.event == "rollback":
             if key := by_identity.get(event.identity) or sources.get(event.identity):
-                lives[key].cut, lives[key].is_revived = event.round, False
+                lives[key].cut, lives[key].without, lives[key].is_revived = event.round, event.without, False
                 sources.setdefault(event.branch, key)
             continue
         life = lives[event.cell]

@@ -61,5 +61,7 @@ def is_saving(ratio: float) -> bool:
 
 
 def senders(record: RoundRecord, asked: int) -> int:
-    """Return how many of the nodes that a round ``asked`` sent an update, and not an error."""
+    """Return how many of the nodes that a round ``asked`` sent an update, and not an error. A deployment's record says who."""
+    if "arrived" in record:
+        asked = len(record["arrived"])
     return max(0, asked - list(record.get("rejected", {}).values()).count("error-reply"))

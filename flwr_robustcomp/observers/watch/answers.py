@@ -143,7 +143,8 @@ def _late(records: Sequence[RoundRecord]) -> Answer:
 
 def _duration(records: Sequence[RoundRecord]) -> Answer:
     question = "How long does a round take, and why?"
-    recent = [record for record in records if record.get("seconds")][-WINDOW:]
+    since = max((record["round"] for record in records if record.get("rolled_back")), default=0)  # nodes may be left out
+    recent = [record for record in records if record.get("seconds") and record["round"] >= since][-WINDOW:]
     if not any(record["round"] for record in records):
         return Answer(question, "No round has ended yet.")
     if not recent:

@@ -104,7 +104,8 @@ def report_for_paper(folder: Path) -> Path:
     parts, swept, target = chapters(study, trial), sweeps(study), folder / PAPER_FOLDER
     _check_own("tables and figures", target, folder)
     page = _write(folder, PAGE_FILE, render_page(study, parts, trial))
-    main = [replace(part, blocks={topic: part.blocks[topic] for topic in _PAPER_TOPICS}) for part in parts if part.section.runs]
+    current = [part for part in parts if part.section.runs and part.section.suite]  # others are left from earlier settings
+    main = [replace(part, blocks={topic: part.blocks[topic] for topic in _PAPER_TOPICS}) for part in current]
     swept_tables = [(sweep.name, block.table) for sweep in swept for block in sweep.blocks]
     files = export_tables(main, target, "csv", [*swept_tables, ("", run_table(study))], only_results=True)
     files += export_tables(main, target, "tex", swept_tables, only_results=True)

@@ -95,6 +95,8 @@ def _beats(section: Section, verdicts: Verdicts, setting: Setting) -> Card | Non
 def _bytes(section: Section, verdicts: Verdicts, best: Defence) -> Card:
     best_runs = section.of(strategy=best.strategy, compressor=best.compressor)
     saved, ways = _saving(best_runs, section.dimension)
+    if all((run.cell.scenario.compressor.name, run.cell.scenario.downlink.name) == ("identity", "dense") for run in best_runs):
+        saved = min(saved, 1.0)  # only the arrays' headers are gone
     unsaved = "no saving known" if math.isnan(saved) else "no saving"
     headline = f"{quantity(saved, None)} times fewer bytes" if is_saving(saved) else unsaved
     words = f"{name_of(section, best)}, {ways}, against the dense model."

@@ -198,7 +198,9 @@ def _panels(section: Section, lines: dict[Setting, list[Series]], *, name: str, 
 
 def _checkpoints(section: Section, compressor: str, runs: Sequence[Run], name: str) -> Table:
     rounds = max(run.cell.scenario.rounds for run in runs)
-    at = sorted({max(1, round(share * rounds)) for share in _CHECKPOINTS})
+    evaluated = {record["round"] for run in runs for record in measured(run.records, section.metric)}
+    wanted = (max(1, round(share * rounds)) for share in _CHECKPOINTS)
+    at = sorted({max((t for t in evaluated if t <= latest), default=latest) for latest in wanted})
     rows: list[list[str | Estimate]] = []
     for setting, strategy, brought, seeds in _lines(section, runs):
         values = [section.final(seeds, t) for t in at]

@@ -52,13 +52,13 @@ class Estimate:
 def aligned(finals: Sequence[Estimate], *, with_unit: bool = False, with_spread: bool = False) -> list[str]:
     """Format the means with a common number of decimals, for a table, or ``with_unit`` for a text that quotes the table.
 
-    Shares are in percent, and have a decimal only if there are several seeds. Other metrics use scientific notation if any
+    Shares are in percent, and have a decimal ``with_spread`` or several seeds. Other metrics use scientific notation if any
     mean lies outside 0.001 to 100,000. ``with_spread`` adds the spread of each that has several seeds, in the same form.
     """
     means = [abs(final.mean) for final in finals if math.isfinite(final.mean) and final.mean]
     scale, form, unit = 1, ".1e", ""
     if any(final.metric in _SHARES for final in finals):
-        scale, form, unit = 100, f".{any(len(final.values) > 1 for final in finals):d}f", _PERCENT * with_unit
+        scale, form, unit = 100, f".{with_spread or any(len(final.values) > 1 for final in finals):d}f", _PERCENT * with_unit
     elif means and min(means) >= 1e-3 and max(means) < 1e5:
         form = f",.{max(0, 1 - math.floor(math.log10(min(means))))}f"
 
@@ -88,7 +88,7 @@ def legend(metric: str, finals: Iterable[str | Estimate]) -> str:
     counts = {len(final.values) for final in finals if isinstance(final, Estimate) and final.values}
     name = _SHARES.get(metric, metric)
     if counts <= {1}:
-        return name
+        return f"{name}, of one seed" if counts else name
     seeds = f"{min(counts)} to {max(counts)}" if len(counts) > 1 else max(counts)
     return f"{name}, mean ± standard deviation over {seeds} seeds"
 

@@ -54,15 +54,29 @@ def results_table(section: Section, verdicts: Verdicts, notes: Mapping[_Place, s
     row_of = {defence: row for row, defence in enumerate(defences)}
     bold = {(row_of[defence], number) for number, column in enumerate(columns, len(_LABELS)) for defence in column.best}
     caption = f"{section.title}: final {legend(section.metric, verdicts.finals.values())}"
+    if section.cells and not section.deployed:
+        caption += f"; {_protocol(section)}"
     if any(text.endswith(BEATEN) for text in texts.values()):
         caption += f";{BEATEN} the attack beats the defence"
     return Table("heat-map", caption, [*_LABELS, *(column.heading for column in columns)], rows, len(_LABELS), bold)
 
 
+def _protocol(section: Section) -> str:
+    """Say how many rounds, nodes and attackers the runs have, and with which parameters each attack was given."""
+    first = section.cells[0].scenario
+    attacked = [cell for cell in section.cells if cell.group.byzantine]
+    counts = " or ".join(map(str, sorted({cell.group.byzantine for cell in attacked})))
+    parts = [f"{first.rounds} rounds, {first.nodes} nodes" + (f", {counts} of them Byzantine" if counts else "")]
+    for name, params in {cell.group.attack: cell.scenario.attack.params for cell in attacked}.items():
+        if unnamed := [f"{key} = {value}" for key, value in params.items() if key not in name]:
+            parts.append(f"{name} with {', '.join(unnamed)}")
+    return "; ".join(parts)
+
+
 def _figures(finals: Mapping[_Place, Estimate], *, with_spread: bool = False) -> dict[_Place, str]:
     """Format results with the same decimals: in full, or else only their means."""
-    shown = [final if with_spread else replace(final, mark="") for final in finals.values()]
-    return dict(zip(finals, aligned(shown, with_spread=with_spread), strict=True))
+    texts = aligned([final if with_spread else replace(final, mark="") for final in finals.values()], with_spread=True)
+    return {place: text if with_spread else text.partition(" ± ")[0] for place, text in zip(finals, texts, strict=True)}
 
 
 def _best(verdicts: Verdicts, means: Mapping[_Place, str], column: Sequence[_Place]) -> list[Defence]:

@@ -82,12 +82,12 @@ def _named_for_inputs(section: Section) -> list[str]:
 
 
 def _roster_warning(section: Section) -> list[str]:
-    """Return the server's first warning about nodes, if any, and how many it has named. Attacked runs are ignored."""
+    """Return the first warning about nodes in a run without attack, or a deployment's last, and how many nodes it has named."""
     clean = section.of(attack=NO_ATTACK)
     warnings = [(run, text) for run in clean for record in run.records if (text := record.get("roster_warning"))]
     if not warnings:
         return []
-    run, text = warnings[0]
+    run, text = warnings[-1 if section.deployed else 0]
     who = "The server" if section.deployed else f"Without attack, {run.cell.group.strategy}"
     named = len(findings_in(run.records))
     return [f"{who} warned: {text.splitlines()[0]}" + f" It has findings on {named:,} nodes in all." * (named > 1)]

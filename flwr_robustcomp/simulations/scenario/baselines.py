@@ -12,7 +12,7 @@ from typing import Any
 from flwr_robustcomp.component import Component
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.filters.length import FACTOR
-from flwr_robustcomp.strategies.defence.default import STAGES
+from flwr_robustcomp.strategies.defence.default import STAGES, names_in
 from flwr_robustcomp.strategies.flower.by_share import SHARE
 from flwr_robustcomp.strategies.names import spelled_out
 from flwr_robustcomp.strategies.registry import STRATEGIES, settable
@@ -37,7 +37,7 @@ def _chain(strategy: Component) -> list[str] | None:
     filters = strategy.params.get("filters")
     if filters is None or strategy.name not in _WITH_FILTERS:
         return None
-    return [str(name).strip() for name in (filters if isinstance(filters, list) else str(filters).split("+"))]
+    return names_in(filters) or [""]
 
 
 def is_default(strategy: Component) -> bool:

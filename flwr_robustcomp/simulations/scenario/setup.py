@@ -640,6 +640,8 @@ def too_small_a_trim(scenario: Scenario) -> str | None:
         strategy = in_own_words(as_in_an_app(strategy), scenario.asked, optional=True)
     attackers = -(-scenario.byzantine * scenario.asked // scenario.nodes)
     setting, expected = expected_by(strategy, scenario.asked) or ("", attackers)
+    if "trim" in scenario.strategy.params:
+        setting = f"strategy.trim = {scenario.strategy.params['trim']}"
     if expected < attackers:
         remedy = 'set trim = "byzantine"' if 2 * attackers < scenario.asked else "it needs an honest majority"
         return f"{setting} is for {expected} Byzantine nodes of a round, and {attackers} are to be expected; {remedy}"

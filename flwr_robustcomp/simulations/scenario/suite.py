@@ -34,7 +34,7 @@ from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.location import located
 from flwr_robustcomp.simulations.scenario.reach import check_reach
 from flwr_robustcomp.simulations.scenario.scenario import check_keys, names_the_default
-from flwr_robustcomp.simulations.scenario.swept import checked_sweep, shown, with_value
+from flwr_robustcomp.simulations.scenario.swept import checked_sweep, shown, takes, with_value
 from flwr_robustcomp.simulations.scenario.unused import unused_settings
 from flwr_robustcomp.strategies.registry import OWN_COMPRESSOR
 
@@ -204,7 +204,8 @@ class Suite(BaseModel):
         changes : mapping of str to object
             Overrides by dotted key; a key that is no suite field applies to the base scenario. ``attack`` replaces the list
             ``attacks``, ``attack.factor`` changes all its entries, and ``attacks.0.factor`` the first.
-            ``robustcomp.bits`` changes every such table. An override that changes no run is refused.
+            ``robustcomp.bits`` changes every such table. ``strategy.trim`` changes the strategies that take it.
+            An override that changes no run is refused.
 
         Raises
         ------
@@ -239,6 +240,12 @@ class Suite(BaseModel):
         entries = strategies if field == TABLE and isinstance(strategies, list) else []
         if with_table := [index for index, entry in enumerate(entries) if isinstance(entry, Mapping) and TABLE in entry]:
             return {f"strategies.{index}.{TABLE}{dot}{rest}": value for index in with_table}
+        if field == "strategy" and rest and isinstance(strategies, list):
+            names = [str(entry.get("name") if isinstance(entry, Mapping) else entry) for entry in strategies]
+            parameter = rest.partition(".")[0]
+            takers = [index for index, name in enumerate(names) if takes(field, name, parameter)]
+            if takers and parameter not in SuiteStrategy.model_fields:
+                return {f"strategies.{index}.{rest}": value for index in takers}
         if field in _AXES:
             return {_AXES[field] + dot + rest: value if rest or isinstance(value, list) else [value]}
         return {key if key.split(".")[0] in cls.model_fields else f"base.{key}": value}

@@ -14,11 +14,11 @@ from flwr_robustcomp.simulations.scenario.baselines import trim_word
 from flwr_robustcomp.simulations.scenario.changes import changed
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.scenario import Scenario
-from flwr_robustcomp.strategies.names import spelled_out
+from flwr_robustcomp.strategies.names import filter_parameters, spelled_out
 from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, settable
 from flwr_robustcomp.wire.downlink import DOWNLINKS
 
-__all__ = ["checked_sweep", "shown", "with_value"]
+__all__ = ["checked_sweep", "shown", "takes", "with_value"]
 
 _LISTS = {"strategy": "strategies", "compressor": "compressors", "attack": "attacks", "seed": "seeds"}
 
@@ -54,19 +54,22 @@ def with_value(fields: Mapping[str, Any], key: str, value: Any) -> dict[str, Any
     if field == "app" and isinstance(current, str):
         current = {"path": current}
     name = current.get("name") if isinstance(current, Mapping) else current
-    if inner and not _takes(field, str(name), inner.partition(".")[0]):
+    if inner and not takes(field, str(name), inner.partition(".")[0]):
         return None
     return changed({**fields, field: current}, {key: value})
 
 
 @functools.lru_cache(maxsize=1024)
-def _takes(field: str, name: str, parameter: str) -> bool:
+def takes(field: str, name: str, parameter: str) -> bool:
     """Whether a component has a parameter. Problems, attacks and users' classes are taken to, so that none is imported."""
     if parameter == "name":
         return True
     if (field, name) in (("strategy", UNCHANGED), ("privacy", "none")):
         return False
-    if field == "strategy" and (name := spelled_out(Component(name=name)).name) in STRATEGIES:
+    if field == "strategy" and (rule := spelled_out(Component(name=name))).name in STRATEGIES:
+        if parameter in filter_parameters(name):
+            return True
+        name = rule.name
         return any(known.name == parameter for known in settable(name)) or (parameter == "trim" and bool(trim_word(name)))
     registries: dict[str, Mapping[str, Any]] = {
         "compressor": {**COMPRESSORS, **CHOICES},

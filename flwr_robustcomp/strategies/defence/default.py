@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from flwr_robustcomp._internal.lazy import Registry
 from flwr_robustcomp._internal.user_files import MAX_NESTING
-from flwr_robustcomp.component import resolve
+from flwr_robustcomp.component import Component, build, resolve
 from flwr_robustcomp.construction import constructed, replaced
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.filters import FILTERS, Filter
@@ -31,12 +31,18 @@ __all__ = [
     "in_running_order",
     "is_strict",
     "limited_recipe",
+    "names_in",
     "parse_chain",
     "with_root_stage",
 ]
 
-Chain = str | Filter | Stage | Sequence[Filter | Stage | str]
-"""A defence specification: filters followed by stages, as objects, names or import paths. Strings may be joined by ``+``."""
+_Member = Filter | Stage | str | Mapping[str, Any]
+
+Chain = str | Filter | Stage | Sequence[_Member]
+"""A defence specification: filters followed by stages, as objects, names, import paths, or tables with a ``name``.
+
+Strings may be joined by ``+``.
+"""
 
 STAGES: Registry[Any] = Registry.of(
     {
@@ -182,7 +188,18 @@ def with_root_stage(stages: Sequence[Stage], trim: int | float) -> tuple[Stage, 
     return (STAGES[WITNESS](trim), *stages)
 
 
-def _members(chain: Chain) -> Sequence[Filter | Stage | str]:
+_MEMBERS = ChainMap[str, Any](FILTERS, STAGES)
+
+
+def names_in(chain: Chain) -> list[str]:
+    """Return the names of a chain's members, without building or importing any."""
+    return [
+        str(member.get("name") if isinstance(member, Mapping) else getattr(member, "name", member))
+        for member in _members(chain)
+    ]
+
+
+def _members(chain: Chain) -> Sequence[_Member]:
     if chain == "":
         return []
     if isinstance(chain, str):
@@ -192,7 +209,10 @@ def _members(chain: Chain) -> Sequence[Filter | Stage | str]:
     return [chain]
 
 
-def _build_member(member: Filter | Stage | str, trim: int | float) -> Filter | Stage:
+def _build_member(member: _Member, trim: int | float) -> Filter | Stage:
+    if isinstance(member, Mapping):
+        require(isinstance(member.get("name"), str), "filters", member, "tables with a name")
+        return _build_member(build("filters", _MEMBERS, Component(**member), base=(Filter, Stage)), trim)
     if isinstance(member, Filter | Stage):
         require(isinstance(getattr(member, "name", None), str), "filters", member, "a class with the attribute name")
         if member.trim:
@@ -205,6 +225,6 @@ def _build_member(member: Filter | Stage | str, trim: int | float) -> Filter | S
         inner = _build_member(name, 0)
         require(isinstance(inner, Filter), "filters", member, "a filter after over-time")
         return replaced(FILTERS[over_time](trim), filter=inner)
-    cls = resolve("filters", ChainMap[str, Any](FILTERS, STAGES), member, base=(Filter, Stage))
+    cls = resolve("filters", _MEMBERS, member, base=(Filter, Stage))
     built: Filter | Stage = constructed(cls, trim)
     return built

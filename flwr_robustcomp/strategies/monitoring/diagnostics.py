@@ -62,7 +62,7 @@ A node that never loads the model keeps pointing at one place, and looks sound u
 _MISPLACED = 0.2
 """Warn when a group of nodes' share of the data exceeds its share of the aggregation weight by at least this much."""
 
-_TO_GO_BACK = "To go back, stop the app, and start it again after this command:"
+_TO_GO_BACK = "To go back without it, and undo any harm that it has done, stop the app, and start it again after this command:"
 _IF_AT_FAULT = "If it is at fault, go back to before round {} without it (docs/guide/deploy.md#go-back-without-a-site)."
 _AFTER_COLLAPSE = "The model has been in trouble since round {}, which may be the only cause: follow the alarm first."
 
@@ -321,7 +321,7 @@ def unlisted_warning(roster: Roster, connected: Collection[int], *, believed: bo
         unsized = [node for node in connected if roster[node].examples is None]
     parts = []
     if unmatched:
-        parts = [f"these roster entries match no connected node, or several: {listed(sorted(unmatched))}"]
+        parts = [f"these roster entries are offline, or match no node or several: {listed(sorted(unmatched))}"]
     if unsized:
         who = _with_shares(unsized, {}, roster)
         parts.append(f"nodes without a size in the roster weigh as its smallest, {roster.smallest} examples: {who}")

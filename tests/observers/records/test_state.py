@@ -55,6 +55,12 @@ def folder(_trained, tmp_path):
     return shutil.copytree(_trained, tmp_path / "copy")
 
 
+def test_a_rollback_names_the_site_that_it_leaves_out_at_once(folder):
+    roll_back(folder / "checkpoints", 3, without=["partition-1"])
+    (run,) = read_runs(folder / "records").values()
+    assert "partition-1" in run.milestones[-1].sentence
+
+
 def test_a_rollback_abandons_rounds_at_once_and_only_in_its_own_copy(folder, _trained):
     roll_back(folder / "checkpoints", 3)
     roll_back(folder / "checkpoints", 2)

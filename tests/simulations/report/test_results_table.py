@@ -69,6 +69,16 @@ def test_a_sweep_has_the_best_of_each_attack_in_bold_unless_the_attack_never_hap
 
 
 @pytest.mark.slow
+def test_runs_of_earlier_settings_stay_out_of_the_folder(folder, tmp_path):
+    copy = shutil.copytree(folder, tmp_path / "copy")
+    for path in (copy / "runs.jsonl", *copy.glob("*.json")):  # no suite has these runs any longer
+        path.unlink()
+    shutil.rmtree(copy / PAPER_FOLDER, ignore_errors=True)
+    report_for_paper(copy)
+    assert [path.name for path in (copy / PAPER_FOLDER).iterdir()] == ["runs.csv"]
+
+
+@pytest.mark.slow
 def test_the_folder_has_only_the_present_results_and_the_users_own_files(folder, tmp_path):
     target = shutil.copytree(folder, tmp_path / "copy") / PAPER_FOLDER
     target.mkdir()

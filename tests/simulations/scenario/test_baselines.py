@@ -77,6 +77,26 @@ def test_an_apps_table_keeps_its_screen_and_expects_a_fifth(strategy):
     assert bool(getattr(in_app, "length_screen", None)) == (strategy not in ("RFA", "norm-threshold"))
 
 
+@pytest.mark.parametrize(
+    ("name", "key", "value"), [("centred-clipping", "radius", 0.5), ("RFA", "iterations", 3), ("Bucketing+CWTM", "size", 3)]
+)
+def test_a_rules_own_parameter_reaches_its_filter(name, key, value):
+    (given,) = suite_of({"name": name, key: value}).cells()
+    swept, plain = suite_of(name, "FedAvg", sweep={f"strategy.{key}": [value]}).cells()
+    assert given.scenario == swept.scenario
+    assert not plain.scenario.strategy.params
+    strategy = make_strategy(given.scenario)
+    assert (getattr(strategy.filters[0], key), strategy.radius, strategy.length_screen) == (value, None, None)
+    assert not run_scenario(given.scenario)[1].get("skipped")
+
+
+def test_an_override_reaches_the_strategies_that_take_it(tmp_path):
+    path = tmp_path / "suite.toml"
+    path.write_text('title = "T"\nstrategies = ["FedAvg", "CWTM", { name = "RFA" }]\nbase = { nodes = 9, rounds = 1 }')
+    cells = Suite.from_toml(path, {"strategy.trim": 2}).cells()
+    assert [cell.scenario.strategy.params.get("trim") for cell in cells] == [None, 2, 2]
+
+
 @needs_byzfl
 def test_byzfls_rules_run_alone():
     assert make_strategy(Scenario.parse(ATTACKED | {"strategy": "byzfl"})).length_screen is None

@@ -74,6 +74,7 @@ _SAMPLES: dict[str, list[Sample]] = {
         Sample("NormThreshold, reported", NormThreshold, {"norm": "reported"}),
     ],
     "robust-compressed": [Sample("RobustCompressed", RobustCompressed)],
+    "cclip": [Sample("CClip", OURS["cclip"], {"tau": 1.0})],
     "weak-dp": [Sample("WeakDP", OURS["weak-dp"], {"seed": 0})],
 }
 
