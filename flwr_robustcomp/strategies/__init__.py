@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from flwr_robustcomp.strategies.replies.validation import further_arrays
     from flwr_robustcomp.strategies.report import Reason, Rejection, RoundReport, Verdict
     from flwr_robustcomp.strategies.research.byz_ef21 import ByzEF21
+    from flwr_robustcomp.strategies.research.cclip import CClip
     from flwr_robustcomp.strategies.research.fed_nl import FedNL
     from flwr_robustcomp.strategies.research.fl_detector import FLDetector
     from flwr_robustcomp.strategies.research.node_momentum import NodeMomentum
@@ -46,6 +47,7 @@ __all__ = [
     "Arrivals",
     "ByzEF21",
     "ByzFL",
+    "CClip",
     "CompressedStrategy",
     "DampedNewton",
     "Decompressed",

@@ -39,6 +39,13 @@ class CClip(CompressedStrategy):
     -----
     It holds a matrix of m x d numbers. The filter ``centred-clipping`` needs none, but starts from zero in each round, and
     chooses its own radius.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp import Identity
+    >>> from flwr_robustcomp.strategies import CClip
+    >>> CClip(compressor=Identity(), tau=1.0).iterations
+    1
     """
 
     def __init__(

@@ -108,7 +108,7 @@ def test_the_rounds_that_count_are_those_behind_the_model(tmp_path_factory, step
     for count, (step, rounds) in enumerate([("start", 2), *steps]):
         if step == "rollback":
             behind = behind[: max(0, len(behind) - rounds)]
-            note_rollback(folder, ["."], len(behind), run.identity, f"a.{count}")
+            note_rollback(folder, ["."], len(behind), run.identity, f"a.{count}", ())
             run, is_saved = RunId(f"a.{count}", run.identity if is_saved else run.former), False
         else:
             recorder = Recorder(folder)

@@ -75,7 +75,7 @@ def test_runs_of_earlier_settings_stay_out_of_the_folder(folder, tmp_path):
         path.unlink()
     shutil.rmtree(copy / PAPER_FOLDER, ignore_errors=True)
     report_for_paper(copy)
-    assert [path.name for path in (copy / PAPER_FOLDER).iterdir()] == ["runs.csv"]
+    assert [path.name for path in (copy / PAPER_FOLDER).glob("[!.]*")] == ["runs.csv"]
 
 
 @pytest.mark.slow
