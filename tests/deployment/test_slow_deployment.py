@@ -93,7 +93,8 @@ def test_a_subclass_trains_asynchronously_with_one_attacker(federation, tmp_path
 def test_a_round_goes_on_at_the_deadline(federation, tmp_path: Path) -> None:
     """This is the federation's last run, because the SuperNode that stalls never recovers."""
     deployment, _, ids, gate = federation
-    app = _app(tmp_path, f'robustcomp.strategy.name = "norm-threshold"\nrobustcomp.arrivals.deadline = {DEADLINE}')
+    mean = 'robustcomp.strategy.name = "norm-threshold"\nrobustcomp.strategy.trim = 0'
+    app = _app(tmp_path, f"{mean}\nrobustcomp.arrivals.deadline = {DEADLINE}")
     gate.unlink(missing_ok=True)
     run = deployment.run(app, {"num-server-rounds": 2, "min-nodes": len(NAMES), "fraction-evaluate": 0.0})
     wait_for(lambda: run.reached(r"\[ROUND 2/2\]"), "the second round")

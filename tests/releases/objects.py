@@ -32,7 +32,7 @@ TABLES = {
     "majority-vote": 'compressor = "sign"\nstrategy = "majority-vote"',
     "fed-adam": 'compressor = "tern-grad"\nstrategy = "fed-adam"',
     "fed-median": 'compressor = { name = "top-k", k = 9 }\nstrategy = "fed-median"',
-    "random-k": 'compressor = { name = "random-k", k = 9 }\nstrategy = "norm-threshold"',
+    "random-k": 'compressor = { name = "random-k", k = 9 }\nstrategy = { name = "norm-threshold", trim = 0 }',
     "byz-ef21": 'compressor = "l1-sign"\nstrategy = "byz-ef21"',
     "node-momentum": 'compressor = { name = "random-k", k = 9 }\nstrategy = "node-momentum"',
 }

@@ -45,7 +45,7 @@ VARIANTS = {
     ],
 }
 
-_MEAN = 'strategy = "norm-threshold"\n'
+_MEAN = 'strategy = { name = "norm-threshold", trim = 0 }\n'
 _FILTERED = 'strategy = { name = "robust-compressed", trim = 1, filters = "multi-krum" }\n'
 LOW_RANK_BY_SHAPE = '{ name = "by-shape", matrices = { name = "low-rank", rank = 1 }, vectors = "qsgd" }'
 LOW_RANK_WITH_VECTORS = '{ name = "low-rank", rank = 1, vectors = "qsgd" }'
