@@ -68,6 +68,7 @@ def release(request, tmp_path):
     expected = json.loads((tmp_path / "expected.json").read_text())
     for federation in expected["federations"].values():
         federation["table"] = federation["table"].replace(stored.LOW_RANK_WITH_VECTORS, stored.LOW_RANK_BY_SHAPE)
+        federation["table"] = federation["table"].replace(stored.MEAN_BY_NAME, stored.MEAN)
     return SimpleNamespace(name=request.param, **expected)
 
 

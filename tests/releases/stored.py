@@ -45,7 +45,8 @@ VARIANTS = {
     ],
 }
 
-_MEAN = 'strategy = { name = "norm-threshold", trim = 0 }\n'
+MEAN = 'strategy = { name = "norm-threshold", trim = 0 }\n'
+MEAN_BY_NAME = 'strategy = "norm-threshold"\n'  # as the stored federations up to 0.10.0 have it
 _FILTERED = 'strategy = { name = "robust-compressed", trim = 1, filters = "multi-krum" }\n'
 LOW_RANK_BY_SHAPE = '{ name = "by-shape", matrices = { name = "low-rank", rank = 1 }, vectors = "qsgd" }'
 LOW_RANK_WITH_VECTORS = '{ name = "low-rank", rank = 1, vectors = "qsgd" }'
@@ -54,12 +55,12 @@ LOW_RANK_WITH_VECTORS = '{ name = "low-rank", rank = 1, vectors = "qsgd" }'
 FEDERATIONS = {
     "default": "",
     "drive": 'compressor = "drive"\nerror_feedback = true\n' + _FILTERED,
-    "l1-sign": 'compressor = "l1-sign"\n' + _MEAN,
+    "l1-sign": 'compressor = "l1-sign"\n' + MEAN,
     "qsgd": 'compressor = "qsgd"\n' + _FILTERED,
     "tern-grad": 'compressor = "tern-grad"\n' + _FILTERED,
     "reported-norm": 'compressor = "tern-grad"\nstrategy = { name = "norm-threshold", trim = 1, norm = "reported" }',
-    "low-rank": 'compressor = { name = "low-rank", rank = 1 }\ngranularity = "array"\n' + _MEAN,
-    "low-rank-vectors": f'compressor = {LOW_RANK_BY_SHAPE}\ngranularity = "array"\n' + _MEAN,
+    "low-rank": 'compressor = { name = "low-rank", rank = 1 }\ngranularity = "array"\n' + MEAN,
+    "low-rank-vectors": f'compressor = {LOW_RANK_BY_SHAPE}\ngranularity = "array"\n' + MEAN,
     "replica": 'downlink = "replica"',
     "quantised": 'downlink = "quantised"',
     "byz-ef21": 'strategy = "byz-ef21"\ncompressor = "l1-sign"',
@@ -182,7 +183,7 @@ def answer_with_folder(folder, state, round_):
 
 
 def compressor(table):
-    config = run_config(f'compressor = {table}\ngranularity = "array"\n{_MEAN}')
+    config = run_config(f'compressor = {table}\ngranularity = "array"\n{MEAN}')
     return Settings.from_run_config(config).make_compressor().for_round(3)
 
 

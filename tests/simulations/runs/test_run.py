@@ -177,6 +177,8 @@ def test_the_server_app_refuses_a_scenario_that_cannot_be_run_before_it_asks_a_n
 def test_strategies_and_compressors_fit_or_say_why_not(strategy: str, compressor: str) -> None:
     trims = {"norm-threshold": 3, "byz-ef21": 0, "fed-nl": 0, "node-momentum": 0, "robust-compressed": 0}
     params = {"trim": trims[strategy]} if strategy in trims else {}
+    if strategy == "bulyan":  # ten nodes are too few for two attackers
+        params = {"trim": 1}
     if strategy == "align-ins":  # wide enough to keep all
         params = {"cosine_radius": 10, "sign_radius": 10}
     fields: dict[str, Any] = {

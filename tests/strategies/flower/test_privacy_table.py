@@ -130,7 +130,7 @@ class Run:
         if self.holds is not None:
             inner = self.holds(initial)
         elif self.column == AROUND:
-            config = {"robustcomp.strategy.name": "norm-threshold"} | self.config
+            config = {"robustcomp.strategy.name": "norm-threshold", "robustcomp.strategy.trim": 0} | self.config
             inner = Settings.from_run_config(config).make_strategy(fraction_evaluate=0.0, **self.options)
         else:
             inner = build(api.FedAvg, initial_parameters=initial)
