@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from flwr.app import ConfigRecord, RecordDict
 
-__all__ = ["RECORD", "Spent", "read", "write"]
+__all__ = ["RECORD", "Spent", "read", "records"]
 
 RECORD = "robustcomp.epsilon"
 """Name of the ConfigRecord of a training reply with the node's total ``epsilon`` so far, and its ``delta``."""
@@ -20,9 +20,9 @@ class Spent(NamedTuple):
     delta: float
 
 
-def write(content: RecordDict, spent: Spent) -> None:
-    """Add the record to a reply, in place."""
-    content[RECORD] = ConfigRecord({"epsilon": float(spent.epsilon), "delta": float(spent.delta)})
+def records(spent: Spent) -> dict[str, ConfigRecord]:
+    """Return the record under its name, to be added to a reply."""
+    return {RECORD: ConfigRecord({"epsilon": float(spent.epsilon), "delta": float(spent.delta)})}
 
 
 def read(content: RecordDict) -> Spent | None:

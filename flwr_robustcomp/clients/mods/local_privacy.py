@@ -121,6 +121,8 @@ class LocalPrivacy(TrainingMod):
         self.seed = seed
         self.deviation = clipping_norm * noise_for(epsilon, replies, delta)
         """Standard deviation of the noise in each coordinate."""
+        self.cost = (clipping_norm / self.deviation) ** 2 if self.deviation else 0.0
+        """What one reply is charged: (C / deviation)², which adds up over replies. Zero without noise."""
 
     def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         """Clip and noise a training reply; raise if another kind of reply holds arrays that the server did not send."""
@@ -150,9 +152,8 @@ class LocalPrivacy(TrainingMod):
             named = ", ".join(f"array {slot.name!r}" for slot in layout.uncompressed[:8])
             raise ConfigurationError(f"the model must hold floating arrays alone for LocalPrivacy, got {named}: use GroupNorm")
         further = _further_arrays(exchange)
-        cost = self._spend(context)  # first: an attempt that fails later may have revealed something
-        if cost:
-            wire.privacy.write(exchange.answer.content, Spent(privacy_spent(cost**-0.5, 1, self.delta), self.delta))
+        spent = self._spend(context)  # first: an attempt that fails later may have revealed something
+        exchange.answer.content.update(self.account(spent))
         x, buffers = dense_update(layout, exchange.model, exchange.arrays, self.reply)
         parts = [x, *(tensor.reshape(-1) for record in further.values() for tensor in record.values())]
         joint = torch.cat(parts) if further else x
@@ -175,12 +176,15 @@ class LocalPrivacy(TrainingMod):
             if self.seed is not None and is_deployed():  # the message goes to the server, so it omits the seed
                 raise ConfigurationError("seed of LocalPrivacy must be None on a deployed node: seeded noise can be removed")
             ledgers = ledgers_of(OPEN_FOLDER.get(), context.node_config.get("partition-id"))
-            cost = (self.clipping_norm / self.deviation) ** 2
-            total = cost * (earlier + 1)
+            total = self.cost * (earlier + 1)
             if ledgers:
-                total = spend(ledgers[0], cost, self.replies, earlier=earlier, others=ledgers[1:])
+                total = spend(ledgers[0], self.cost, self.replies, earlier=earlier, others=ledgers[1:])
         context.state[self.record] = counted
         return total
+
+    def account(self, spent: float) -> dict[str, ConfigRecord]:
+        """Return the record that tells the server the epsilon of a total `cost` of ``spent``; none without noise."""
+        return wire.privacy.records(Spent(privacy_spent(spent**-0.5, 1, self.delta), self.delta)) if spent else {}
 
     def counted(self, state: RecordDict) -> ConfigRecord:
         """Return the node's reply counter increased by one, as a record to store; raise if the privacy budget is spent."""

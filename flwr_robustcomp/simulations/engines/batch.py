@@ -13,6 +13,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import cast
 
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
@@ -197,6 +198,8 @@ def _answer(
     now, replies, order = time.time(), [], compression.report_norm
     for i, (message, partition) in enumerate(zip(messages, partitions, strict=True)):
         records: dict[str, ConfigRecord] = {}
+        if privacy is not None:
+            records.update(privacy.account(privacy.cost * cast(int, states[i][privacy.record]["replies"])))
         if order is not None:
             records[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(order): packed.norms[i]})
         if (received := arrived[i]) is not None:
