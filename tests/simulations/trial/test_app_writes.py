@@ -144,7 +144,8 @@ for cache in (torch.hub.get_dir(), *map(os.environ.get, ("HF_HOME", "KERAS_HOME"
 def test_a_write_that_only_the_plugin_provokes_ends_all_runs(jobs, tmp_path, model, monkeypatch, capsys):
     save = "if 'robustcomp.compressor' in context.run_config: __import__('torch').save(1, '../models/final.npy')"
     folder = write_app(tmp_path, {"    node, mu =": f"    {save}\n    node, mu ="})
-    suite = "title = 'T'\nstrategies = ['robust-compressed']\nseeds = [0, 1, 2, 3, 4, 5]\nbase = { app = 'tiny', nodes = 5 }"
+    base = "base = { app = 'tiny', nodes = 5, compressor = 'l1-sign' }"
+    suite = f"title = 'T'\nstrategies = ['robust-compressed']\nseeds = [0, 1, 2, 3, 4, 5]\n{base}"
     (folder.parent / "suite.toml").write_text(suite)
     result = caller(tmp_path, monkeypatch, capsys)("compare", "suite.toml", "--out", "out", "--jobs", jobs)
     assert result.returncode and "final.npy" in result.stderr.splitlines()[-1]
