@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import secrets
 import time
+import uuid
 import weakref
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,7 +33,7 @@ class Presence:
             with contextlib.suppress(OSError):
                 if not _is_locked(path):
                     path.unlink()
-        path = folder / f"{_stem(key)}-{secrets.token_hex(4)}.lock"
+        path = folder / f"{_stem(key)}-{uuid.uuid4().hex}.lock"
         file = open_own(path)
         self.close = weakref.finalize(self, _release, file, path)
         with contextlib.suppress(OSError):  # a file system without locks, which readers notice too

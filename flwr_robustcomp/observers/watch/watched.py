@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import secrets
 import time
+import uuid
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -81,7 +81,7 @@ class Watched:
 
     def _forget(self, trouble: str | None) -> None:
         self.runs: dict[str, WatchedRun] = {}
-        self.version = secrets.token_hex(8)
+        self.version = uuid.uuid4().hex
         self.trouble = trouble
         self._stamps: dict[str, tuple[int, ...]] = {}
         self._index: list[CellLine] = []
@@ -126,7 +126,7 @@ class Watched:
         curves = {key: [rounds[t] for t in sorted(rounds)] for key, rounds in self._rounds.items()}
         self.runs = {key: WatchedRun(**vars(run)) for key, run in run_states(self.folder, self._index, curves).items()}
         if stamps != self._stamps or statuses != [run.status for run in self.runs.values()]:
-            self.version = secrets.token_hex(8)
+            self.version = uuid.uuid4().hex
         self._stamps, self._changed_at, self.trouble = stamps, changed_at, None
 
     def _read_rounds(self) -> None:
