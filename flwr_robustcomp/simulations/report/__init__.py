@@ -5,10 +5,10 @@ Builds on `records` and `scenario`, and on the names in `problems`. It starts no
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 
 from flwr_robustcomp._internal.files import foreign_link, replace_file
+from flwr_robustcomp.construction import replaced
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.simulations.report.differences import pairs
 from flwr_robustcomp.simulations.report.export import Format, check_format, export_figures, export_tables, remove_outdated
@@ -105,7 +105,7 @@ def report_for_paper(folder: Path) -> Path:
     _check_own("tables and figures", target, folder)
     page = _write(folder, PAGE_FILE, render_page(study, parts, trial))
     current = [part for part in parts if part.section.runs and part.section.suite]  # others are left from earlier settings
-    main = [replace(part, blocks={topic: part.blocks[topic] for topic in _PAPER_TOPICS}) for part in current]
+    main = [replaced(part, blocks={topic: part.blocks[topic] for topic in _PAPER_TOPICS}) for part in current]
     swept_tables = [(sweep.name, block.table) for sweep in swept for block in sweep.blocks]
     files = export_tables(main, target, "csv", [*swept_tables, ("", run_table(study))], only_results=True)
     files += export_tables(main, target, "tex", swept_tables, only_results=True)
