@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, cast
 
@@ -9,10 +11,12 @@ import numpy as np
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
-from flwr_robustcomp.compressors.coding.values import as_numpy, check_finite, values_from_bytes, values_to_bytes, values_view
+from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.coding.values import as_numpy, values_from_bytes, values_to_bytes, values_view
 from flwr_robustcomp.compressors.ops.columns import Reader
-from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload
+from flwr_robustcomp.errors import WireError
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -60,12 +64,20 @@ class Identity(Compressor):
         return d * dtype.itemsize
 
     def check(self, payload: Payload) -> None:
-        """Raise `WireError` unless all entries are finite."""
-        check_finite(self.decode(payload))
+        """Raise `WireError` unless all entries, and the sum of their squares, are finite."""
+        norm = self.norm(payload)
+        if not math.isfinite(norm * norm):
+            raise WireError("an entry is NaN or infinite, or the norm overflows")
+
+    def norm(self, payload: Payload, order: float = 2) -> float:
+        """Return the vector's norm, which is computed once for each payload."""
+        if (note := f"norm-{order}") not in payload.notes:
+            payload.notes[note] = array_norm(self._values(payload), order)
+        return cast("float", payload.notes[note])
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
         """Return the vector's norm as both the lower and the upper bound, because it is known exactly."""
-        norm = vector_norm(self.decode(payload), order)
+        norm = self.norm(payload, order)
         return norm, norm
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
@@ -82,3 +94,12 @@ class Identity(Compressor):
     def decode(self, payload: Payload) -> Tensor:
         """Deserialise the values into a flat tensor."""
         return values_from_bytes(payload.body, payload.dtype)
+
+    def decompress_rows(self, payloads: Sequence[Payload]) -> Tensor:
+        """Copy k payloads into the rows of a matrix, shape (k, d)."""
+        return torch.from_numpy(np.stack([self._values(payload) for payload in payloads])).to(payloads[0].dtype)
+
+    def _values(self, payload: Payload) -> Floats:
+        """Return the entries in working precision, for reading only. A subclass that decodes otherwise has no reader."""
+        read = cast("Reader | None", self.reader(payload))
+        return as_numpy(self.decode(payload)) if read is None else read(0, payload.size)

@@ -13,13 +13,18 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.compressors.ops.columns import Columns
+from flwr_robustcomp.compressors.ops.norms import wide_magnitudes
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.filters.rules.base import Mass, Rule
+from flwr_robustcomp.filters.rules.ordering import sorted_columns
 from flwr_robustcomp.filters.rules.sign_ranks import add_uncut_signs
 
 __all__ = ["Median", "TrimmedMean", "add_trimmed_mean", "trimmed_columns", "used_columns"]
 
 Floats = npt.NDArray[np.floating]
+
+_WIDTH = 1 << 14
+"""So many columns are trimmed at a time, so that the passes over them stay in the cache."""
 
 
 def used_columns(compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix) -> tuple[Columns, Matrix]:
@@ -43,9 +48,11 @@ def add_trimmed_mean(out: Tensor, columns: Columns, coefficients: Matrix, cut: i
     else:
         mass = Mass(np.zeros(k), np.zeros(k))
         for start, block in columns.blocks():
-            means, part = trimmed_columns(_combined(coefficients, chosen, block.numpy()), cut)
-            total[start : start + means.size] = means
-            mass += part
+            for first in range(0, block.shape[1], _WIDTH):
+                values = _combined(coefficients, chosen, block.numpy()[:, first : first + _WIDTH])
+                means, part = trimmed_columns(values, cut)
+                total[start + first :][: means.size] = means
+                mass += part
     out += columns.in_model(torch.from_numpy(total))
     return mass
 
@@ -55,13 +62,10 @@ def trimmed_columns(values: Floats, cut: int) -> tuple[Floats, Mass]:
 
     ``values`` has shape (k, c). Values that tie at the trimming boundary all count as kept.
     """
-    k, double = len(values), np.float64
-    ordered = np.partition(values, sorted({cut, k - cut - 1}), axis=0) if cut else values
-    kept = ordered[cut : k - cut]
-    means = kept.mean(axis=0, dtype=double).astype(values.dtype)
-    magnitudes = np.abs(values)
-    inside = (values >= ordered[cut]) & (values <= ordered[k - cut - 1]) if cut else np.ones(values.shape, np.bool_)
-    return means, Mass(magnitudes.sum(axis=1, dtype=double), np.where(inside, magnitudes, 0).sum(axis=1, dtype=double))
+    kept = sorted_columns(values)[cut:-cut] if cut else values
+    means = kept.mean(axis=0, dtype=np.float64).astype(values.dtype)
+    survivors = values * ((values >= kept[0]) & (values <= kept[-1])) if cut else values
+    return means, Mass(wide_magnitudes(values), wide_magnitudes(survivors))
 
 
 def _picked(coefficients: Matrix) -> tuple[npt.NDArray[np.intp], Matrix] | None:
@@ -76,7 +80,9 @@ def _combined(coefficients: Matrix, chosen: tuple[npt.NDArray[np.intp], Matrix] 
     """Return ``coefficients @ block``. ``chosen``, if given, holds the index and value of each row's only non-zero."""
     if chosen is None:
         return np.asarray(coefficients.astype(block.dtype) @ block)
-    return np.asarray(block[chosen[0]] * chosen[1][:, None].astype(block.dtype))
+    rows = block[chosen[0]]
+    rows *= chosen[1][:, None].astype(block.dtype)
+    return rows
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.errors import require
+from flwr_robustcomp.filters.rules.ordering import sorted_columns
 from flwr_robustcomp.simulations.attacks.base import Collusion, Seen
 from flwr_robustcomp.simulations.attacks.search import Unseen, believed_trim, largest_unseen
 
@@ -70,7 +71,7 @@ def edges(honest: Tensor, trim: int, margin: float) -> tuple[Tensor, Tensor]:
     ``honest`` has shape (h, d), and each result (d,). ``trim`` values, at most h - 1, are cut at each end; with 0 the results
     are the extreme honest values. ``margin`` moves the results inwards, by that fraction of the gap to the next honest value.
     """
-    ordered = honest.sort(dim=0).values  # (h, d)
+    ordered = torch.from_numpy(sorted_columns(honest.numpy()))  # (h, d)
     h = len(ordered)
     inner = min(trim, h - 1)
     outer = max(inner - 1, 0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -14,6 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from flwr_robustcomp._internal.logits import logits_of
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.construction import ANY_CLASS, constructing
 from flwr_robustcomp.errors import ConfigurationError, require
 
@@ -162,7 +164,9 @@ class Seen:
     @property
     def spread(self) -> Tensor:
         """Population standard deviation of the honest updates per coordinate, shape (d,)."""
-        return torch.std(self.honest, dim=0, correction=0)
+        deviations = self.honest - self.mean  # `torch.std` takes ten times as long over a few rows
+        peak = vector_norm(deviations, math.inf) or 1.0
+        return deviations.div_(peak).square_().mean(dim=0).sqrt_().mul_(peak)
 
 
 class Collusion(ABC):

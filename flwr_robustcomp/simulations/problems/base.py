@@ -16,7 +16,6 @@ from flwr_robustcomp.randomness import generator
 __all__ = [
     "BatchedProblem",
     "FullBatch",
-    "MinibatchProblem",
     "Problem",
     "Relabel",
     "RootedProblem",
@@ -103,22 +102,12 @@ class BatchedProblem(Protocol):
         """Return the gradients of k nodes, each array stacked to shape (k, ...). They equal `gradient` up to rounding."""
 
 
-@runtime_checkable
-class MinibatchProblem(Protocol):
-    """A problem whose nodes can reply with a minibatch gradient. The node and the round determine the minibatch.
-
-    Attributes
-    ----------
-    minibatches : bool
-        Whether `Problem.train` uses a minibatch. `Problem.gradient` always uses all of a node's examples.
-    """
-
-    minibatches: bool
-
-
 def draws_minibatches(problem: Problem) -> bool:
-    """Return whether a node replies with a minibatch's gradient."""
-    return isinstance(problem, MinibatchProblem) and problem.minibatches
+    """Return whether a node replies with a minibatch's gradient, as a problem says by its attribute ``minibatches``.
+
+    The node and the round then determine the minibatch of `Problem.train`. `Problem.gradient` always uses all examples.
+    """
+    return bool(getattr(problem, "minibatches", False))
 
 
 @runtime_checkable

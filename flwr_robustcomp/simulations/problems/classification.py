@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Literal, get_args
 
@@ -38,6 +39,12 @@ Training = Literal["gradient", "minibatch", "local", "newton", "cubic"]
 LossName = Literal["cross-entropy", "logit-adjusted"]
 
 _EVALUATED_AT_ONCE = 1000
+
+_MOST_STACKED = 1 << 15
+"""The gradients of many nodes come from one call for dense networks of up to so many weights.
+
+Larger ones gain nothing. Nor do convolutions, which would also round otherwise than in a single node's call.
+"""
 
 
 class Classification:
@@ -201,11 +208,12 @@ class Classification:
             load_saved(module, weights)
         self._initial = {name: tensor.detach().to("cpu", copy=True) for name, tensor in state_of(module).items()}
         self._module = module
+        self._is_own = model in MODELS
         self._device = device_of(module)
         self._buffers = frozenset(name for name, _ in module.named_buffers() if name in self._initial)
         self._unsaved = {name: own.clone() for name, own in module.named_buffers() if name not in self._initial}
         self._frozen = {name: self._initial[name] for name, own in module.named_parameters() if not own.requires_grad}
-        self.batches_nodes = model in MODELS  # a user's network may draw random numbers, or not work under vmap
+        self.batches_nodes = model in ("mlp", "logistic") and Layout.of(self._initial).dim <= _MOST_STACKED
         if loss == "logit-adjusted":
             self._prior = torch.bincount(self._images.train.labels, minlength=self._images.classes).clamp(min=1)
             self.batches_nodes = False  # each node has a loss of its own
@@ -234,8 +242,16 @@ class Classification:
         Buffers have no gradient. A buffer's entry is its value after the forward pass or, if the buffer is to be compressed,
         its old value minus that value.
         """
-        with seeded_torch(self._seed, "gradient", round_=self._round, partition=partition):
+        with self._seeded("gradient", round_=self._round, partition=partition):
             return self._gradient(model, *self._own(partition, relabel))
+
+    def _seeded(self, purpose: str, *, round_: int = 0, partition: int = 0) -> AbstractContextManager[None]:
+        """Seed torch's generators for a user's network. The built-in ones draw no random numbers."""
+        return nullcontext() if self._is_own else seeded_torch(self._seed, purpose, round_=round_, partition=partition)
+
+    def _set_mode(self, *, training: bool) -> None:
+        if not self._is_own or self._module.training != training:  # a user's layers may each be in a mode of their own
+            self._module.train(training)
 
     def _loss(self, labels: Tensor) -> Loss:
         """Return the loss of a node or a root, from all of its labels."""
@@ -246,7 +262,7 @@ class Classification:
     def _gradient(
         self, model: dict[str, Tensor], images: Tensor, labels: Tensor, batch: Tensor | slice = slice(None)
     ) -> dict[str, Tensor]:
-        self._module.train()
+        self._set_mode(training=True)
         update = gradient(self._module, self._prepared(model), images[batch], labels[batch], self._loss(labels))
         for name in self._buffers - self._aside:
             update[name] = model[name].to(update[name].device) - update[name]
@@ -262,7 +278,7 @@ class Classification:
             for name, tensor in model.items()
         }
         placed = self._prepared(model)
-        self._module.train()
+        self._set_mode(training=True)
         for places in by_size.values():
             if self._buffers or len(places) == 1 or not self.batches_nodes:
                 for place in places:
@@ -287,7 +303,7 @@ class Classification:
             finally:
                 self._round = 0
         rng = generator(self._seed, "minibatches", round_=round_, partition=partition)
-        with seeded_torch(self._seed, "local training", round_=round_, partition=partition):
+        with self._seeded("local training", round_=round_, partition=partition):
             if self.minibatches:
                 split = self._split_of(partition)
                 drawn = torch.from_numpy(rng.permutation(len(split))[: self._sgd.batch_size])
@@ -300,7 +316,7 @@ class Classification:
     def _trained(
         self, model: dict[str, Tensor], split: Split, relabel: Relabel, rng: np.random.Generator, sgd: LocalSGD, round_: int
     ) -> dict[str, Tensor]:
-        self._module.train()
+        self._set_mode(training=True)
         images = self._pixels(split.pixels)
         labels = relabel(split.labels, self._images.classes).to(self._device)
         loss = self._loss(labels)
@@ -321,7 +337,7 @@ class Classification:
         ``epochs`` multiplies a node's number of local epochs.
         """
         root = self._root(samples)
-        with seeded_torch(self._seed, "root training", round_=round_):
+        with self._seeded("root training", round_=round_):
             if self.reply == "update":
                 return self._gradient(model, self._pixels(root.pixels), root.labels.to(self._device))
             sgd = replace(self._sgd, epochs=epochs * self._sgd.epochs)
@@ -366,9 +382,9 @@ class Classification:
 
     def _logits(self, model: dict[str, Tensor], split: Split, mark: Callable[[Tensor], Tensor] = lambda x: x) -> list[Tensor]:
         """Return the logits of a split's images in evaluation mode, batch by batch. ``mark`` may add a trigger to them."""
-        self._module.eval()
+        self._set_mode(training=False)
         load(self._module, self._prepared(model))
-        with seeded_torch(self._seed, "evaluation"):
+        with self._seeded("evaluation"):
             return [
                 logits_of(self._module(mark(self._pixels(pixels)))) for pixels in torch.split(split.pixels, _EVALUATED_AT_ONCE)
             ]

@@ -85,7 +85,6 @@ def gradient(
     unused parameter gets zeros. ``images`` has shape (n, channels, height, width), and ``labels`` shape (n,), int64.
     """
     load(module, model)
-    module.zero_grad()
     loss(logits_of(module(images)), labels).backward()  # type: ignore[no-untyped-call]
     return {name: _derivative(tensor) for name, tensor in state_of(module).items()}
 

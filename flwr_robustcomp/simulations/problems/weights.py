@@ -26,9 +26,10 @@ def state_of(module: nn.Module) -> dict[str, Tensor]:
 
 @torch.no_grad()
 def load(module: nn.Module, model: Mapping[str, Tensor]) -> None:
-    """Copy a model into the module."""
+    """Copy a model into the module, and clear its gradients."""
     for name, tensor in state_of(module).items():
         tensor.copy_(model[name])
+        tensor.grad = None
 
 
 def by_place(module: nn.Module, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -10,6 +10,7 @@ import inspect
 import itertools
 import traceback
 from collections.abc import Callable, Collection, Iterator
+from types import FrameType
 from typing import Any, TypeVar
 
 from flwr.app import ArrayRecord
@@ -44,18 +45,23 @@ def callers(package: str, functions: Collection[str]) -> Iterator[tuple[str, obj
     >>> outer(), inner()
     (['outer'], [])
     """
+    for frame in _calls_of(functions):
+        if f"{frame.f_globals.get('__name__')}.".startswith(f"{package}."):
+            yield frame.f_code.co_name, frame.f_locals.get("self")
+
+
+def _calls_of(functions: Collection[str]) -> Iterator[FrameType]:
+    """Yield the frames of the running functions with these names, innermost first. `walk_stack` would look up each line."""
     frame = inspect.currentframe()
     while frame is not None:
-        module = str(frame.f_globals.get("__name__", ""))
-        if frame.f_code.co_name in functions and f"{module}.".startswith(f"{package}."):
-            yield frame.f_code.co_name, frame.f_locals.get("self")
+        if frame.f_code.co_name in functions:
+            yield frame
         frame = frame.f_back
 
 
 def inner_mods() -> Iterator[object]:
     """Yield the mods that a ClientApp lists after the one that is running. Flower chains them as closures."""
-    frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
-    link = next((frame.f_locals for frame in frames if frame.f_code.co_name == "new_ffn"), {})
+    link = next((frame.f_locals for frame in _calls_of({"new_ffn"})), {})
     while getattr(link.get("_ffn"), "__name__", None) == "new_ffn":
         link = dict(inspect.getclosurevars(link["_ffn"]).nonlocals)
         yield link.get("_mod")
@@ -63,16 +69,15 @@ def inner_mods() -> Iterator[object]:
 
 def old_servers_rounds() -> object:
     """Return the number of rounds for which the old API's calling server runs; None outside it. No strategy is told that."""
-    for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if frame.f_code.co_name == "fit" and str(frame.f_globals.get("__name__")).startswith("flwr.server."):
+    for frame in _calls_of({"fit"}):
+        if str(frame.f_globals.get("__name__")).startswith("flwr.server."):
             return frame.f_locals.get("num_rounds")
     return None
 
 
 def rounds_of_starts(kind: type) -> list[object]:
     """Return ``num_rounds``, or None, for each calling ``start`` method of an object of this class, innermost first."""
-    frames = [frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_code.co_name == "start"]
-    return [frame.f_locals.get("num_rounds") for frame in frames if isinstance(frame.f_locals.get("self"), kind)]
+    return [frame.f_locals.get("num_rounds") for frame in _calls_of({"start"}) if isinstance(frame.f_locals.get("self"), kind)]
 
 
 def local_of(error: BaseException, kind: type[T]) -> T | None:
@@ -87,15 +92,12 @@ def pending_aggregates() -> list[ArrayRecord | Parameters]:
 
     Flower's strategies call their metrics function after they have aggregated the arrays, so call this from there.
     """
-    frame = inspect.currentframe()
-    while frame is not None:
-        is_flowers = str(frame.f_globals.get("__name__")).startswith("flwr.")
-        if is_flowers and frame.f_code.co_name in ("aggregate_train", "aggregate_fit"):
+    for frame in _calls_of({"aggregate_train", "aggregate_fit"}):
+        if str(frame.f_globals.get("__name__")).startswith("flwr."):
             models = [value for value in frame.f_locals.values() if isinstance(value, ArrayRecord | Parameters)]
             if not models and not hasattr(frame.f_locals.get("self"), "strategy"):  # a wrapper has none yet
                 warn_once(frame.f_code.co_qualname, 'with reply = "update", your override must subtract the aggregate itself')
             return models
-        frame = frame.f_back
     return []
 
 
