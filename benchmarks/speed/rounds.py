@@ -28,16 +28,20 @@ from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 
 Tick = Callable[[], None]
 
-_RULES = {
-    "CWTM": "TrMean",
-    "CWMed": "Median",
-    "MultiKrum": "MultiKrum",
-    "NNM+CWTM": "NNM+TrMean",
-    "ARC+NNM+RFA": "ARC+NNM+GeometricMedian",
-    "default": "TrMean",
+_ALONE = {"name": "robust-compressed", "filters": ""}
+_RULES: dict[str, tuple[dict[str, str], str]] = {
+    "trimmed mean": (_ALONE | {"rule": "trimmed-mean"}, "TrMean"),
+    "median": (_ALONE | {"rule": "median"}, "Median"),
+    "NNM+CWTM": ({"name": "NNM+CWTM"}, "NNM+TrMean"),
+    "ARC+NNM+RFA": ({"name": "ARC+NNM+RFA"}, "ARC+NNM+GeometricMedian"),
+    "Flower's FedTrimmedAvg": ({"name": "fed-trimmed-avg"}, "TrMean"),
+    "Flower's MultiKrum": ({"name": "multi-krum"}, "MultiKrum"),
+    "default": ({"name": "robust-compressed"}, "TrMean"),
 }
+"""Each rule as a strategy, and its name in ByzFL. That has nothing like the default, which stands beside its trimmed mean."""
+
 _ATTACKS = {"ALIE": "ALittleIsEnough", "IPM": "InnerProductManipulation", "Gaussian": "Gaussian"}
-"""ByzFL's names for the rules and the attacks. It has nothing like the default, which stands beside its trimmed mean."""
+"""ByzFL's names for the attacks."""
 
 _STEP, _BATCH = 0.1, 32
 _WARM_UP = 3
@@ -54,14 +58,15 @@ class Case(NamedTuple):
 
 
 _CASES = [
-    Case("CWTM"),
-    Case("CWMed", "IPM"),
-    Case("MultiKrum", "Gaussian"),
+    Case("trimmed mean"),
+    Case("median", "IPM"),
     Case("NNM+CWTM", "IPM"),
     Case("ARC+NNM+RFA"),
+    Case("Flower's FedTrimmedAvg"),
+    Case("Flower's MultiKrum", "Gaussian"),
     Case("default"),
-    *(Case(rule, hidden=hidden) for hidden in (100, 10_000) for rule in ("CWTM", "default")),
-    *(Case(rule, nodes=200) for rule in ("CWTM", "default")),
+    *(Case(rule, hidden=hidden) for hidden in (100, 10_000) for rule in ("trimmed mean", "default")),
+    *(Case(rule, nodes=200) for rule in ("trimmed mean", "default")),
 ]
 
 
@@ -77,11 +82,9 @@ def _ours(case: Case, rounds: int, tick: Tick) -> None:
     attackers = case.nodes // 5
     problem = {"name": "classification", "hidden": case.hidden, "training": "minibatch", "eval_examples": _BATCH}
     fields = {"nodes": case.nodes, "byzantine": attackers, "rounds": rounds, "problem": problem, "attack": case.attack}
-    if case.rule == "default":
-        recipe = {"strategy": {"name": "robust-compressed", "step_size": _STEP}, "compressor": "arraywise", "downlink": "auto"}
-    else:
-        recipe = {"strategy": {"name": case.rule, "step_size": _STEP}, "compressor": "identity"}
-    run_scenario(Scenario.parse(fields | recipe), observe=lambda _: tick())
+    fields["strategy"] = {**_RULES[case.rule][0], "step_size": _STEP}
+    fields |= {"compressor": "arraywise", "downlink": "auto"} if case.rule == "default" else {"compressor": "identity"}
+    run_scenario(Scenario.parse(fields), observe=lambda _: tick())
 
 
 def _byzfls(case: Case, rounds: int, tick: Tick) -> None:
@@ -94,7 +97,7 @@ def _byzfls(case: Case, rounds: int, tick: Tick) -> None:
         DataLoader(TensorDataset(images[node :: case.nodes], labels[node :: case.nodes]), _BATCH, shuffle=True)
         for node in range(case.nodes - attackers)
     ]
-    *first, last = ({"name": name, "parameters": {"f": attackers}} for name in _RULES[case.rule].split("+"))
+    *first, last = ({"name": name, "parameters": {"f": attackers}} for name in _RULES[case.rule][1].split("+"))
     common: dict[str, Any] = {"model_name": "network", "device": "cpu", "optimizer_name": "SGD", "learning_rate": _STEP}
     common |= {"weight_decay": 0.0, "milestones": [], "learning_rate_decay": 1.0}
     own = {"loss_name": "CrossEntropyLoss", "LabelFlipping": False, "momentum": 0.0, "nb_labels": 10}
@@ -120,7 +123,7 @@ def _byzfls(case: Case, rounds: int, tick: Tick) -> None:
 def beside_byzfl(quick: bool) -> Section:
     """Time each case here and in ByzFL."""
     rows = []
-    for case in [Case("CWTM", hidden=10), Case("default", hidden=10)] if quick else _CASES:
+    for case in [Case("trimmed mean", hidden=10), Case("default", hidden=10)] if quick else _CASES:
         rounds = _WARM_UP + (1 if quick else max(3, 400_000 // (case.nodes * max(1000, case.hidden))))
         theirs, ours = (_round_seconds(functools.partial(loop, case, rounds)) for loop in (_byzfls, _ours))
         sizes = f"{case.nodes}", f"{75 * case.hidden + 10:,}"

@@ -27,6 +27,9 @@ Model = dict[str, Tensor]
 _SPREAD = 6.0
 """The standard deviation of an example's logits in the attackers' smooth error rate. From 4 to 8 the harm is about the same."""
 
+_COLUMNS = 1 << 13
+"""So many coordinates of the honest updates are worked on at a time, so that the temporaries stay in the cache."""
+
 
 @dataclass(frozen=True)
 class AttackerData:
@@ -164,9 +167,14 @@ class Seen:
     @property
     def spread(self) -> Tensor:
         """Population standard deviation of the honest updates per coordinate, shape (d,)."""
-        deviations = self.honest - self.mean  # `torch.std` takes ten times as long over a few rows
-        peak = vector_norm(deviations, math.inf) or 1.0
-        return deviations.div_(peak).square_().mean(dim=0).sqrt_().mul_(peak)
+        return torch.cat([_deviation(columns) for columns in self.honest.split(_COLUMNS, dim=1)])
+
+
+def _deviation(columns: Tensor) -> Tensor:
+    """Return each column's standard deviation, at any scale. `torch.std` takes ten times as long over a few rows."""
+    centred = columns - columns.mean(dim=0)
+    peak = vector_norm(centred, math.inf) or 1.0
+    return centred.div_(peak).square_().mean(dim=0).sqrt_().mul_(peak)
 
 
 class Collusion(ABC):
