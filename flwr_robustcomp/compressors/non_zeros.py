@@ -19,7 +19,7 @@ from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, unpa
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.nested import UnknownInner, check_length, no_scalars
 from flwr_robustcomp.compressors.coding.support import Shape, largest_support, read_support, write_support
-from flwr_robustcomp.compressors.coding.values import as_numpy
+from flwr_robustcomp.compressors.coding.values import as_numpy, as_view
 from flwr_robustcomp.compressors.ops.columns import (
     Columns,
     Reader,
@@ -409,7 +409,7 @@ class NonZeros(AsValues):
         """Compress k tensors. Those without zeros go to the inner compressor as one batch, and the rest one by one."""
         if not x.numel():
             return super().compress_rows(x, rngs)
-        full = (x.detach().reshape(len(x), -1) != 0).all(dim=1)
+        full = torch.from_numpy((as_numpy(x.detach().cpu().reshape(len(x), -1)) != 0).all(axis=1))
         if not full.any():
             return super().compress_rows(x, rngs)
         rows, zero_free = x if full.all() else x[full], full.tolist()
@@ -422,9 +422,8 @@ class NonZeros(AsValues):
             return self.values.decompress_rows([self.sent_as(payload)[1] for payload in payloads])
         rows = torch.zeros(len(payloads), payloads[0].size, dtype=payloads[0].dtype, device="cpu")
         for chosen, mask, q, inner in self._groups(payloads):
-            columns = slice(None) if mask is None else torch.from_numpy(np.flatnonzero(mask))
-            for i, row in zip(chosen, q.decompress_rows(inner), strict=True):
-                rows[i, columns] = row
+            for i, row in zip(chosen, as_view(q.decompress_rows(inner)), strict=True):
+                as_view(rows)[i][slice(None) if mask is None else mask] = row
         return rows
 
     def subtract(self, rows: Tensor, payloads: Sequence[Payload]) -> None:

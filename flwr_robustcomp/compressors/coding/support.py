@@ -56,7 +56,7 @@ def write_support(mask: Mask, shapes: Sequence[Shape]) -> bytes:
     if not some:
         return head
     sides = [_sides(part) for part in some]
-    left = np.concatenate([part[_block(*side)].reshape(-1) for part, side in zip(some, sides, strict=True)])
+    left = np.concatenate([part[np.outer(*side)] for part, side in zip(some, sides, strict=True)])
     lengths = _lengths(sides)
     holed = _holed(left, lengths)
     within = np.repeat(holed, lengths)
@@ -113,7 +113,7 @@ def _fill(some: Sequence[Mask], rest: _Reader) -> None:
         raise WireError(f"holed rows must be those with more than one exception in {_HOLED} entries")
     stops = np.cumsum([int(rows.sum()) * int(columns.sum()) for rows, columns in sides])
     for part, (rows, columns), values in zip(some, sides, np.split(left, stops[:-1]), strict=True):
-        part[_block(rows, columns)] = values.reshape(int(rows.sum()), int(columns.sum()))
+        part[np.outer(rows, columns)] = values
         matrix_sides = _sides(part)
         if (
             part.all()
@@ -224,11 +224,6 @@ def _sides(part: Mask) -> tuple[Mask, Mask]:
     if n == 1:
         return np.ones(1, np.bool_), np.ones(c, np.bool_)
     return np.asarray(part.any(axis=1)), np.asarray(part.any(axis=0))
-
-
-def _block(rows: Mask, columns: Mask) -> tuple[npt.NDArray[np.intp | np.bool_], ...]:
-    """Return a NumPy index for these rows and columns, avoiding the slow `np.ix_` if all columns are selected."""
-    return (rows,) if columns.all() else np.ix_(rows, columns)
 
 
 def _split(bits: Mask, some: Sequence[Mask]) -> list[tuple[Mask, Mask]]:

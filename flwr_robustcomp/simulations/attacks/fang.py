@@ -80,33 +80,40 @@ class FangKrum(Collusion):
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
         """Return the update that all attackers send, shape (d,), and ``state`` unchanged."""
-        unattacked = torch.cat([seen.honest, seen.own])  # (m, d)
-        opposed = unattacked[_krums_choice(unattacked, seen)] if self.opposes == "krum" else seen.mean
-        direction = -opposed.sign()
-        lambda_ = _upper_bound(seen)
-        while _SMALLEST_LAMBDA < lambda_ < math.inf and not _krum_selects(lambda_ * direction, seen):
+        unattacked = torch.cat([seen.honest, seen.own]).double()  # (m, d)
+        gram = unattacked @ unattacked.T
+        opposed = unattacked[_krums_choice(gram, seen)] if self.opposes == "krum" else seen.mean
+        direction = -opposed.sign().to(seen.honest.dtype)
+        h = len(seen.honest)
+        attacked = torch.cat([unattacked[:h], direction.expand(seen.byzantine, -1)])  # (m, d), at lambda = 1
+        attacked_gram = attacked @ attacked.T
+        lambda_ = _upper_bound(gram[:h, :h], seen)
+        while _SMALLEST_LAMBDA < lambda_ < math.inf and not _krum_selects(attacked_gram, lambda_, seen):
             lambda_ /= 2
         return lambda_ * direction, state
 
 
-def _nearest(vectors: Tensor, seen: Seen) -> Tensor:
-    """Return the distances from each vector to the m - b - 2 nearest others, by which Krum scores it."""
-    distances = torch.cdist(vectors.double(), vectors.double())
+def _nearest(gram: Tensor, seen: Seen) -> Tensor:
+    """Return the distances from each vector of a Gram matrix to the m - b - 2 nearest others, by which Krum scores it."""
+    squares = gram.diagonal()
+    distances = (squares[:, None] + squares - 2 * gram).clamp(min=0).sqrt()
     neighbours = max(1, seen.m - seen.byzantine - 2)
     return distances.sort(dim=1).values[:, 1 : neighbours + 1]
 
 
-def _upper_bound(seen: Seen) -> float:
-    closest = _nearest(seen.honest, seen).sum(dim=1).min()
-    longest = torch.linalg.vector_norm(seen.honest.double(), dim=1).max()
+def _upper_bound(honest_gram: Tensor, seen: Seen) -> float:
+    closest = _nearest(honest_gram, seen).sum(dim=1).min()
+    longest = honest_gram.diagonal().max().sqrt()
     honest_neighbours = max(1, seen.m - 2 * seen.byzantine - 1)
     return float(closest / honest_neighbours + longest) / math.sqrt(seen.honest.shape[1])
 
 
-def _krums_choice(updates: Tensor, seen: Seen) -> int:
-    return int(_nearest(updates, seen).square().sum(dim=1).argmin())
+def _krums_choice(gram: Tensor, seen: Seen) -> int:
+    return int(_nearest(gram, seen).square().sum(dim=1).argmin())
 
 
-def _krum_selects(update: Tensor, seen: Seen) -> bool:
-    updates = torch.cat([seen.honest, update.expand(seen.byzantine, -1)])  # (m, d)
-    return _krums_choice(updates, seen) >= len(seen.honest)
+def _krum_selects(gram: Tensor, lambda_: float, seen: Seen) -> bool:
+    """Whether Krum selects an attacker once their vectors, the last in the Gram matrix, are scaled by ``lambda_``."""
+    scales = torch.ones_like(gram[0])
+    scales[len(seen.honest) :] = lambda_
+    return _krums_choice(gram * scales.outer(scales), seen) >= len(seen.honest)

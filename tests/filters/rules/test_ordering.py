@@ -1,0 +1,29 @@
+import itertools
+
+import numpy as np
+import pytest
+
+from flwr_robustcomp.filters.rules.ordering import sorted_columns
+from flwr_robustcomp.filters.rules.trimmed_mean import trimmed_columns
+
+
+@pytest.mark.parametrize("k", range(1, 13))
+def test_every_column_of_zeros_and_ones_is_sorted(k):
+    columns = np.array(list(itertools.product([0.0, 1.0], repeat=k))).T  # a network that sorts these sorts anything
+    np.testing.assert_array_equal(sorted_columns(columns), np.sort(columns, axis=0))
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+def test_columns_are_sorted_as_numpy_does_and_the_input_stays(dtype):
+    rng = np.random.default_rng(0)
+    for k in range(1, 36):
+        values = rng.choice([np.nan, np.inf, -np.inf, 0.0, *rng.normal(size=20)], (k, 500)).astype(dtype)
+        before = values.copy()
+        np.testing.assert_array_equal(sorted_columns(values), np.sort(before, axis=0))
+        np.testing.assert_array_equal(values, before)
+
+
+def test_the_mass_counts_values_that_tie_at_the_boundary_as_kept():
+    means, mass = trimmed_columns(np.array([[1.0, -7.0], [1.0, 2.0], [4.0, 3.0]]), 1)
+    assert means.tolist() == [1.0, 2.0]
+    assert (mass.total.tolist(), mass.survived.tolist()) == ([8.0, 3.0, 7.0], [1.0, 3.0, 0.0])
