@@ -89,7 +89,7 @@ def _ours(case: Case, rounds: int, tick: Tick) -> None:
 
 def _byzfls(case: Case, rounds: int, tick: Tick) -> None:
     with mock.patch.dict(sys.modules, torchvision=mock.Mock()):  # ByzFL needs it only to load data
-        import byzfl  # noqa: PLC0415
+        import byzfl
 
     digits, attackers = load_digits(), case.nodes // 5
     images, labels = torch.tensor(digits.data / 16, dtype=torch.float32), torch.tensor(digits.target)
