@@ -83,9 +83,9 @@ def draws():
 
 def test_the_device_is_as_strict_as_a_gpu():
     tensor = torch.ones(2, device=DEVICE)
-    with pytest.raises(TypeError, match="(?i)numpy"):
+    with pytest.raises(TypeError, match=r"(?i)numpy"):
         tensor.numpy()
-    with pytest.raises(RuntimeError, match="two devices|same device"):
+    with pytest.raises(RuntimeError, match=r"two devices|same device"):
         tensor + torch.ones(2)
     state = torch.get_rng_state()
     assert draws() != draws()
