@@ -246,7 +246,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         """
 
     def summary(self) -> None:
-        """Log the sampling options and record keys. Does nothing if this strategy is the defence for an app's own strategy."""
+        """Log the plugin's version. Also log the sampling options and record keys, unless an app's own strategy has them."""
+        self._log_version()
         if self._server.adapter is None:
             super().summary()
 

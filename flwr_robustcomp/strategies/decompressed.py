@@ -154,6 +154,7 @@ class Decompressed(RunsWrappedLoop, PackedStrategy):
         """Log the configuration of this wrapper and of the strategy inside it."""
         LOG.info("\t├──> Decompressed %s:", type(self.strategy).__name__)
         LOG.info("\t│\t└── Compressor: %s; step size: %g", self._compression, self.step_size)
+        self._log_version()
         self.strategy.summary()
 
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:

@@ -14,6 +14,7 @@ from flwr.serverapp.strategy import Result, Strategy
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.version import __version__
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.packing import Packing
 from flwr_robustcomp.compressors.packing.layout import Layout
@@ -205,6 +206,10 @@ class PackedStrategy(Strategy):
         if self._is_uncompressed is None and isinstance(self.packing.compressor, Arraywise):
             return f"{self.packing}, unless the model is so small that its updates travel exactly"
         return str(self.packing)
+
+    def _log_version(self) -> None:
+        """Name this release in `summary`, so that a log says what wrote it."""
+        LOG.info("\t├──> flwr_robustcomp %s", __version__)
 
     def begin(self, grid: Grid, timeout: float | None = 3600, *, whole: bool | None = None) -> Grid:
         """Prepare a run, as `start` does, and return a Grid that enforces reply deadlines and download limits.

@@ -1,4 +1,4 @@
-"""The summary at the start of a run names the bits only for a model that they apply to."""
+"""The summary at the start of a run names the release, and the bits only for a model that they apply to."""
 
 import logging
 
@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, FedAvg
 
-from flwr_robustcomp import Arraywise, Checkpointed, Decompressed, Drive, NormThreshold, configured_strategy
+from flwr_robustcomp import Arraywise, Checkpointed, Decompressed, Drive, NormThreshold, __version__, configured_strategy
 from tests.support.federation import Federation, noise, record
 
 SAMPLING = {"fraction_evaluate": 0.0}
@@ -29,6 +29,12 @@ def summary(caplog):
         return next(line for line in caplog.messages if "Compressor:" in line)
 
     return line
+
+
+@pytest.mark.parametrize("name", STRATEGIES)
+def test_the_release_is_named_once(summary, name, tmp_path, caplog):
+    summary(SMALL, STRATEGIES[name](tmp_path))
+    assert caplog.text.count(f"flwr_robustcomp {__version__}") == 1
 
 
 @pytest.mark.parametrize("name", STRATEGIES)
