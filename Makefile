@@ -8,7 +8,10 @@ DOCS_READY := $(VENV)/.docs-ready
 OUT ?= out
 # Installing the package also compiles its kernels.
 INPUTS := pyproject.toml constraints.txt $(wildcard flwr_robustcomp/kernels/*.[ch])
-INSTALL := @$(BIN)/python scripts/install.py --disable-pip-version-check --no-compile --constraint constraints.txt --editable
+PINNED := --disable-pip-version-check --no-compile --constraint constraints.txt
+INSTALL := @$(BIN)/python scripts/install.py $(PINNED) --editable
+# ByzFL's rules do not need the torchvision that it requires; pyproject.toml says why that must stay out.
+INSTALL_BYZFL := @$(BIN)/python -m pip install --quiet $(PINNED) --no-deps byzfl
 # Packages are installed without bytecode, since few of their modules are ever imported. Python must cache those.
 unexport PYTHONDONTWRITEBYTECODE
 # Tests run on all cores, but those that start processes one after the other (tests/conftest.py).
@@ -46,10 +49,12 @@ $(DEMO_READY): $(INPUTS) | $(BIN)/pip
 
 $(READY): $(INPUTS) | $(BIN)/pip
 	$(INSTALL) '.[dev]'
+	$(INSTALL_BYZFL)
 	@touch $(DEMO_READY) $@
 
 $(DOCS_READY): $(INPUTS) | $(BIN)/pip
 	$(INSTALL) '.[dev,docs,looks]'
+	$(INSTALL_BYZFL)
 	@touch $(DEMO_READY) $(READY) $@
 
 demo: $(DEMO_READY) ## Run two attacks on a ResNet under the default, FedAvg and two other defences; installs only what that needs
@@ -136,8 +141,7 @@ docs-release: $(DOCS_READY) ## Add the documentation of this version to the bran
 	@PATH="$(CURDIR)/$(BIN):$$PATH" mike set-default latest
 
 bench: $(READY) ## Measure the default recipe on trained updates beside Flower's strategies (downloads two models; MNIST=FOLDER trains on MNIST)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade --target $(OUT)/bench/packages 'transformers>=4.57,<5' "$$(grep '^numpy==' constraints.txt)"
-	@PYTHONPATH=$(OUT)/bench/packages $(BIN)/python -m benchmarks
+	@$(BIN)/python -m benchmarks
 
 compressors: $(READY) ## Measure every compressor; writes benchmarks/results/compressors.md
 	@OMP_NUM_THREADS=1 $(BIN)/robustcomp compressors --markdown benchmarks/results/compressors.md

@@ -35,7 +35,7 @@ ROOT = Path(__file__).parents[1]
 NIGHTLY = "nightly"
 """The version that stands for the newest build of flwr-nightly."""
 
-EXTRAS = "byzfl,data,simulation,test"
+EXTRAS = "data,simulation,test"
 
 ABOUT_FLOWER = ("tests/wire/flower", "tests/strategies/flower", "tests/strategies/hosting", "tests/strategies/old_api")
 """The tests of Flower's internals and of its own strategies. CI runs their slow ones on the oldest Flower too."""
@@ -197,7 +197,8 @@ def _make_environment(folder: Path, python: Path, version: str, *, lowest: bool)
     if lowest:
         _lower_pins(constraints)
     # uv is several times as fast as pip, but only pip's settings may lead to a CPU build of PyTorch.
-    _pip(python, "install", "--no-compile", "--no-deps", "--constraint", str(constraints), "torch")
+    # ByzFL comes without its dependencies, as in `make setup`.
+    _pip(python, "install", "--no-compile", "--no-deps", "--constraint", str(constraints), "torch", "byzfl")
     command = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--python", str(python)]
     subprocess.run([*command, "--constraints", str(constraints), "--editable", f".[{EXTRAS}]"], cwd=ROOT, check=True)
     if version == NIGHTLY:  # which has another name, and the same files

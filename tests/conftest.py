@@ -7,7 +7,6 @@ import functools
 import gc
 import os
 import signal
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -142,11 +141,3 @@ def pytest_runtestloop() -> None:
     gc.freeze()
     gc.enable()
     gc.set_threshold(10_000)  # at the default of 700, collections take a noticeable share of the time
-
-
-@pytest.fixture(scope="module")
-def without_torchvision() -> Iterator[None]:
-    """Hide torchvision from transformers, which imports it if it is installed, and fails on a build that does not fit torch."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(sys.modules, "torchvision", None)
-        yield

@@ -105,10 +105,8 @@ def _image_task(name: str) -> Task:
 
 def _text_task() -> Task:
     """Tell which topic of Python's reference manual a paragraph is from: English text that every installation has."""
-    import sys
     from pydoc_data.topics import topics
 
-    sys.modules.setdefault("torchvision", None)  # unused here, and transformers fails on a build that does not fit torch
     from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
     name = "sentence-transformers/all-MiniLM-L6-v2"

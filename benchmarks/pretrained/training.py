@@ -6,7 +6,6 @@ import argparse
 import copy
 import gc
 import logging
-import sys
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -107,9 +106,8 @@ OMNISCIENT: dict[str, Collusion] = {
 
 
 def prepare_process() -> None:
-    """Silence Flower, and hide torchvision: it is unused here, and transformers fails on a build that does not fit torch."""
+    """Silence Flower."""
     logging.getLogger("flwr").setLevel(logging.ERROR)
-    sys.modules.setdefault("torchvision", None)  # type: ignore[arg-type]
 
 
 def _constructor(server: str, config: dict[str, Any], nodes: int) -> Callable[..., Any]:

@@ -233,7 +233,7 @@ def _library(module: str) -> ModuleType:
     """
     spec = importlib.util.find_spec("byzfl")
     if spec is None:
-        raise ConfigurationError('ByzFL must be installed for this strategy: pip install "byzfl>=0.0.11,<0.1"')
+        raise ConfigurationError('ByzFL must be installed for this strategy: pip install --no-deps scipy "byzfl>=0.0.11,<0.1"')
     loaded = "byzfl" in sys.modules
     if not loaded:
         sys.modules["byzfl"] = importlib.util.module_from_spec(spec)  # created, but not executed

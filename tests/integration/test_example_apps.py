@@ -50,7 +50,7 @@ def test_its_table_can_be_read(app: App) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("digits_read_once", "without_torchvision")
+@pytest.mark.usefixtures("digits_read_once")
 @pytest.mark.parametrize("app", OF_ANOTHER_FRAMEWORK, ids=lambda app: app.package)
 @frameworks_may_warn
 def test_it_learns_plain_and_robust(app: App, capsys: pytest.CaptureFixture[str]) -> None:

@@ -24,7 +24,7 @@ NODES, ROUNDS = 3, 5
 
 
 @pytest.fixture(scope="module")
-def model(tmp_path_factory: pytest.TempPathFactory, without_torchvision: None) -> str:
+def model(tmp_path_factory: pytest.TempPathFactory) -> str:
     """Return a folder with a Llama model in bfloat16, whose head is tied to its embedding, and a tokenizer of bytes."""
     from tokenizers import Tokenizer, models, pre_tokenizers
     from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast

@@ -8,7 +8,7 @@ import pytest
 
 HAS_BYZFL = importlib.util.find_spec("byzfl") is not None
 
-needs_byzfl = pytest.mark.skipif(not HAS_BYZFL, reason="ByzFL is not installed (the extra byzfl)")
+needs_byzfl = pytest.mark.skipif(not HAS_BYZFL, reason="ByzFL is not installed")
 
 PACKAGE_OF = {
     "ByzFL": "byzfl",

@@ -192,12 +192,12 @@ def test_bad_parameters_are_one_line_at_construction(options: dict[str, Any], li
     assert "\n" not in str(caught.value)
 
 
-def test_without_the_extra_one_line_says_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_byzfl_one_line_says_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in [name for name in sys.modules if name.partition(".")[0] == "byzfl"]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "byzfl", None)  # as if it were not installed
     adapter.classes_of.cache_clear()
-    with pytest.raises(ConfigurationError, match=r"ByzFL must be installed .*: pip install .byzfl>="):
+    with pytest.raises(ConfigurationError, match=r"ByzFL must be installed .*: pip install --no-deps scipy .byzfl>="):
         strategy(aggregator="Krum")
     with pytest.raises(ValueError, match="strategy 'byzfl': ByzFL must be installed"):
         check_components(small(strategy={"name": "byzfl", "aggregator": "Krum", "trim": 2}))
