@@ -81,12 +81,12 @@ nav:  # docs/site/hooks.py adds the pages that are outside docs/
       - guide/simulate.md
       - guide/troubleshooting.md
       - guide/results.md
+      - guide/upgrade.md
   - Reference:
       - Settings: [reference/settings.md, reference/components.md, reference/scenarios.md, reference/command-line.md]
       - In an app:
           - reference/installation.md
           - reference/integration.md
-          - reference/aggregation.md
           - reference/strategies.md
           - reference/privacy.md
       - In a deployment: [reference/deployment.md, reference/operations.md, reference/findings.md]

@@ -22,7 +22,7 @@ from tests.support.browser import HAS_AXE, HAS_BROWSER, barriers, chromium, phot
 
 WIDTHS = (1200, 390)
 
-PAGES = ("index", "theory", "aggregation", "simulation", "operations", "reference/api/flwr_robustcomp")
+PAGES = ("index", "guide/deploy", "reference/theory", "reference/defence", "reference/api/flwr_robustcomp")
 """Pages of the site that are photographed: one of each kind."""
 
 _HIGHEST = 12_000

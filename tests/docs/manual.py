@@ -16,8 +16,12 @@ _LINK = re.compile(rf"\]\([./]*({PACKAGE}/[\w/]+)\.py#(\w+)\)")
 
 
 def text_of(root, suffixes=("md", "py", "toml", "ipynb")):
-    """Return the README, the guide, the reference without its API pages, and the examples' files with these suffixes."""
-    pages = [root / "README.md", *root.glob("docs/guide/*.md"), *root.glob("docs/reference/*.md")]
+    """Return the README, the guide, the reference without its API pages, and the examples' files with these suffixes.
+
+    The page on upgrades is left out, because it shows names that are gone.
+    """
+    guide = [page for page in root.glob("docs/guide/*.md") if page.name != "upgrade.md"]
+    pages = [root / "README.md", *guide, *root.glob("docs/reference/*.md")]
     examples = [file for suffix in suffixes for file in root.glob(f"examples/**/*.{suffix}")]
     return "\n".join(file.read_text("utf-8") for file in [*pages, *examples])
 

@@ -3,7 +3,9 @@
 import re
 
 import pytest
+import typer.main
 
+from flwr_robustcomp.cli import app
 from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.filters.rules import RULES
@@ -15,8 +17,9 @@ from tests.docs.blocks import ROOT
 
 LISTED = {
     "docs/reference/codec.md": COMPRESSORS,
-    "docs/reference/aggregation.md": [*FILTERS, *RULES, *OURS],
+    "docs/reference/strategies.md": [*FILTERS, *RULES, *OURS],
     "docs/reference/simulation.md": [*ATTACKS, *PROBLEMS],
+    "docs/reference/command-line.md": typer.main.get_command(app).list_commands(None),
     "docs/guide/troubleshooting.md": Reason,
     "docs/contributing/architecture.md": Reason,
 }

@@ -31,7 +31,7 @@ CHANGED = (
     r"call \S+ the default of pattern is 'contrast'",
     r"call \.strategies:RobustLearningRate the default of threshold ",
 )
-"""The breaks since the latest release. The changelog has a step for each that the manual showed."""
+"""The breaks since the latest release. docs/guide/upgrade.md has a step for each that the manual showed."""
 
 
 @pytest.mark.slow
